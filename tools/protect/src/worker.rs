@@ -11,7 +11,7 @@ use jiff::tz::TimeZone;
 use luna_backup::repository::{NotMounted, Repository};
 use luna_backup::run::{Backup, DEFAULT_CHAIN_FILES, DEFAULT_INTERVAL_SECONDS};
 use luna_client::failure::one_line;
-use luna_client::images::vm::VmFiles;
+use luna_client::images::vm::{Role, VmFiles};
 use luna_client::jobs::{Coverage, JobKind, JobStore, Record, StoreLock};
 use luna_client::local_time::now_ms;
 use luna_client::progress;
@@ -168,6 +168,8 @@ impl Worker<'_> {
     fn copy(&self, kind: JobKind) -> Result<Coverage> {
         // A disk that appears after this is not claimed, and makes the job due again.
         let files = self.files()?;
+        let backing_files = files.files.iter().filter(|file| file.role == Role::Dependency);
+        let expiring: Vec<_> = backing_files.filter_map(|file| luna_schedule::keep_backing_file(&file.path).err()).collect();
         let mut coverage = Coverage {
             disks: self.store.disks(&files),
             dependencies: self.store.dependencies(&files),
@@ -186,6 +188,7 @@ impl Worker<'_> {
             (JobKind::Replication, _, Some(replication)) => self.replicate(replication, &mut coverage)?,
             _ => coverage = self.with_backup(|backup| backup.run())?.coverage(),
         }
+        coverage.missing.extend(expiring.iter().map(one_line));
         Ok(coverage)
     }
 

@@ -1,6 +1,7 @@
 //! What a run has covered in one directory tree or group of images, and what their VMs need besides.
 
 use super::groups::{Group, Inventory};
+use super::mark::keep_backing_file;
 use jiff::Timestamp;
 use luna_client::escape::escaped;
 use luna_client::failure::one_line;
@@ -24,13 +25,18 @@ pub(super) struct Findings {
 }
 
 impl Findings {
-    pub(super) fn add(&mut self, group: &Group, inventory: &Inventory) {
+    /// Also keeps the backing files of the group from expiring.
+    pub(super) fn add(&mut self, group: &Group, inventory: &Inventory, is_dry_run: bool) {
         self.images.extend(inventory.ids.clone());
         self.latest_time = inventory.histories.values().flatten().map(|stamp| stamp.time).chain(self.latest_time).max();
         for (image, history) in &inventory.histories {
             self.last_times.push(history.last().filter(|_| !inventory.is_replaced(image)).map(|stamp| stamp.time));
-            let needed = self.examine(image).into_iter().filter(|file| file.role == Role::Dependency);
-            self.dependencies.extend(needed.map(|file| (image.clone(), file)));
+            for file in self.examine(image).into_iter().filter(|file| file.role == Role::Dependency) {
+                if !is_dry_run && let Err(error) = keep_backing_file(&file.path) {
+                    self.missing.push(one_line(&error));
+                }
+                self.dependencies.push((image.clone(), file));
+            }
         }
         if let Group::Directory(dir) = group {
             if inventory.has_special_files {

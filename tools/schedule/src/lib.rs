@@ -12,6 +12,7 @@ mod report;
 mod retention;
 mod schedule;
 
+pub use mark::keep_backing_file;
 pub use report::{Outcome, Report};
 pub use retention::Policy;
 pub use schedule::Schedule;

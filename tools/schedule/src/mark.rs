@@ -8,9 +8,12 @@ use super::retention::{Policy, Stamp};
 use anyhow::{Context, Result};
 use jiff::{Timestamp, civil::DateTime, tz::Offset};
 use luna_client::escape::escaped;
+use luna_client::file_flags::require_unprotected;
 use luna_client::images::vm::FileId;
+use luna_client::progress;
 use luna_client::snapshots::attribute::is_snapshot;
 use luna_client::snapshots::create::{TIME_FORMAT, time_as_name};
+use luna_client::snapshots::new_file::make_durable;
 use rustix::{fs::XattrFlags, io::Errno};
 use std::{
     ffi::{OsStr, OsString},
@@ -74,6 +77,30 @@ pub(super) fn snapshot_name(schedule: &OsStr, time: Timestamp) -> OsString {
 pub(super) fn write(file: &File, schedule: &OsStr, stamp: Stamp) -> std::io::Result<()> {
     let value = [stamp.sequence.to_string().into(), snapshot_name(schedule, stamp.time)].join(OsStr::new(" "));
     Ok(rustix::fs::fsetxattr(file, MARK, value.as_bytes(), XattrFlags::CREATE)?)
+}
+
+/// Whether a file has the mark of any schedule.
+pub(super) fn is_marked(file: &Path) -> Result<bool> {
+    match rustix::fs::lgetxattr(file, MARK, &mut [0; MAX_MARK_BYTES][..]) {
+        Err(Errno::NODATA | Errno::RANGE) => Ok(false),
+        other => other.map(|_| true).with_context(|| format!("cannot read {}", escaped(file))),
+    }
+}
+
+/// If a backing file is a scheduled snapshot, takes it out of its schedule. Its expiry would destroy the disks that build on it.
+pub fn keep_backing_file(file: &Path) -> Result<()> {
+    // An immutable one can be neither changed nor deleted.
+    if !is_marked(file)? || require_unprotected(file).is_err() {
+        return Ok(());
+    }
+    let shown = escaped(file);
+    match rustix::fs::lremovexattr(file, MARK) {
+        // Another job was faster.
+        Err(Errno::NODATA) => return Ok(()),
+        other => other.with_context(|| format!("the backing file {shown} will expire, and cannot be taken out of its schedule"))?,
+    }
+    progress::notice(format!("{shown} is a backing file, so it has left its schedule; it stays until you delete it with rm"));
+    make_durable(file)
 }
 
 /// `None` if the file does not belong to this schedule.

@@ -158,7 +158,7 @@ impl Schedule<'_> {
         // Without the locks, the period may have ended since the check above. The next run takes that snapshot.
         let is_creating = can_create && (self.is_dry_run || !locks.is_empty());
         let new = if is_creating { self.create_due(&mut inventory, retention, recorder) } else { None };
-        findings.add(group, &inventory);
+        findings.add(group, &inventory, self.is_dry_run);
         self.prune(&inventory, retention, new, recorder)?;
         if !self.is_dry_run {
             self.store_retention(&inventory, retention);
@@ -313,7 +313,8 @@ impl Schedule<'_> {
     }
 
     fn delete(&self, snapshot: &Path) -> Result<Outcome> {
-        if require_unprotected(snapshot).is_err() {
+        // It may have turned out to be a backing file since it was listed.
+        if !mark::is_marked(snapshot)? || require_unprotected(snapshot).is_err() {
             return Ok(Outcome::Held);
         }
         if !self.is_dry_run {

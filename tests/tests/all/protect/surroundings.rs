@@ -1,8 +1,10 @@
 //! `luna protect` beside what else happens to its files, its share and its volume.
 
-use super::lab::{Lab, scribble};
-use anyhow::ensure;
+use super::lab::{Lab, compare, scribble, text};
+use anyhow::{Context, ensure};
 use luna_tests::Result;
+use std::fs;
+use std::path::PathBuf;
 
 const RUN: &str = "protect VOLUME --run";
 /// Makes a file a disk image whatever its name, and one whose writers the daemon reports.
@@ -16,6 +18,11 @@ fn protect_with_backups(lab: &Lab, options: &str) -> Result {
 
 fn backup_count(lab: &Lab) -> Result<usize> {
     Ok(lab.json("backup list SHARE")?.as_array().map_or(0, Vec::len))
+}
+
+fn newest_snapshot(lab: &Lab) -> Result<PathBuf> {
+    let paths = lab.path("images/100").read_dir()?.flatten().map(|entry| entry.path());
+    paths.filter(|path| text(path).contains("/disk.raw@")).max().context("no snapshot")
 }
 
 #[test]
@@ -37,5 +44,24 @@ fn a_disk_that_is_named_like_a_snapshot_does_not_stay_pending() -> Result {
     scribble(&lab.path("images/100/disk.raw@undeleted"), LARGE_BYTES, 4096, 1)?;
     protect_with_backups(&lab, "--run")?;
     lab.expect_states(&["100 protected"])?;
+    lab.finish()
+}
+
+#[test]
+fn a_snapshot_that_is_a_backing_file_does_not_expire() -> Result {
+    let lab = Lab::new("protect-backing", 1)?;
+    let disk = lab.new_vm(100)?;
+    let schedule = "snapshot VOLUME/images/100 --keep daily=1";
+    lab.ok(schedule)?;
+    fs::create_dir(lab.path("images/101"))?;
+    lab.ok("protect VOLUME/images/101 --backup SHARE")?;
+    // Only the policy sees the first overlay, and only the schedule the second one.
+    for overlay in ["images/101/overlay.qcow2", "images/100/overlay.qcow2"] {
+        lab.qemu_img(&format!("create -f qcow2 -F raw -b {} VOLUME/{overlay}", text(newest_snapshot(&lab)?)))?;
+        lab.ok("protect VOLUME/images/101 --run")?;
+        lab.day.update(|day| day + 1);
+        lab.ok(schedule)?;
+        compare(&disk, &lab.path(overlay))?;
+    }
     lab.finish()
 }
