@@ -19,6 +19,7 @@ use luna_client::quota::is_too_full_for_bases;
 use luna_client::snapshots::attribute::volume_of;
 use luna_client::snapshots::quiesce;
 use luna_replication::send::{Event, SendOptions, Target};
+use luna_schedule::Outcome;
 use std::any::Any;
 use std::cell::{Cell, RefCell};
 use std::path::Path;
@@ -179,7 +180,7 @@ impl Worker<'_> {
         coverage.missing.extend(luna_guests::disks_elsewhere(self.directory));
         match (kind, &self.policy.snapshots, &self.policy.replication) {
             (JobKind::Snapshot, Some(keep), _) => {
-                coverage.time_ms = self.take_snapshots(keep)?;
+                self.take_snapshots(keep, &mut coverage)?;
                 let has_snapshots =
                     |path: &String| matches!(self.policies.scope(path), Scope::Covered(policy) if policy.snapshots.is_some());
                 let uncovered = files.files.iter().map(|file| self.store.relative(&file.path)).filter(|path| !has_snapshots(path));
@@ -192,11 +193,15 @@ impl Worker<'_> {
         Ok(coverage)
     }
 
-    /// Returns the time of the newest ones.
-    fn take_snapshots(&self, keep: &str) -> Result<i64> {
+    fn take_snapshots(&self, keep: &str, coverage: &mut Coverage) -> Result<()> {
         let report = schedule(keep.parse()?).run_directory(self.directory);
+        if let Some(first) = report.with(Outcome::Orphaned).next().map(|path| self.store.relative(path)) {
+            let count = report.with(Outcome::Orphaned).count();
+            coverage.notes.push(format!("the snapshots of former disks ({count}), such as {first}, stay until you delete them with rm"));
+        }
         report.errors.into_iter().try_for_each(Err)?;
-        Ok(report.newest.context("it has no disk image")?.as_millisecond())
+        coverage.time_ms = report.newest.context("it has no disk image")?.as_millisecond();
+        Ok(())
     }
 
     fn with_backup<T>(&self, work: impl FnOnce(&Backup<'_>) -> Result<T>) -> Result<T> {

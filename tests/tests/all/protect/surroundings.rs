@@ -65,3 +65,15 @@ fn a_snapshot_that_is_a_backing_file_does_not_expire() -> Result {
     }
     lab.finish()
 }
+
+#[test]
+fn the_report_names_the_snapshots_that_never_expire() -> Result {
+    let lab = Lab::new("protect-orphans", 1)?;
+    let disk = lab.new_vm(100)?;
+    lab.ok("protect VOLUME/images --snapshots daily=1 --run")?;
+    fs::remove_file(disk)?;
+    lab.new_vm(100)?;
+    let report = lab.ok(RUN)?.out;
+    ensure!(report.contains("the snapshots of former disks (1)"), "{report}");
+    lab.finish()
+}
