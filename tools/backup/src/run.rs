@@ -82,6 +82,16 @@ fn is_share_full(error: &Error) -> bool {
     error.is::<TargetFull>() || error.downcast_ref().is_some_and(is_full)
 }
 
+/// Like [`Backup::yield_space`], for a job that is not running. It never touches the repository, which may hang.
+pub fn yield_space_if_idle(store: &JobStore, job: &Job) -> Result<()> {
+    if luna_client::quota::is_too_full_for_bases([&store.root, &store.absolute(&job.source)])
+        && let Some(_lock) = store.try_lock(&job.key())?
+    {
+        snapshots::delete(&store.working_directory(job), |_| true)?;
+    }
+    Ok(())
+}
+
 impl Backup<'_> {
     /// The job that this backup belongs to.
     pub fn job(&self) -> Job {

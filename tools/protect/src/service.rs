@@ -124,7 +124,10 @@ impl Service {
             remove_left([store.path("").as_path()].into_iter());
             // On a full volume, the jobs must still run, because they free space.
             let presence = Presence { slot: own.slot, host: own.name.clone(), time_ms: now_ms };
-            release_removed(&survey).and(presence.announce(store)).unwrap_or_else(|error| progress::warn(one_line(&error)));
+            release_removed(&survey)
+                .and(yield_space(&survey))
+                .and(presence.announce(store))
+                .unwrap_or_else(|error| progress::warn(one_line(&error)));
         }
         if self.configured.as_ref().is_none_or(|(time, vms)| time.elapsed() >= CONFIGURATION_INTERVAL || !vms.iter().eq(survey.vms.keys()))
         {
@@ -204,4 +207,10 @@ fn release_removed(survey: &Survey<'_>) -> Result<()> {
         }
     }
     Ok(())
+}
+
+/// The workers do this too, but they may wait for hours behind other backups, or for a share that hangs.
+fn yield_space(survey: &Survey<'_>) -> Result<()> {
+    let mut backups = survey.records.keys().filter(|job| job.kind == JobKind::Backup);
+    backups.try_for_each(|job| luna_backup::run::yield_space_if_idle(survey.store, job))
 }

@@ -79,6 +79,22 @@ exec RECEIVER
     finish(lab)
 }
 
+#[test]
+fn the_base_of_a_backup_yields_to_its_guest_without_a_worker() -> Result {
+    let lab = Lab::new("protect-yield", 1)?;
+    let disk = lab.new_vm(100)?;
+    let free_mib = || rustix::fs::statvfs(&disk).map(|space| (space.f_bavail * space.f_frsize) >> 20);
+    lab.ok("quota VOLUME/images/100 --size 41M")?;
+    scribble(&disk, 0, 20 << 20, 1)?;
+    lab.run("protect VOLUME/images --backup SHARE --run")?;
+    scribble(&disk, 0, 20 << 20, 2)?;
+    wait_until("the quota is full", PATIENCE, || free_mib().is_ok_and(|free| free <= 1))?;
+    let service = Service::start(&lab, 0)?;
+    wait_until("the base is freed", PATIENCE, || free_mib().is_ok_and(|free| free >= 19))?;
+    drop(service);
+    finish(lab)
+}
+
 /// The proportional set size of a process and its descendants, without the receivers, which belong to the other site.
 fn memory_kib(pid: &str) -> u64 {
     let read = |path: String| fs::read_to_string(path).unwrap_or_default();
