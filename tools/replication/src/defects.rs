@@ -1,5 +1,6 @@
 //! What would keep a recovery point from starting at the replica site. Status, retention and restore share this rule.
 
+use super::fingerprint::differs_here;
 use super::neighbors::{Neighbor, holder_of};
 use super::register::whole_mount;
 use super::status::Status;
@@ -20,9 +21,9 @@ pub(crate) fn describe(manifest: &Manifest, lacking: &[String]) -> Vec<String> {
 
 /// The needs that this site has neither in a set nor in their place.
 pub(crate) fn lacking_here(store: &Store, manifest: &Manifest) -> Vec<String> {
-    let is_in_place = |path: &str| whole_mount(store).is_ok_and(|root| root.join(path).is_file());
+    let is_in_place = |path: &str| whole_mount(store).is_ok_and(|root| root.join(path).is_file()) && !differs_here(store, manifest, path);
     let is_replicated = |path: &str| holder_of(store, path, |set| !set.is_primary()).is_some();
-    manifest.gaps.needs.iter().filter(|path| !is_in_place(path) && !is_replicated(path)).cloned().collect()
+    manifest.gaps.needs.iter().filter(|path| !is_replicated(path) && !is_in_place(path)).cloned().collect()
 }
 
 /// For a recovery point that this site has received.

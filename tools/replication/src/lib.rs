@@ -13,6 +13,7 @@ mod connection;
 pub mod decision;
 mod defects;
 mod departures;
+mod fingerprint;
 mod images;
 mod incoming;
 mod link;

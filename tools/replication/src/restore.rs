@@ -11,7 +11,7 @@ use super::register::{register, whole_mount};
 use super::status::Status;
 use super::store::{StateLock, Store, split_at_existing};
 use super::writers::{is_unchanged, require_unused};
-use super::{defects, neighbors};
+use super::{defects, fingerprint, neighbors};
 use crate::rules::manifest::Image;
 use crate::rules::primary::{Member, Role, SetState};
 use anyhow::{Context, Result, bail, ensure};
@@ -227,7 +227,13 @@ fn complete(options: &RestoreOptions, layout: Layout<'_>, set: &Path, point: &Po
 
 /// Creates a file from the set that has it. That set does not fail over, and no existing file is replaced.
 fn restore_need(options: &RestoreOptions, layout: Layout<'_>, store: &Store, clone: &Point, path: &str) -> Result<Option<RestoredImage>> {
-    let Some(holder) = neighbors::holder_of(store, path, |set| !set.is_primary()) else { return Ok(None) };
+    let Some(holder) = neighbors::holder_of(store, path, |set| !set.is_primary()) else {
+        ensure!(
+            !fingerprint::differs_here(store, &clone.manifest, path),
+            "this site has another file at that path; put the original there"
+        );
+        return Ok(None);
+    };
     let _lock = holder.store.lock_state()?;
     let mut points = Catalog::default().points(&holder.store)?;
     points.retain(|point| point.is_complete && point.manifest.image_at(path).is_some());

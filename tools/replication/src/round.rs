@@ -7,6 +7,7 @@ use super::ancestry::Search;
 use super::catalog::{Catalog, Point, describe, set_id, this_site};
 use super::connection::Connection;
 use super::decision::NeedsDecision;
+use super::fingerprint;
 use super::images::{Selected, Selection, former_members, members};
 use super::source_space::SourceSpace;
 use super::status::{Status, clock_skew_seconds};
@@ -258,7 +259,11 @@ impl<'a> Round<'a> {
             sequence: state.sequence,
             images: selection.images.iter().zip(sizes).map(image).collect(),
             set: Some(state.set.clone()),
-            gaps: Gaps { departed: state.departed.clone(), ..selection.gaps.clone() },
+            gaps: Gaps {
+                departed: state.departed.clone(),
+                fingerprints: selection.gaps.needs.iter().map(|path| fingerprint::of(self.store, path)).collect(),
+                ..selection.gaps.clone()
+            },
         };
         state.disks = members(&manifest, &self.store.volume);
         set.lock.write_state(state)?;

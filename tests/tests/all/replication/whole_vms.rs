@@ -36,6 +36,19 @@ fn linked_clones_are_restored_with_their_template(sites: &Sites) -> Result {
     expect_exit(&restore_all(&["--replace", "--force"])?, NEEDS_DECISION, "already the primary site")
 }
 
+fn another_file_at_the_path_of_a_template_does_not_count(sites: &Sites) -> Result {
+    let template = Set::new(sites, "9001", &[("base.raw", MIB)])?;
+    let clone = Set::new(sites, "102", &[])?;
+    tool("qemu-img", &["create", "-f", "qcow2", "-F", "raw", "-b", "../9001/base.raw", &text(clone.image(A, "vm.qcow2"))])?;
+    fs::create_dir_all(template.image_dir(B))?;
+    for (content, health) in [(fs::read(template.image(A, "base.raw"))?, "ok"), (vec![7; MIB], "incomplete")] {
+        fs::write(template.image(B, "base.raw"), content)?;
+        luna(&clone.send_args(A, &receiver(""), &[]))?.ok("luna send")?;
+        clone.expect_health(health)?;
+    }
+    expect_exit(&clone.try_restore(B, &[])?, FAILED, "another file at that path")
+}
+
 fn the_files_are_those_at_the_instant_of_the_snapshots(sites: &Sites) -> Result {
     let names = ["gone.conf", "vm.raw", "vm-100-fleece-0.raw", "vm-100-state-pre.raw"];
     let set = Set::new(sites, "100", &names.map(|name| (name, BLOCK)))?;
@@ -76,6 +89,7 @@ fn a_vm_must_not_run_at_the_site_that_has_handed_over(sites: &Sites) -> Result {
 fn status_and_restore_judge_the_whole_vm() -> Result {
     let sites = Sites::new("whole-vms", 1)?;
     sites.run(linked_clones_are_restored_with_their_template)?;
+    sites.run(another_file_at_the_path_of_a_template_does_not_count)?;
     sites.run(the_files_are_those_at_the_instant_of_the_snapshots)?;
     sites.run(a_vm_must_not_run_at_the_site_that_has_handed_over)?;
     sites.finish()

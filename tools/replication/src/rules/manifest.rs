@@ -43,6 +43,9 @@ pub struct Gaps {
     /// The paths of the files on the volume that its disks refer to, such as a template. Another set may have them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub needs: Vec<String>,
+    /// A hash of samples for each of those files that could be read, in the same order.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub fingerprints: Vec<Option<String>>,
     /// A sentence for each needed file that no set can have.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub missing: Vec<String>,
@@ -95,7 +98,8 @@ impl Manifest {
             require(image.mode <= 0o777, "an image has set-ID bits")?;
         }
         require(manifest.set.as_deref().is_none_or(is_id), "the ID of the set is invalid")?;
-        let Gaps { needs, missing, departed } = &manifest.gaps;
+        let Gaps { needs, missing, departed, fingerprints } = &manifest.gaps;
+        require(fingerprints.len() <= needs.len(), "a fingerprint belongs to no file")?;
         require([needs, missing, departed].iter().all(|list| list.len() <= MAX_IMAGES), "a list of absent files is too long")?;
         needs.iter().chain(departed).try_for_each(|path| check_path(path))?;
         Ok(manifest)
