@@ -73,6 +73,7 @@ impl Finished {
             dependencies: files(Role::Dependency).collect(),
             missing: self.manifest.missing.clone(),
             notes: self.warnings.clone(),
+            ..Coverage::default()
         }
     }
 }

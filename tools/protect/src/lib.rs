@@ -18,3 +18,4 @@ pub mod service;
 mod stall;
 mod survey;
 pub mod worker;
+mod writers;

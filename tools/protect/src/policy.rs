@@ -14,7 +14,14 @@ const SCHEDULE: &str = "protect";
 const DEFAULT_TRANSFERS: u8 = 2;
 
 pub(crate) fn schedule(counts: luna_schedule::Policy) -> luna_schedule::Schedule<'static> {
-    luna_schedule::Schedule { name: SCHEDULE.as_ref(), policy: counts, is_dry_run: false, shortens: false, patience: Default::default() }
+    luna_schedule::Schedule {
+        name: SCHEDULE.as_ref(),
+        policy: counts,
+        is_dry_run: false,
+        shortens: false,
+        is_forced: false,
+        patience: Default::default(),
+    }
 }
 
 /// All policies of a volume. Paths are relative to its root.

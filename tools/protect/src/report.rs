@@ -128,8 +128,7 @@ impl VmReport {
             self.notes.extend(record.newest.iter().flat_map(|newest| newest.notes.iter().cloned()));
             let has_lost_disk = record.newest.as_ref().is_some_and(|newest| newest.disks.len() > disks.len());
             awaited.extend(
-                (has_lost_disk || survey.store.has_lost_dependency(&record) || uncovered(&record, &disks).next().is_some())
-                    .then_some(kind.product()),
+                (has_lost_disk || survey.is_outdated(&record) || uncovered(&record, &disks).next().is_some()).then_some(kind.product()),
             );
         }
         self.notes.sort();

@@ -170,7 +170,7 @@ fn tasks(survey: &Survey<'_>, is_wanted: impl Fn(&VmFiles, &Record, bool) -> boo
                 files,
                 &record,
                 must_yield_space(store, &record)
-                    || store.has_lost_dependency(&record)
+                    || survey.is_outdated(&record)
                     || due::need(policy, &record, &disks, now_ms(), &zone).is_some(),
             ) {
                 // Within a minute the order is random, so that the hosts do not all begin with the same job.

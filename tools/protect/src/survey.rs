@@ -1,6 +1,7 @@
 //! Reads what the report and the service decide by: the policies, the VMs, and the records of their jobs. It blocks while the LUN does.
 
 use super::policy::{Policies, Scope};
+use super::writers::Writers;
 use anyhow::Result;
 use luna_client::concurrent;
 use luna_client::failure::one_line;
@@ -15,6 +16,7 @@ pub(crate) struct Survey<'a> {
     pub policies: Policies,
     pub vms: BTreeMap<PathBuf, Result<VmFiles>>,
     pub records: BTreeMap<Job, Record>,
+    writers: Writers,
     /// A sentence for each record that cannot be read, and for each policy without a directory.
     pub errors: Vec<String>,
 }
@@ -37,8 +39,14 @@ impl<'a> Survey<'a> {
 
     /// Like [`Self::of_tree`], but it enters only the directories that a policy covers.
     pub(crate) fn of_policies(store: &'a JobStore, directory: &Path) -> Result<Self> {
-        let mut survey =
-            Self { store, policies: Policies::read(store)?, vms: BTreeMap::new(), records: BTreeMap::new(), errors: Vec::new() };
+        let mut survey = Self {
+            store,
+            policies: Policies::read(store)?,
+            vms: BTreeMap::new(),
+            records: BTreeMap::new(),
+            writers: Writers::default(),
+            errors: Vec::new(),
+        };
         for record in concurrent::map(&store.record_names()?, |name| store.read::<Record>(name)) {
             match record {
                 Ok(Some(record)) if store.absolute(&record.job.source).starts_with(directory) => {
@@ -48,6 +56,7 @@ impl<'a> Survey<'a> {
                 Err(error) => survey.errors.push(format!("{}; delete that file", one_line(&error))),
             }
         }
+        survey.writers = Writers::for_records(store, survey.records.values())?;
         let roots = survey.policies.policies.iter().map(|policy| store.absolute(&policy.directory));
         let roots: Vec<PathBuf> = roots.filter(|root| root.starts_with(directory)).collect();
         if survey.is_covered(directory) && !roots.iter().any(|root| root == directory) {
@@ -74,6 +83,11 @@ impl<'a> Survey<'a> {
                 *files = VmFiles::find(&[directory]);
             }
         }
+    }
+
+    /// Whether the newest copy of a job must be repeated, even if it is recent and has all disks.
+    pub(crate) fn is_outdated(&self, record: &Record) -> bool {
+        self.writers.have_finished(record) || self.store.has_lost_dependency(record)
     }
 
     fn is_covered(&self, directory: &Path) -> bool {

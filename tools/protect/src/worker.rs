@@ -6,6 +6,7 @@ use super::due::{self, Need};
 use super::policy::{Policies, Policy, ReplicationPolicy, Scope, schedule};
 use super::report::OTHER_VOLUME;
 use super::stall;
+use super::writers::Writers;
 use anyhow::{Context, Result, ensure};
 use jiff::tz::TimeZone;
 use luna_backup::repository::{NotMounted, Repository};
@@ -19,7 +20,7 @@ use luna_client::quota::is_too_full_for_bases;
 use luna_client::snapshots::attribute::volume_of;
 use luna_client::snapshots::quiesce;
 use luna_replication::send::{Event, SendOptions, Target};
-use luna_schedule::Outcome;
+use luna_schedule::{Outcome, Schedule};
 use std::any::Any;
 use std::cell::{Cell, RefCell};
 use std::path::Path;
@@ -120,7 +121,8 @@ impl Worker<'_> {
         record.interval_seconds = interval_seconds(self.policy, kind);
         let need = due::need(self.policy, record, &self.store.disks(&self.files()?), now_ms(), &TimeZone::system());
         let must_yield = must_yield_space(self.store, record);
-        if urgency != Urgency::Now && !must_yield && !self.store.has_lost_dependency(record) && need != Some(Need::Run) {
+        let is_outdated = Writers::for_records(self.store, [&*record])?.have_finished(record) || self.store.has_lost_dependency(record);
+        if urgency != Urgency::Now && !must_yield && !is_outdated && need != Some(Need::Run) {
             if kind != JobKind::Backup || need.is_none() && urgency == Urgency::Routine {
                 return Ok(false);
             }
@@ -145,7 +147,9 @@ impl Worker<'_> {
         // The service saves the configurations too, but only the record of a job shows a failure in the report.
         let saves_configuration = kind == JobKind::Backup || self.policy.backup.is_none();
         let unsaved = if saves_configuration { luna_guests::save_configurations(&[self.directory.to_owned()]) } else { Vec::new() };
-        let mut coverage = self.copy_frozen(kind)?;
+        let first_writers = Writers::first_of(self.store, record, &self.store.disks(&self.files()?))?;
+        let was_partial = record.newest.iter().flat_map(|newest| &newest.first_writers).any(|writer| !first_writers.contains(writer));
+        let mut coverage = Coverage { first_writers, ..self.copy_frozen(kind, was_partial)? };
         coverage.notes.extend(unsaved.iter().map(one_line));
         coverage.notes.iter().for_each(progress::warn);
         record.succeed(coverage, now_ms());
@@ -153,20 +157,21 @@ impl Worker<'_> {
     }
 
     /// A guest that cannot be frozen still gets its crash-consistent copy.
-    fn copy_frozen(&self, kind: JobKind) -> Result<Coverage> {
+    fn copy_frozen(&self, kind: JobKind, is_forced: bool) -> Result<Coverage> {
         if !self.policy.freeze {
-            return self.copy(kind);
+            return self.copy(kind, is_forced);
         }
         let notes = Rc::new(RefCell::new(Vec::new()));
         let directory = self.directory.to_owned();
         let shared_notes = Rc::clone(&notes);
         let freeze = move || Box::new(Freeze::begin(&directory, Rc::clone(&shared_notes))) as Box<dyn Any>;
-        let mut coverage = quiesce::with_freeze(Rc::new(freeze), || self.copy(kind))?;
+        let mut coverage = quiesce::with_freeze(Rc::new(freeze), || self.copy(kind, is_forced))?;
         coverage.notes.append(&mut notes.borrow_mut());
         Ok(coverage)
     }
 
-    fn copy(&self, kind: JobKind) -> Result<Coverage> {
+    /// `is_forced`: take snapshots even if the current period has some.
+    fn copy(&self, kind: JobKind, is_forced: bool) -> Result<Coverage> {
         // A disk that appears after this is not claimed, and makes the job due again.
         let files = self.files()?;
         let backing_files = files.files.iter().filter(|file| file.role == Role::Dependency);
@@ -180,7 +185,7 @@ impl Worker<'_> {
         coverage.missing.extend(luna_guests::disks_elsewhere(self.directory));
         match (kind, &self.policy.snapshots, &self.policy.replication) {
             (JobKind::Snapshot, Some(keep), _) => {
-                self.take_snapshots(keep, &mut coverage)?;
+                self.take_snapshots(&Schedule { is_forced, ..schedule(keep.parse()?) }, &mut coverage)?;
                 let has_snapshots =
                     |path: &String| matches!(self.policies.scope(path), Scope::Covered(policy) if policy.snapshots.is_some());
                 let uncovered = files.files.iter().map(|file| self.store.relative(&file.path)).filter(|path| !has_snapshots(path));
@@ -193,8 +198,8 @@ impl Worker<'_> {
         Ok(coverage)
     }
 
-    fn take_snapshots(&self, keep: &str, coverage: &mut Coverage) -> Result<()> {
-        let report = schedule(keep.parse()?).run_directory(self.directory);
+    fn take_snapshots(&self, schedule: &Schedule<'_>, coverage: &mut Coverage) -> Result<()> {
+        let report = schedule.run_directory(self.directory);
         if let Some(first) = report.with(Outcome::Orphaned).next().map(|path| self.store.relative(path)) {
             let count = report.with(Outcome::Orphaned).count();
             coverage.notes.push(format!("the snapshots of former disks ({count}), such as {first}, stay until you delete them with rm"));

@@ -52,6 +52,8 @@ pub struct Schedule<'a> {
     pub is_dry_run: bool,
     /// Apply the policy even where the snapshots have recorded a longer one.
     pub shortens: bool,
+    /// Take snapshots even if none are due.
+    pub is_forced: bool,
     /// Whether to wait for an unreachable LUN.
     pub patience: Patience,
 }
@@ -213,7 +215,9 @@ impl Schedule<'_> {
     }
 
     fn is_due(&self, inventory: &Inventory, image: &Path, now: Timestamp) -> bool {
-        inventory.is_replaced(image) || inventory.histories.get(image).is_some_and(|history| self.policy.is_due(history, now))
+        self.is_forced
+            || inventory.is_replaced(image)
+            || inventory.histories.get(image).is_some_and(|history| self.policy.is_due(history, now))
     }
 
     fn has_work(&self, inventory: &Inventory) -> bool {

@@ -74,7 +74,14 @@ pub fn run(args: &SnapshotArgs) -> Result<()> {
         ensure!(!name.as_encoded_bytes().contains(&b'@'), "invalid schedule name '{}': it must not contain '@'", escaped(&name));
         return run_schedule(
             args,
-            &Schedule { name: &name, policy, is_dry_run: args.dry_run, shortens: args.shorten, patience: args.patience.into() },
+            &Schedule {
+                name: &name,
+                policy,
+                is_dry_run: args.dry_run,
+                shortens: args.shorten,
+                is_forced: false,
+                patience: args.patience.into(),
+            },
         );
     }
     let count = args.disks.len();

@@ -2,9 +2,10 @@
 
 use super::lab::{Lab, compare, scribble, text};
 use anyhow::{Context, ensure};
-use luna_tests::Result;
-use std::fs;
+use luna_tests::{Result, wait_until};
+use std::fs::{self, File};
 use std::path::PathBuf;
+use std::time::Duration;
 
 const RUN: &str = "protect VOLUME --run";
 /// Makes a file a disk image whatever its name, and one whose writers the daemon reports.
@@ -75,5 +76,27 @@ fn the_report_names_the_snapshots_that_never_expire() -> Result {
     lab.new_vm(100)?;
     let report = lab.ok(RUN)?.out;
     ensure!(report.contains("the snapshots of former disks (1)"), "{report}");
+    lab.finish()
+}
+
+#[test]
+fn a_disk_that_was_still_being_filled_is_copied_again() -> Result {
+    const PATIENCE: Duration = Duration::from_secs(60);
+    let lab = Lab::new("protect-filling", 2)?;
+    let disk = lab.new_vm(100)?;
+    let on_other_host = lab.cluster.path(1, "images/100/disk.raw");
+    let import = File::options().write(true).open(&on_other_host)?;
+    scribble(&on_other_host, LARGE_BYTES, 4096, 1)?;
+    wait_until("the writer is reported", PATIENCE, || lab.ok("disks VOLUME").is_ok_and(|disks| disks.out.contains("host-b")))?;
+    protect_with_backups(&lab, "--snapshots daily=2 --run")?;
+    lab.ok(RUN)?;
+    scribble(&on_other_host, 0, 4096, 2)?;
+    drop(import);
+    wait_until("the copies are outdated", PATIENCE, || lab.states().is_ok_and(|states| states == ["100 unprotected"]))?;
+    lab.ok(RUN)?;
+    ensure!(backup_count(&lab)? == 2);
+    lab.ok("backup restore SHARE images/100 --into VOLUME/test")?;
+    compare(&disk, &lab.path("test/images/100/disk.raw"))?;
+    compare(&disk, &newest_snapshot(&lab)?)?;
     lab.finish()
 }

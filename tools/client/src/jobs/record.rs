@@ -68,6 +68,15 @@ pub struct Disk {
     pub id: FileId,
 }
 
+/// A disk from its opening for writing until it is closed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Writer {
+    /// That of the disk.
+    pub inode: u64,
+    /// The time of the first write, or 0 before it.
+    pub since_ms: u64,
+}
+
 /// The newest copy that a job has made.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -82,6 +91,8 @@ pub struct Coverage {
     pub missing: Vec<String>,
     /// What the administrator should know, although the copy can be restored.
     pub notes: Vec<String>,
+    /// Those that may still have been filling a new disk.
+    pub first_writers: Vec<Writer>,
 }
 
 /// The state of a job.

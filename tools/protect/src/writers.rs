@@ -1,0 +1,74 @@
+//! Notices when a new disk was copied while a clone, a restore or an import was still filling it.
+//!
+//! Such a writer cannot be told from a guest. So the first writer of every disk is recorded, and the copy is outdated once it has closed the disk.
+
+use super::due::uncovered;
+use anyhow::Result;
+use luna_client::daemon;
+use luna_client::jobs::{Disk, JobStore, Record, Writer};
+use luna_client::local_time::now_ms;
+use std::collections::BTreeSet;
+use std::os::unix::fs::MetadataExt;
+use std::time::Duration;
+
+/// The daemons report their open disks every two seconds.
+const REPORT_DELAY: Duration = Duration::from_secs(3);
+/// The job does not wait for another report of a writer that is older than this, which is most likely a guest.
+const MIN_GUEST_AGE_MS: u64 = 60_000;
+/// An older writer is not recorded, so that shutting down a long-running guest causes no further copies.
+const MAX_FILL_TIME_MS: u64 = 86_400_000;
+
+/// The writers on all hosts.
+#[derive(Default)]
+pub(crate) struct Writers(BTreeSet<Writer>);
+
+fn recorded(record: &Record) -> impl Iterator<Item = &Writer> {
+    record.newest.iter().flat_map(|newest| &newest.first_writers)
+}
+
+fn is_younger(writer: &Writer, age_ms: u64) -> bool {
+    writer.since_ms == 0 || now_ms().abs_diff(writer.since_ms.cast_signed()) < age_ms
+}
+
+impl Writers {
+    fn read(store: &JobStore) -> Result<Self> {
+        let open = daemon::disks(&store.root)?.disks;
+        Ok(Self(
+            open.iter().filter(|disk| disk.writers > 0).map(|disk| Writer { inode: disk.inode, since_ms: disk.writing_since_ms }).collect(),
+        ))
+    }
+
+    /// For [`Self::have_finished`]. Asks the daemon only if one of these records depends on it.
+    pub(crate) fn for_records<'a>(store: &JobStore, records: impl IntoIterator<Item = &'a Record>) -> Result<Self> {
+        if records.into_iter().flat_map(recorded).next().is_some() { Self::read(store) } else { Ok(Self::default()) }
+    }
+
+    /// Whether the newest copy may hold only a part of a disk that is complete now.
+    pub(crate) fn have_finished(&self, record: &Record) -> bool {
+        recorded(record).any(|writer| !self.0.contains(writer))
+    }
+
+    /// The first writers for a copy that is about to be made.
+    pub(crate) fn first_of(store: &JobStore, record: &Record, disks: &[Disk]) -> Result<Vec<Writer>> {
+        let new_disks: Vec<&Disk> = uncovered(record, disks).collect();
+        let mut writers = Self::read(store)?;
+        if new_disks.iter().any(|disk| writers.may_be_outdated_for(store, disk)) {
+            std::thread::sleep(REPORT_DELAY);
+            writers = Self::read(store)?;
+        }
+        let is_first = |writer: &Writer| {
+            new_disks.iter().any(|disk| disk.id.inode == writer.inode)
+                || recorded(record).any(|first| first.inode == writer.inode && [0, writer.since_ms].contains(&first.since_ms))
+        };
+        Ok(writers.0.into_iter().filter(|writer| is_first(writer) && is_younger(writer, MAX_FILL_TIME_MS)).collect())
+    }
+
+    fn may_be_outdated_for(&self, store: &JobStore, disk: &Disk) -> bool {
+        match self.0.iter().find(|writer| writer.inode == disk.id.inode) {
+            Some(writer) => is_younger(writer, MIN_GUEST_AGE_MS),
+            None => {
+                store.absolute(&disk.path).metadata().is_ok_and(|about| about.ctime().abs_diff(now_ms() / 1000) <= REPORT_DELAY.as_secs())
+            }
+        }
+    }
+}
