@@ -37,18 +37,22 @@ pub(super) struct Scheduled {
     pub(super) terms: Terms,
 }
 
-/// What a snapshot records for its retention. Those of earlier releases have neither field.
+/// What a snapshot records for its retention. Those of earlier releases have none of this.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Terms {
     pub(super) policy: Option<Policy>,
     /// The file of which it was taken.
     pub(super) image: Option<FileId>,
+    /// It was taken out of turn, and displaces no regular snapshot.
+    pub(super) is_extra: bool,
 }
 
 #[derive(Default, serde::Serialize, serde::Deserialize)]
 struct TermsJson {
     keep: Option<String>,
     image: Option<FileId>,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    extra: bool,
 }
 
 impl Terms {
@@ -59,11 +63,12 @@ impl Terms {
             other => other.with_context(|| format!("cannot read {}", escaped(file)))?,
         };
         let json: TermsJson = serde_json::from_slice(&value[..length]).unwrap_or_default();
-        Ok(Self { policy: json.keep.and_then(|text| text.parse().ok()), image: json.image })
+        Ok(Self { policy: json.keep.and_then(|text| text.parse().ok()), image: json.image, is_extra: json.extra })
     }
 
     pub(super) fn write(self, file: &File) -> std::io::Result<()> {
-        let value = serde_json::to_vec(&TermsJson { keep: self.policy.map(|policy| policy.to_string()), image: self.image })?;
+        let value =
+            serde_json::to_vec(&TermsJson { keep: self.policy.map(|policy| policy.to_string()), image: self.image, extra: self.is_extra })?;
         Ok(rustix::fs::fsetxattr(file, TERMS, &value, XattrFlags::empty())?)
     }
 }

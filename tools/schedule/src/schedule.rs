@@ -252,7 +252,9 @@ impl Schedule<'_> {
         let last_sequence = inventory.histories.values().flatten().map(|stamp| stamp.sequence).max().unwrap_or(0);
         let stamp = Stamp { sequence: last_sequence.saturating_add(1), time };
         for batch in due {
-            let terms: Vec<_> = batch.iter().map(|image| Terms { policy: retention, image: inventory.ids.get(image).copied() }).collect();
+            let is_extra = self.is_forced && batch.iter().any(|image| !self.policy.is_due(&inventory.histories[image], now));
+            let terms: Vec<_> =
+                batch.iter().map(|image| Terms { policy: retention, image: inventory.ids.get(image).copied(), is_extra }).collect();
             match self.create_batch(batch, &terms, stamp) {
                 Ok(snapshots) => {
                     snapshots.iter().for_each(|snapshot| recorder.add(Outcome::Created, snapshot));
@@ -345,8 +347,10 @@ impl Schedule<'_> {
 
 fn kept(inventory: &Inventory, retention: Option<Policy>) -> BTreeSet<Stamp> {
     let histories = inventory.histories.values();
+    let regular = |image: &PathBuf| inventory.terms_of(image).filter(|(_, terms)| !terms.is_extra).map(|(stamp, _)| *stamp).collect();
+    let regular_histories: Vec<BTreeSet<Stamp>> = inventory.histories.keys().map(regular).collect();
     match retention {
-        Some(policy) => policy.kept(histories),
+        Some(policy) => policy.kept(histories.chain(&regular_histories)),
         None => histories.flatten().copied().collect(),
     }
 }

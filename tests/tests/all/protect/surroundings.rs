@@ -90,11 +90,13 @@ fn a_disk_that_was_still_being_filled_is_copied_again() -> Result {
     wait_until("the writer is reported", PATIENCE, || lab.ok("disks VOLUME").is_ok_and(|disks| disks.out.contains("host-b")))?;
     protect_with_backups(&lab, "--snapshots daily=2 --run")?;
     lab.ok(RUN)?;
+    let first_snapshot = newest_snapshot(&lab)?;
     scribble(&on_other_host, 0, 4096, 2)?;
     drop(import);
     wait_until("the copies are outdated", PATIENCE, || lab.states().is_ok_and(|states| states == ["100 unprotected"]))?;
     lab.ok(RUN)?;
     ensure!(backup_count(&lab)? == 2);
+    ensure!(first_snapshot.exists(), "the writer may have been a guest that was stopped for a rollback");
     lab.ok("backup restore SHARE images/100 --into VOLUME/test")?;
     compare(&disk, &lab.path("test/images/100/disk.raw"))?;
     compare(&disk, &newest_snapshot(&lab)?)?;
