@@ -9,6 +9,7 @@
 
 pub mod change;
 mod due;
+mod filling;
 mod pace;
 pub mod policy;
 mod presence;
@@ -18,4 +19,3 @@ pub mod service;
 mod stall;
 mod survey;
 pub mod worker;
-mod writers;

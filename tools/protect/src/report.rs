@@ -135,7 +135,7 @@ impl VmReport {
         self.notes.dedup();
         files.missing.iter().for_each(|missing| self.add_reason(State::Unprotected, missing.clone()));
         if self.state == State::Protected && !awaited.is_empty() {
-            self.add_reason(State::Pending, format!("its disks are new or have changed, and await the next {}", awaited.join(" and ")));
+            self.add_reason(State::Pending, format!("its disks are new or have changed, so a {} is due", awaited.join(" and ")));
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Reads what the report and the service decide by: the policies, the VMs, and the records of their jobs. It blocks while the LUN does.
 
+use super::filling::Writers;
 use super::policy::{Policies, Scope};
-use super::writers::Writers;
 use anyhow::Result;
 use luna_client::concurrent;
 use luna_client::failure::one_line;
@@ -87,7 +87,7 @@ impl<'a> Survey<'a> {
 
     /// Whether the newest copy of a job must be repeated, even if it is recent and has all disks.
     pub(crate) fn is_outdated(&self, record: &Record) -> bool {
-        self.writers.have_finished(record) || self.store.has_lost_dependency(record)
+        self.writers.have_finished(self.store, record) || self.store.has_lost_dependency(record)
     }
 
     fn is_covered(&self, directory: &Path) -> bool {

@@ -3,10 +3,10 @@
 //! Invariant: a worker decides under the lock of its job. Any number of hosts may therefore start one for the same job.
 
 use super::due::{self, Need};
+use super::filling::{Writers, has_advanced};
 use super::policy::{Policies, Policy, ReplicationPolicy, Scope, schedule};
 use super::report::OTHER_VOLUME;
 use super::stall;
-use super::writers::Writers;
 use anyhow::{Context, Result, ensure};
 use jiff::tz::TimeZone;
 use luna_backup::repository::{NotMounted, Repository};
@@ -121,7 +121,8 @@ impl Worker<'_> {
         record.interval_seconds = interval_seconds(self.policy, kind);
         let need = due::need(self.policy, record, &self.store.disks(&self.files()?), now_ms(), &TimeZone::system());
         let must_yield = must_yield_space(self.store, record);
-        let is_outdated = Writers::for_records(self.store, [&*record])?.have_finished(record) || self.store.has_lost_dependency(record);
+        let is_outdated =
+            Writers::for_records(self.store, [&*record])?.have_finished(self.store, record) || self.store.has_lost_dependency(record);
         if urgency != Urgency::Now && !must_yield && !is_outdated && need != Some(Need::Run) {
             if kind != JobKind::Backup || need.is_none() && urgency == Urgency::Routine {
                 return Ok(false);
@@ -147,9 +148,9 @@ impl Worker<'_> {
         // The service saves the configurations too, but only the record of a job shows a failure in the report.
         let saves_configuration = kind == JobKind::Backup || self.policy.backup.is_none();
         let unsaved = if saves_configuration { luna_guests::save_configurations(&[self.directory.to_owned()]) } else { Vec::new() };
-        let first_writers = Writers::first_of(self.store, record, &self.store.disks(&self.files()?))?;
-        let was_partial = record.newest.iter().flat_map(|newest| &newest.first_writers).any(|writer| !first_writers.contains(writer));
-        let mut coverage = Coverage { first_writers, ..self.copy_frozen(kind, was_partial)? };
+        let filling = Writers::filling(self.store, record, &self.store.disks(&self.files()?))?;
+        let was_partial = has_advanced(record, &filling);
+        let mut coverage = Coverage { filling, ..self.copy_frozen(kind, was_partial)? };
         coverage.notes.extend(unsaved.iter().map(one_line));
         coverage.notes.iter().for_each(progress::warn);
         record.succeed(coverage, now_ms());

@@ -7,6 +7,7 @@ use std::fs::{self, File};
 use std::path::PathBuf;
 use std::time::Duration;
 
+const PATIENCE: Duration = Duration::from_secs(60);
 const RUN: &str = "protect VOLUME --run";
 /// Makes a file a disk image whatever its name, and one whose writers the daemon reports.
 const LARGE_BYTES: u64 = 16 << 20;
@@ -26,6 +27,10 @@ fn newest_snapshot(lab: &Lab) -> Result<PathBuf> {
     paths.filter(|path| text(path).contains("/disk.raw@")).max().context("no snapshot")
 }
 
+fn await_no_writer(lab: &Lab) -> Result {
+    Ok(wait_until("no writer is reported", PATIENCE, || lab.ok("disks VOLUME").is_ok_and(|disks| !disks.out.contains("host-")))?)
+}
+
 #[test]
 fn a_host_without_the_share_causes_no_further_backups() -> Result {
     let lab = Lab::new("protect-no-share", 1)?;
@@ -43,6 +48,7 @@ fn a_disk_that_is_named_like_a_snapshot_does_not_stay_pending() -> Result {
     let lab = Lab::new("protect-at-sign", 1)?;
     lab.new_vm(100)?;
     scribble(&lab.path("images/100/disk.raw@undeleted"), LARGE_BYTES, 4096, 1)?;
+    await_no_writer(&lab)?;
     protect_with_backups(&lab, "--run")?;
     lab.expect_states(&["100 protected"])?;
     lab.finish()
@@ -81,7 +87,6 @@ fn the_report_names_the_snapshots_that_never_expire() -> Result {
 
 #[test]
 fn a_disk_that_was_still_being_filled_is_copied_again() -> Result {
-    const PATIENCE: Duration = Duration::from_secs(60);
     let lab = Lab::new("protect-filling", 2)?;
     let disk = lab.new_vm(100)?;
     let on_other_host = lab.cluster.path(1, "images/100/disk.raw");
@@ -99,6 +104,21 @@ fn a_disk_that_was_still_being_filled_is_copied_again() -> Result {
     ensure!(first_snapshot.exists(), "the writer may have been a guest that was stopped for a rollback");
     lab.ok("backup restore SHARE images/100 --into VOLUME/test")?;
     compare(&disk, &lab.path("test/images/100/disk.raw"))?;
+    compare(&disk, &newest_snapshot(&lab)?)?;
+    lab.finish()
+}
+
+#[test]
+fn a_disk_that_is_filled_after_its_first_copy_is_copied_again() -> Result {
+    let lab = Lab::new("protect-filled-later", 1)?;
+    let disk = lab.new_vm(100)?;
+    protect_with_backups(&lab, "--snapshots daily=2 --run")?;
+    scribble(&disk, 0, LARGE_BYTES, 1)?;
+    await_no_writer(&lab)?;
+    lab.expect_states(&["100 unprotected"])?;
+    lab.ok(RUN)?;
+    lab.ok(RUN)?;
+    ensure!(backup_count(&lab)? == 2);
     compare(&disk, &newest_snapshot(&lab)?)?;
     lab.finish()
 }

@@ -5,5 +5,5 @@
 mod record;
 mod store;
 
-pub use record::{Coverage, Disk, Job, JobKind, Record, Trouble, Writer};
+pub use record::{Coverage, Disk, Filling, Job, JobKind, Record, Trouble, Writer};
 pub use store::{JobStore, StoreLock, short_hash};

@@ -77,6 +77,16 @@ pub struct Writer {
     pub since_ms: u64,
 }
 
+/// The disks that a clone, a restore or an import may not have filled yet.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Filling {
+    /// The paths of those that hold hardly any data.
+    pub empty_disks: Vec<String>,
+    /// Those that have a new disk open.
+    pub first_writers: Vec<Writer>,
+}
+
 /// The newest copy that a job has made.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -91,8 +101,8 @@ pub struct Coverage {
     pub missing: Vec<String>,
     /// What the administrator should know, although the copy can be restored.
     pub notes: Vec<String>,
-    /// Those that may still have been filling a new disk.
-    pub first_writers: Vec<Writer>,
+    /// Which disks may have been incomplete.
+    pub filling: Filling,
 }
 
 /// The state of a job.

@@ -1,11 +1,12 @@
 //! Notices when a new disk was copied while a clone, a restore or an import was still filling it.
 //!
 //! Such a writer cannot be told from a guest. So the first writer of every disk is recorded, and the copy is outdated once it has closed the disk.
+//! The writer may also come after the copy. So the copy of a nearly empty disk is outdated once that has data, and the disk counts as new again.
 
 use super::due::uncovered;
 use anyhow::Result;
 use luna_client::daemon;
-use luna_client::jobs::{Disk, JobStore, Record, Writer};
+use luna_client::jobs::{Disk, Filling, JobStore, Record, Writer};
 use luna_client::local_time::now_ms;
 use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt;
@@ -17,13 +18,28 @@ const REPORT_DELAY: Duration = Duration::from_secs(3);
 const MIN_GUEST_AGE_MS: u64 = 60_000;
 /// An older writer is not recorded, so that shutting down a long-running guest causes no further copies.
 const MAX_FILL_TIME_MS: u64 = 86_400_000;
+/// A disk with less data counts as empty. The daemons report the writers of all files that are at least this large.
+const MIN_FILLED_BYTES: u64 = 16 << 20;
 
 /// The writers on all hosts.
 #[derive(Default)]
 pub(crate) struct Writers(BTreeSet<Writer>);
 
 fn recorded(record: &Record) -> impl Iterator<Item = &Writer> {
-    record.newest.iter().flat_map(|newest| &newest.first_writers)
+    record.newest.iter().flat_map(|newest| &newest.filling.first_writers)
+}
+
+fn recorded_empty(record: &Record) -> impl Iterator<Item = &String> {
+    record.newest.iter().flat_map(|newest| &newest.filling.empty_disks)
+}
+
+fn has_data(store: &JobStore, path: &str) -> bool {
+    store.absolute(path).metadata().is_ok_and(|about| about.blocks() * 512 >= MIN_FILLED_BYTES)
+}
+
+/// Whether a disk that may be incomplete in the newest copy is no longer among those of `now`.
+pub(crate) fn has_advanced(record: &Record, now: &Filling) -> bool {
+    recorded(record).any(|writer| !now.first_writers.contains(writer)) || recorded_empty(record).any(|path| !now.empty_disks.contains(path))
 }
 
 fn is_younger(writer: &Writer, age_ms: u64) -> bool {
@@ -44,13 +60,15 @@ impl Writers {
     }
 
     /// Whether the newest copy may hold only a part of a disk that is complete now.
-    pub(crate) fn have_finished(&self, record: &Record) -> bool {
-        recorded(record).any(|writer| !self.0.contains(writer))
+    pub(crate) fn have_finished(&self, store: &JobStore, record: &Record) -> bool {
+        recorded(record).any(|writer| !self.0.contains(writer)) || recorded_empty(record).any(|path| has_data(store, path))
     }
 
-    /// The first writers for a copy that is about to be made.
-    pub(crate) fn first_of(store: &JobStore, record: &Record, disks: &[Disk]) -> Result<Vec<Writer>> {
-        let new_disks: Vec<&Disk> = uncovered(record, disks).collect();
+    /// What to record for a copy that is about to be made.
+    pub(crate) fn filling(store: &JobStore, record: &Record, disks: &[Disk]) -> Result<Filling> {
+        let (filled, empty): (Vec<&Disk>, Vec<&Disk>) = disks.iter().partition(|disk| has_data(store, &disk.path));
+        let just_filled = filled.into_iter().filter(|disk| recorded_empty(record).any(|path| *path == disk.path));
+        let new_disks: Vec<&Disk> = uncovered(record, disks).chain(just_filled).collect();
         let mut writers = Self::read(store)?;
         if new_disks.iter().any(|disk| writers.may_be_outdated_for(store, disk)) {
             std::thread::sleep(REPORT_DELAY);
@@ -60,15 +78,19 @@ impl Writers {
             new_disks.iter().any(|disk| disk.id.inode == writer.inode)
                 || recorded(record).any(|first| first.inode == writer.inode && [0, writer.since_ms].contains(&first.since_ms))
         };
-        Ok(writers.0.into_iter().filter(|writer| is_first(writer) && is_younger(writer, MAX_FILL_TIME_MS)).collect())
+        Ok(Filling {
+            empty_disks: empty.iter().map(|disk| disk.path.clone()).collect(),
+            first_writers: writers.0.into_iter().filter(|writer| is_first(writer) && is_younger(writer, MAX_FILL_TIME_MS)).collect(),
+        })
     }
 
     fn may_be_outdated_for(&self, store: &JobStore, disk: &Disk) -> bool {
         match self.0.iter().find(|writer| writer.inode == disk.id.inode) {
             Some(writer) => is_younger(writer, MIN_GUEST_AGE_MS),
-            None => {
-                store.absolute(&disk.path).metadata().is_ok_and(|about| about.ctime().abs_diff(now_ms() / 1000) <= REPORT_DELAY.as_secs())
-            }
+            None => store
+                .absolute(&disk.path)
+                .metadata()
+                .is_ok_and(|about| about.len() >= MIN_FILLED_BYTES && about.ctime().abs_diff(now_ms() / 1000) <= REPORT_DELAY.as_secs()),
         }
     }
 }
