@@ -8,7 +8,7 @@ use anyhow::{Context, Result, bail, ensure};
 use luna_backup::repository::Repository;
 use luna_client::escape::escaped;
 use luna_client::failure::one_line;
-use luna_client::jobs::{Job, JobKind, JobStore};
+use luna_client::jobs::{Job, JobKind, JobStore, Record};
 use luna_client::progress::Progress;
 use luna_client::snapshots::attribute::volume_of;
 use luna_client::{paste, progress};
@@ -90,6 +90,9 @@ impl Settings {
                 let parsed = targets.iter().map(|target| Target::parse(target)).collect::<Result<Vec<_>>>()?;
                 let same_path = Path::new(&parsed.first().context("no target is specified")?.directory).strip_prefix(&store.root);
                 let directory = same_path.map_or_else(|_| DEFAULT_REPLICA_PARENT.to_owned(), |path| path.to_string_lossy().into_owned());
+                if replication.is_none() {
+                    require_no_vms_in(&store.absolute(&directory))?;
+                }
                 let new = ReplicationPolicy {
                     directory,
                     named_from: tree.to_owned(),
@@ -114,6 +117,18 @@ impl Settings {
     }
 }
 
+/// Replica directories are named after their VMs, and are deleted with `rm -r`, so none may ever be the directory of a VM.
+fn require_no_vms_in(replica_parent: &Path) -> Result<()> {
+    let is_candidate = |directory: &Path| directory.parent() == Some(replica_parent) && !directory.join("set.json").exists();
+    let has_vms = luna_client::images::vm::search(replica_parent, &is_candidate).keys().any(|directory| is_candidate(directory));
+    ensure!(
+        !has_vms,
+        "{} holds VMs, so it cannot hold replica directories; give --replicate a directory of its own",
+        escaped(replica_parent)
+    );
+    Ok(())
+}
+
 /// Changes the policies under their lock, and forgets the jobs that end because of that.
 fn update(store: &JobStore, directory: &Path, change: impl FnOnce(&mut Policies, String) -> Result<()>) -> Result<()> {
     let relative = store.relative(directory);
@@ -123,24 +138,34 @@ fn update(store: &JobStore, directory: &Path, change: impl FnOnce(&mut Policies,
     let mut after = before.clone();
     change(&mut after, relative)?;
     after.write(store)?;
-    for job in store.records()?.into_iter().map(|record| record.job).filter(|job| after.owner_of(job).is_none()) {
-        let Some(policy) = before.owner_of(&job) else { continue };
+    for record in store.records()?.iter().filter(|record| after.owner_of(&record.job).is_none()) {
+        let job = &record.job;
+        let Some(policy) = before.owner_of(job) else { continue };
         // A worker that is still running forgets its job itself.
         if let Some(_lock) = store.try_lock(&job.key())? {
-            store.forget(&job)?;
+            store.forget(job)?;
         }
         let new_replica = if let Scope::Covered(new) = after.scope(&job.source) { new.own_replica(&job.source) } else { None };
         if job.kind == JobKind::Replication && policy.own_replica(&job.source) != new_replica {
-            advise_on_replica(store, policy, &job.source);
+            advise_on_replica(store, policy, record);
         }
     }
     Ok(())
 }
 
-fn advise_on_replica(store: &JobStore, policy: &Policy, vm: &str) {
-    if let Some(replica) = policy.own_replica(vm).map(|replica| store.absolute(&replica)).filter(|replica| replica.exists()) {
+fn advise_on_replica(store: &JobStore, policy: &Policy, record: &Record) {
+    let vm = &record.job.source;
+    // The directory of a job that has never succeeded may be that of another VM with the same name.
+    if let Some(replica) = policy
+        .own_replica(vm)
+        .filter(|_| record.newest.is_some())
+        .map(|replica| store.absolute(&replica))
+        .filter(|replica| replica.exists())
+    {
         progress::notice(format!(
-            "{vm} is no longer replicated; unless you still need its recovery points, run at both sites: rm -r {}",
+            "{vm} is no longer replicated, but a failover would still restore it; unless you need its recovery points, delete {} at the \
+             other site, and run here: rm -r {}",
+            escaped(&record.job.target),
             paste::path(&replica)
         ));
     }
@@ -235,7 +260,7 @@ pub fn forget(store: &JobStore, directory: &Path, now_ms: i64) -> Result<usize> 
         count += 1;
         if has_ended {
             store.forget(job)?;
-            replicating.inspect(|policy| advise_on_replica(store, policy, &job.source));
+            replicating.inspect(|policy| advise_on_replica(store, policy, record));
             continue;
         }
         let mut record = store.record(job);

@@ -75,6 +75,7 @@ fn bad_policies_are_refused_and_only_those_of_root_count() -> Result {
         ("VOLUME/images --backup SHARE/typo", "not a directory"),
         ("VOLUME/images --every 1h", "add --replicate"),
         ("VOLUME/images --replicate /srv/replica", "--via"),
+        ("VOLUME/images --replicate VOLUME/images --via RECEIVER", "holds VMs"),
         ("VOLUME/images --run", "has no policy"),
     ] {
         lab.fails(&format!("protect {line}"), words)?;

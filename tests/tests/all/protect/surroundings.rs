@@ -122,3 +122,15 @@ fn a_disk_that_is_filled_after_its_first_copy_is_copied_again() -> Result {
     compare(&disk, &newest_snapshot(&lab)?)?;
     lab.finish()
 }
+
+#[test]
+fn deleting_the_replica_of_another_vm_is_never_advised() -> Result {
+    let lab = Lab::new("protect-advice", 1)?.with_second_site()?;
+    fs::create_dir_all(lab.path("other/100"))?;
+    fs::copy(lab.new_vm(100)?, lab.path("other/100/disk.raw"))?;
+    lab.ok("protect VOLUME/images --replicate REMOTE/replica --via RECEIVER --run")?;
+    lab.fails("protect VOLUME/other --replicate REMOTE/replica --via RECEIVER --run", "other images")?;
+    ensure!(!lab.ok("protect VOLUME/other --remove")?.err.contains("rm -r"));
+    ensure!(lab.ok("protect VOLUME/images --remove")?.err.contains(&lab.expand("delete REMOTE/replica/100 at the other site")));
+    lab.finish()
+}
