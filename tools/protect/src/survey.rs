@@ -71,7 +71,20 @@ impl<'a> Survey<'a> {
             }
         }
         survey.examine_disks_named_like_snapshots();
+        survey.update_replica_defects();
         Ok(survey)
+    }
+
+    /// A linked clone may have been sent just before its template.
+    fn update_replica_defects(&mut self) {
+        for (job, record) in &mut self.records {
+            if let Some(newest) = record.newest.as_mut().filter(|newest| !newest.replica_defects.is_empty())
+                && let Some(replica) = self.policies.owner_of(job).and_then(|policy| policy.own_replica(&job.source))
+                && let Ok(set) = Report::read(&self.store.absolute(&replica))
+            {
+                newest.replica_defects = set.defects();
+            }
+        }
     }
 
     /// The search takes `IMAGE@NAME` for a snapshot. If a job has found it to be a disk, the two would disagree forever.

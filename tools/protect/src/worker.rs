@@ -244,7 +244,7 @@ impl Worker<'_> {
         })?;
         coverage.time_ms = time_ms.get();
         let set = luna_replication::report::Report::read(&own_replica)?;
-        coverage.missing.extend(set.defects());
+        coverage.replica_defects = set.defects();
         coverage.missing.extend(set.concerns.has_writer_at_replica.then(|| "it is also running at the replica site".to_owned()));
         Ok(())
     }

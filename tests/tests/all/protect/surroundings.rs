@@ -134,3 +134,16 @@ fn deleting_the_replica_of_another_vm_is_never_advised() -> Result {
     ensure!(lab.ok("protect VOLUME/images --remove")?.err.contains(&lab.expand("delete REMOTE/replica/100 at the other site")));
     lab.finish()
 }
+
+#[test]
+fn a_linked_clone_is_protected_as_soon_as_its_template_has_arrived() -> Result {
+    let lab = Lab::new("protect-template", 1)?.with_second_site()?;
+    lab.new_vm(100)?;
+    fs::create_dir(lab.path("images/101"))?;
+    lab.qemu_img("create -f qcow2 -F raw -b ../100/disk.raw VOLUME/images/101/overlay.qcow2")?;
+    lab.ok("protect VOLUME/images --replicate REMOTE/replica --via RECEIVER")?;
+    lab.fails("protect VOLUME/images/101 --run", "in no set")?;
+    lab.ok("protect VOLUME/images/100 --run")?;
+    lab.expect_states(&["100 protected", "101 protected"])?;
+    lab.finish()
+}

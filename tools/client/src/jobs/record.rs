@@ -99,6 +99,8 @@ pub struct Coverage {
     pub dependencies: Vec<Disk>,
     /// A sentence for each thing that a restore would lack.
     pub missing: Vec<String>,
+    /// Likewise, as found by replication. Another set can end these by delivering a template.
+    pub replica_defects: Vec<String>,
     /// What the administrator should know, although the copy can be restored.
     pub notes: Vec<String>,
     /// Which disks may have been incomplete.
@@ -195,7 +197,7 @@ impl Record {
         }
         if let Some(newest) = &self.newest {
             troubles.extend(is_in_future(newest.time_ms, now_ms).then_some(Trouble::WrongClock(kind)));
-            troubles.extend(newest.missing.iter().map(|missing| Trouble::Incomplete(missing)));
+            troubles.extend(newest.missing.iter().chain(&newest.replica_defects).map(|missing| Trouble::Incomplete(missing)));
         }
         troubles.extend(self.departed.iter().map(|disk| Trouble::Departed(&disk.path)));
         troubles
