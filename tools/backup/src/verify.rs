@@ -6,8 +6,12 @@ use super::manifest::{Export, Manifest};
 use super::qemu_img;
 use super::set::{BackupSet, DAMAGED_SUFFIX};
 use anyhow::{Context, Result, anyhow, ensure};
+use luna_client::daemon;
 use luna_client::escape::escaped;
 use luna_client::failure::one_line;
+use luna_client::jobs::{JobKind, JobStore, Record};
+use luna_client::lun_check::require_lun;
+use luna_client::mounts::{self, Mount};
 use luna_client::progress::{self, Progress};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -32,6 +36,24 @@ pub fn verify(set: &BackupSet, backups: &[Manifest]) -> Result<Vec<Result<()>>> 
         None => with_new_marks.check(backup),
     };
     Ok(backups.iter().map(judge).collect())
+}
+
+/// Tells the job that has made this backup of its damage, if the volume is mounted here. Otherwise the hourly check of the service finds it.
+pub fn record_damage(backup: &Manifest, damage: &anyhow::Error) -> Result<()> {
+    let has_made_it = |record: &Record| {
+        record.job.kind == JobKind::Backup
+            && record.job.source == backup.source
+            && record.newest.as_ref().is_some_and(|newest| newest.time_ms == backup.time_ms)
+    };
+    let is_source = |mount: &Mount| mount.is_whole() && daemon::status(&mount.dir).is_ok_and(|status| status.volume.id == backup.volume);
+    let Some(mount) = mounts::all_members()?.into_iter().find(is_source) else { return Ok(()) };
+    let _lun = require_lun(&mount, None)?;
+    let store = JobStore { root: mount.dir };
+    let Some(Record { job, .. }) = store.records()?.into_iter().find(has_made_it) else { return Ok(()) };
+    let _lock = store.lock_job(&job)?;
+    let record = store.record(&job);
+    // Without an attempt, the service does not wait before it checks and repeats the backup.
+    if has_made_it(&record) { store.save(&Record { error: Some(one_line(damage)), attempt_ms: None, ..record }) } else { Ok(()) }
 }
 
 fn verify_export(set: &BackupSet, export: &Export, progress: &Progress) -> Result<()> {

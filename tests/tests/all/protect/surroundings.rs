@@ -147,3 +147,17 @@ fn a_linked_clone_is_protected_as_soon_as_its_template_has_arrived() -> Result {
     lab.expect_states(&["100 protected", "101 protected"])?;
     lab.finish()
 }
+
+#[test]
+fn a_backup_that_is_known_to_be_damaged_protects_nothing() -> Result {
+    let lab = Lab::new("protect-verify", 1)?;
+    lab.new_vm(100)?;
+    protect_with_backups(&lab, "--run")?;
+    let backups = lab.json("backup list SHARE")?;
+    scribble(backups[0]["files"][0]["export"].as_str().context("no export")?.as_ref(), 100_000, 8, 1)?;
+    lab.fails("backup verify SHARE", "cannot be restored")?;
+    lab.expect_states(&["100 unprotected"])?;
+    lab.ok(RUN)?;
+    ensure!(backup_count(&lab)? == 2);
+    lab.finish()
+}

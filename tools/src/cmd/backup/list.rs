@@ -77,6 +77,12 @@ pub(super) fn run(sets: &[BackupSet], depth: Depth, is_json: bool) -> Result<()>
         if depth == Depth::Checksums && set.is_from_script {
             eprintln!("luna: the backups of {} have no checksums, so only their structure was checked", escaped(&set.source));
         }
+        if depth == Depth::Checksums
+            && let Some((newest, Err(damage))) = set.backups.last().zip(results.last())
+            && let Err(error) = luna_backup::verify::record_damage(newest, damage)
+        {
+            eprintln!("luna: 'luna status' does not know of this damage yet: {}", one_line(&error));
+        }
         rows.extend(set.backups.iter().zip(&results).map(|(backup, result)| Row::new(set, backup, result)));
     }
     if is_json {
