@@ -161,3 +161,11 @@ fn a_backup_that_is_known_to_be_damaged_protects_nothing() -> Result {
     ensure!(backup_count(&lab)? == 2);
     lab.finish()
 }
+
+#[test]
+fn a_volume_whose_replication_sets_cannot_be_listed_is_not_ok() -> Result {
+    let lab = Lab::new("protect-register", 1)?;
+    fs::write(lab.path(".luna-replication"), "not a directory")?;
+    ensure!(lab.json("status VOLUME")?["problems"][0]["kind"] == "replication-unreadable");
+    lab.finish()
+}

@@ -33,6 +33,12 @@ pub fn find(replication: &Replication) -> Vec<Problem> {
             last.why = format!("{} (and likewise for {further} more)", last.why);
         }
     }
+    problems.extend(replication.unknown.iter().filter(|_| replication.has_listing_failed).map(|cause| Problem {
+        kind: Kind::ReplicationUnreadable,
+        health: Health::Degraded,
+        why: format!("cannot read the replication state of this volume: {}", escaped(cause)),
+        action: "correct the cause; until then, no replication set is monitored".to_owned(),
+    }));
     problems
 }
 

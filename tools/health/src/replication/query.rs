@@ -136,7 +136,7 @@ fn parse(output: &limited::Output, mount_dir: &Path) -> Result<Replication> {
     for message in messages(output) {
         match message {
             Message::HasJobs | Message::Protection(_) => {}
-            Message::Failed(error) => return Ok(Replication::unknown(error)),
+            Message::Failed(error) => return Ok(Replication { has_listing_failed: true, ..Replication::unknown(error) }),
             Message::Directories(directories) => sets = Some(unread_sets(&directories, mount_dir)),
             Message::Set { index, report } => {
                 let set = sets.as_mut().and_then(|sets| sets.get_mut(index)).context("the reader has reported an unlisted set")?;

@@ -192,6 +192,9 @@ pub struct Replication {
     pub sets: Vec<Set>,
     /// Why sets are missing or unknown. `None` if all were read.
     pub unknown: Option<String>,
+    /// The volume has answered, but with an error instead of the list of sets.
+    #[serde(skip)]
+    pub has_listing_failed: bool,
 }
 
 impl Replication {
@@ -200,7 +203,7 @@ impl Replication {
         sets.sort_by_cached_key(|set| {
             (!set.needs_attention(), set.health().is_some(), Reverse(set.unprotected_seconds()), set.name.clone())
         });
-        Self { sets, unknown }
+        Self { sets, unknown, has_listing_failed: false }
     }
 
     /// A volume whose sets cannot even be listed.
