@@ -128,7 +128,7 @@ fn problem(problem: &Problem) -> Markup {
             dd { strong { (escaped(&problem.why)) } }
             dt { "What to do" }
             dd {
-                @if problem.kind == Kind::Missing { p { "Its VMs have stopped, and can start on another host. " a href="events" { "Show the failure" } } }
+                @if problem.kind == Kind::Missing { p { "Its VMs have lost their disks. Make sure that they are stopped there, then start them on another host. " a href="events" { "Show the failure" } } }
                 (escaped(&problem.action))
                 small { "Troubleshooting guide: " (problem.kind.section()) }
             }
