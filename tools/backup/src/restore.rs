@@ -11,8 +11,8 @@ use super::{qemu_img, verify};
 use anyhow::{Context, Result, bail, ensure};
 use luna_client::escape::{escaped, lossy_path};
 use luna_client::failure::one_line;
-use luna_client::images::references;
 use luna_client::images::vm::{Role, resolve_reference};
+use luna_client::images::{data_files, references};
 use luna_client::local_time::{from_unix_ms, parse_local};
 use luna_client::progress;
 use luna_client::snapshots::names::dir_of;
@@ -128,7 +128,11 @@ fn warn_of_other_references(restored: &[RestoredFile]) {
     for RestoredFile { path, .. } in restored {
         for name in references(path, path).unwrap_or_default() {
             if restored.iter().all(|other| other.path != resolve_reference(path, &name)) {
-                let advice = "check that file, or change the name with 'qemu-img rebase -u'";
+                let advice = if data_files(path).is_ok_and(|written| written.contains(&name)) {
+                    "a VM would write to that file, so change that path in the header before you start it"
+                } else {
+                    "check that file, or change the name with 'qemu-img rebase -u'"
+                };
                 progress::warn(format!("{} refers to {}, which is not one of the restored files; {advice}", escaped(path), escaped(&name)));
             }
         }

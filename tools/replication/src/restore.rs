@@ -18,7 +18,7 @@ use anyhow::{Context, Result, bail, ensure};
 use luna_client::escape::{escaped, lossy_optional_path, lossy_path};
 use luna_client::failure::one_line;
 use luna_client::images::vm::{FileId, resolve_reference};
-use luna_client::images::{Policy, references};
+use luna_client::images::{Policy, data_files, references};
 use luna_client::progress;
 use luna_client::snapshots::names::dir_of;
 use luna_client::snapshots::new_file::{self, NewFile, NewKind, make_durable};
@@ -204,6 +204,10 @@ fn complete(options: &RestoreOptions, layout: Layout<'_>, set: &Path, point: &Po
             Err(error) => defects.push(format!("cannot restore {path}: {}", one_line(&error))),
         }
     }
+    if let Layout::Flat(directory) | Layout::Tree(directory) = layout {
+        let directory = directory.canonicalize()?;
+        defects.extend(images.iter().flat_map(|restored| writes_outside(&directory, &restored.image)));
+    }
     let advice = if is_flat { " (with --all, test copies keep their directories)" } else { "" };
     let mut pending: Vec<PathBuf> = images.iter().map(|restored| restored.image.clone()).collect();
     let mut seen: HashSet<PathBuf> = pending.iter().cloned().collect();
@@ -223,6 +227,14 @@ fn complete(options: &RestoreOptions, layout: Layout<'_>, set: &Path, point: &Po
         }
     }
     Ok(Restored { point: RecoveryPoint::of(point), images, defects, departed: point.manifest.gaps.departed.clone() })
+}
+
+/// A sentence for each existing data file of a test copy that is not a test copy itself, because the header has its absolute path.
+fn writes_outside(test_directory: &Path, image: &Path) -> Vec<String> {
+    let files = data_files(image).unwrap_or_default().into_iter().filter_map(|name| dir_of(image).join(name).canonicalize().ok());
+    let describe =
+        |file| format!("do not start {}: it would write to {}; change that path in its header first", escaped(image), escaped(file));
+    files.filter(|file| !file.starts_with(test_directory)).map(describe).collect()
 }
 
 /// Creates a file from the set that has it. That set does not fail over, and no existing file is replaced.

@@ -49,6 +49,14 @@ fn another_file_at_the_path_of_a_template_does_not_count(sites: &Sites) -> Resul
     expect_exit(&clone.try_restore(B, &[])?, FAILED, "another file at that path")
 }
 
+fn a_test_copy_that_would_write_to_the_original_is_an_error(sites: &Sites) -> Result {
+    let set = Set::new(sites, "103", &[])?;
+    let data_file = format!("data_file={}", text(set.image(A, "data.raw")));
+    tool("qemu-img", &["create", "-f", "qcow2", "-o", &data_file, &text(set.image(A, "vm.qcow2")), "1M"])?;
+    luna(&set.send_args(A, &receiver(""), &[]))?.ok("luna send")?;
+    expect_exit(&set.try_restore(A, &["--into", &text(set.path(A, "test"))])?, FAILED, "it would write to")
+}
+
 fn the_files_are_those_at_the_instant_of_the_snapshots(sites: &Sites) -> Result {
     let names = ["gone.conf", "vm.raw", "vm-100-fleece-0.raw", "vm-100-state-pre.raw"];
     let set = Set::new(sites, "100", &names.map(|name| (name, BLOCK)))?;
@@ -90,6 +98,7 @@ fn status_and_restore_judge_the_whole_vm() -> Result {
     let sites = Sites::new("whole-vms", 1)?;
     sites.run(linked_clones_are_restored_with_their_template)?;
     sites.run(another_file_at_the_path_of_a_template_does_not_count)?;
+    sites.run(a_test_copy_that_would_write_to_the_original_is_an_error)?;
     sites.run(the_files_are_those_at_the_instant_of_the_snapshots)?;
     sites.run(a_vm_must_not_run_at_the_site_that_has_handed_over)?;
     sites.finish()

@@ -16,4 +16,4 @@ pub mod vm;
 pub use backing::backing_file;
 pub use entry::{Auxiliary, Entry, IMAGE_EXTENSIONS, Kind};
 pub use policy::{Listing, Policy};
-pub use references::references;
+pub use references::{data_files, references};

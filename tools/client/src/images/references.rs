@@ -18,6 +18,15 @@ const EXTENSION_DATA_FILE: u32 = u32::from_be_bytes(*b"DATA");
 ///
 /// An image that is named as raw has none, because its first bytes belong to the guest.
 pub fn references(image: &Path, content: &Path) -> Result<Vec<PathBuf>> {
+    names_in_header(image, content, true)
+}
+
+/// Those of the [`references`] to which a guest writes: its external data file, or its extents.
+pub fn data_files(image: &Path) -> Result<Vec<PathBuf>> {
+    names_in_header(image, image, false)
+}
+
+fn names_in_header(image: &Path, content: &Path, includes_backing: bool) -> Result<Vec<PathBuf>> {
     let has_extension = |wanted: &str| image.extension().is_some_and(|extension| extension.eq_ignore_ascii_case(wanted));
     if has_extension("raw") || image.as_os_str().as_bytes().ends_with(b"-flat.vmdk") {
         return Ok(Vec::new());
@@ -29,8 +38,8 @@ pub fn references(image: &Path, content: &Path) -> Result<Vec<PathBuf>> {
             return Ok(Vec::new());
         }
         let head = Chunk::read(&file, 0, length)?;
-        let mut names = vmdk_descriptor(head.bytes()).map_or_else(Vec::new, vmdk_files);
-        names.extend(backing_name(&file)?);
+        let mut names = vmdk_descriptor(head.bytes()).map_or_else(Vec::new, |descriptor| vmdk_files(descriptor, includes_backing));
+        names.extend(backing_name(&file)?.filter(|_| includes_backing));
         names.extend(qcow2_data_file(head.bytes()));
         Ok(names)
     };
@@ -62,9 +71,12 @@ fn vmdk_descriptor(head: &[u8]) -> Option<Descriptor<'_>> {
     text.starts_with(b"# Disk DescriptorFile").then_some(Descriptor { text, is_embedded })
 }
 
-fn vmdk_files(descriptor: Descriptor<'_>) -> Vec<PathBuf> {
+fn vmdk_files(descriptor: Descriptor<'_>, includes_parent: bool) -> Vec<PathBuf> {
     let is_extent = |line: &[u8]| !descriptor.is_embedded && (line.starts_with(b"RW ") || line.starts_with(b"RDONLY "));
-    let lines = descriptor.text.split(|byte| *byte == b'\n').filter(|line| is_extent(line) || line.starts_with(b"parentFileNameHint"));
+    let lines = descriptor
+        .text
+        .split(|byte| *byte == b'\n')
+        .filter(|line| is_extent(line) || includes_parent && line.starts_with(b"parentFileNameHint"));
     let names = lines.filter_map(|line| line.split(|byte| *byte == b'"').nth(1)).filter(|name| !name.is_empty());
     names.map(|name| OsStr::from_bytes(name).into()).collect()
 }
