@@ -28,7 +28,12 @@ pub(crate) fn lacking_here(store: &Store, manifest: &Manifest) -> Vec<String> {
 
 /// For a recovery point that this site has received.
 pub(crate) fn at_this_site(store: &Store, manifest: &Manifest) -> Vec<String> {
-    describe(manifest, &lacking_here(store, manifest))
+    let mut defects = describe(manifest, &lacking_here(store, manifest));
+    // Where its set has been primary, the file is only an earlier state of the same image.
+    let is_new_here = |path: &str| holder_of(store, path, |set| !set.is_primary() && set.state.disks.is_empty()).is_some();
+    let taken = manifest.gaps.needs.iter().filter(|path| differs_here(store, manifest, path) && is_new_here(path));
+    defects.extend(taken.map(|path| format!("a disk needs {path}, but the replica site has another file at that path")));
+    defects
 }
 
 /// For the recovery point that this site has delivered last. The receiver's word counts, unless another set has delivered the file since.

@@ -244,6 +244,9 @@ fn restore_need(options: &RestoreOptions, layout: Layout<'_>, store: &Store, clo
             !fingerprint::differs_here(store, &clone.manifest, path),
             "this site has another file at that path; put the original there"
         );
+        if whole_mount(store).is_ok_and(|root| root.join(path).exists()) && neighbors::holder_of(store, path, |_| true).is_none() {
+            progress::warn(format!("{} was not replicated; make sure that it is an exact copy of the original", escaped(path)));
+        }
         return Ok(None);
     };
     let _lock = holder.store.lock_state()?;
@@ -261,7 +264,7 @@ fn restore_need(options: &RestoreOptions, layout: Layout<'_>, store: &Store, clo
     if image.symlink_metadata().is_ok() {
         ensure!(
             is_unchanged(&file, &image)?,
-            "it exists, but may have other content; restore {} with --replace",
+            "it exists, but may have other content; unless other VMs of this site build on it, restore {} with --replace",
             escaped(&holder.store.path)
         );
         return Ok(None);

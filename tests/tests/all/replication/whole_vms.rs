@@ -37,7 +37,7 @@ fn linked_clones_are_restored_with_their_template(sites: &Sites) -> Result {
 }
 
 fn another_file_at_the_path_of_a_template_does_not_count(sites: &Sites) -> Result {
-    let template = Set::new(sites, "9001", &[("base.raw", MIB)])?;
+    let mut template = Set::new(sites, "9001", &[("base.raw", MIB)])?;
     let clone = Set::new(sites, "102", &[])?;
     tool("qemu-img", &["create", "-f", "qcow2", "-F", "raw", "-b", "../9001/base.raw", &text(clone.image(A, "vm.qcow2"))])?;
     fs::create_dir_all(template.image_dir(B))?;
@@ -46,7 +46,10 @@ fn another_file_at_the_path_of_a_template_does_not_count(sites: &Sites) -> Resul
         luna(&clone.send_args(A, &receiver(""), &[]))?.ok("luna send")?;
         clone.expect_health(health)?;
     }
-    expect_exit(&clone.try_restore(B, &[])?, FAILED, "another file at that path")
+    let restore_all = ["restore", &text(clone.path(B, "replica/102")), "--all", "--into", &text(clone.path(B, "test-102"))];
+    expect_exit(&luna(&restore_all)?, FAILED, "another file at that path")?;
+    template.send(A)?;
+    clone.expect_health_at(B, "incomplete")
 }
 
 fn a_test_copy_that_would_write_to_the_original_is_an_error(sites: &Sites) -> Result {
