@@ -43,7 +43,7 @@ pub(super) struct Terms {
     pub(super) policy: Option<Policy>,
     /// The file of which it was taken.
     pub(super) image: Option<FileId>,
-    /// It was taken out of turn, and displaces no regular snapshot.
+    /// It was taken out of turn, and displaces no other snapshot.
     pub(super) is_extra: bool,
 }
 

@@ -349,10 +349,17 @@ fn kept(inventory: &Inventory, retention: Option<Policy>) -> BTreeSet<Stamp> {
     let histories = inventory.histories.values();
     let regular = |image: &PathBuf| inventory.terms_of(image).filter(|(_, terms)| !terms.is_extra).map(|(stamp, _)| *stamp).collect();
     let regular_histories: Vec<BTreeSet<Stamp>> = inventory.histories.keys().map(regular).collect();
-    match retention {
-        Some(policy) => policy.kept(histories.chain(&regular_histories)),
-        None => histories.flatten().copied().collect(),
+    let Some(policy) = retention else { return histories.flatten().copied().collect() };
+    let mut kept = policy.kept(histories.clone().chain(&regular_histories));
+    // An extra snapshot lasts as long as the regular one before it, which may be that of a disk that was still empty.
+    for (history, regular) in histories.zip(&regular_histories) {
+        for extra in history.difference(regular) {
+            if regular.range(..extra).next_back().is_some_and(|before| kept.contains(before)) {
+                kept.insert(*extra);
+            }
+        }
     }
+    kept
 }
 
 fn open_snapshot(path: &Path) -> std::io::Result<File> {

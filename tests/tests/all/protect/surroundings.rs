@@ -169,3 +169,24 @@ fn a_volume_whose_replication_sets_cannot_be_listed_is_not_ok() -> Result {
     ensure!(lab.json("status VOLUME")?["problems"][0]["kind"] == "replication-unreadable");
     lab.finish()
 }
+
+#[test]
+fn extra_snapshots_displace_no_other_and_expire_with_their_period() -> Result {
+    let lab = Lab::new("protect-extra", 1)?;
+    let disks = [lab.new_vm(100)?, lab.path("images/100/second.raw")];
+    fs::copy(&disks[0], &disks[1])?;
+    let snapshots_per_disk = || lab.path("images/100").read_dir().map(|entries| entries.count() / disks.len() - 1);
+    lab.ok("protect VOLUME/images --snapshots daily=2 --run")?;
+    for disk in &disks {
+        scribble(disk, 0, LARGE_BYTES, 1)?;
+        await_no_writer(&lab)?;
+        lab.ok(RUN)?;
+    }
+    ensure!(snapshots_per_disk()? == 3);
+    for day in [2, 4] {
+        lab.day.set(day);
+        lab.ok(RUN)?;
+    }
+    ensure!(snapshots_per_disk()? == 2);
+    lab.finish()
+}
