@@ -26,12 +26,17 @@ pub(crate) fn lacking_here(store: &Store, manifest: &Manifest) -> Vec<String> {
     manifest.gaps.needs.iter().filter(|path| !is_replicated(path) && !is_in_place(path)).cloned().collect()
 }
 
+/// Whether this site has everything for a recovery point, even if another file is in the way of its template.
+pub(crate) fn is_whole_here(store: &Store, manifest: &Manifest) -> bool {
+    describe(manifest, &lacking_here(store, manifest)).is_empty()
+}
+
 /// For a recovery point that this site has received.
 pub(crate) fn at_this_site(store: &Store, manifest: &Manifest) -> Vec<String> {
     let mut defects = describe(manifest, &lacking_here(store, manifest));
     // Where its set has been primary, the file is only an earlier state of the same image.
     let is_new_here = |path: &str| holder_of(store, path, |set| !set.is_primary() && set.state.disks.is_empty()).is_some();
-    let taken = manifest.gaps.needs.iter().filter(|path| differs_here(store, manifest, path) && is_new_here(path));
+    let taken = manifest.gaps.needs.iter().filter(|path| is_new_here(path) && differs_here(store, manifest, path));
     defects.extend(taken.map(|path| format!("a disk needs {path}, but the replica site has another file at that path")));
     defects
 }

@@ -22,7 +22,7 @@ fn last_copies<'a>(store: &Store, points: &'a [Point]) -> HashSet<&'a str> {
         Some(newest),
         last(&|_| true),
         last(&|point| point.manifest.disks().next().is_some()),
-        last(&|point| defects::at_this_site(store, &point.manifest).is_empty()),
+        last(&|point| defects::is_whole_here(store, &point.manifest)),
     ];
     let departed = newest.manifest.gaps.departed.iter().map(|path| last(&|point| point.manifest.image_at(path).is_some()));
     usable.into_iter().chain(departed).flatten().map(Point::name).collect()
