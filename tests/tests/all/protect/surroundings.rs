@@ -28,7 +28,7 @@ fn newest_snapshot(lab: &Lab) -> Result<PathBuf> {
 }
 
 fn await_no_writer(lab: &Lab) -> Result {
-    Ok(wait_until("no writer is reported", PATIENCE, || lab.ok("disks VOLUME").is_ok_and(|disks| !disks.out.contains("host-")))?)
+    wait_until("no writer is reported", PATIENCE, || lab.ok("disks VOLUME").is_ok_and(|disks| !disks.out.contains("host-")))
 }
 
 #[test]
