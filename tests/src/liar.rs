@@ -220,6 +220,15 @@ impl Shared {
                 state.undo.push((Instant::now(), at, state.bytes[at..at + BLOCK].to_vec(), host));
                 state.bytes[at..at + BLOCK].copy_from_slice(data);
             }
+            Lie::MirrorsLate if data.len() == SECTOR => {
+                // A host sees its own write immediately, even in a block whose newest version has not reached its controller.
+                let state = &mut *self.state();
+                let block_start = at / BLOCK * BLOCK;
+                for (_, _, old, _) in state.undo.iter_mut().filter(|(_, offset, _, writer)| *offset == block_start && *writer != host) {
+                    old[at - block_start..][..SECTOR].copy_from_slice(data);
+                }
+                state.bytes[at..at + SECTOR].copy_from_slice(data);
+            }
             Lie::TearsBlocks if is_block => {
                 let mut state = self.state();
                 state.count += 1;
