@@ -15,7 +15,8 @@ pub const MIN_FREE_PERCENT_TO_RESUME_REPLICATION: u64 = 5;
 pub const MIN_FREE_PERCENT_FOR_REPLICATION: u64 = 3;
 /// If metadata can use less of the volume than this, `luna status` warns, and background defragmentation leaves shared blocks alone.
 pub const MIN_FREE_PERCENT_FOR_METADATA: u64 = 1;
-/// The last 5% of a volume are the reserve for metadata. Guests must not use up that while retained images could make room.
+/// Slightly less than the reserve for metadata, which is 5% of each group, so that guests take little of that while retained images could
+/// make room.
 const UNDELETE_HEADROOM_PERCENT: u64 = 4;
 
 const _: () = assert!(MIN_FREE_PERCENT_FOR_BACKGROUND_DEFRAG >= MIN_FREE_PERCENT_FOR_REQUESTED_DEFRAG);

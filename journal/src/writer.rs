@@ -21,7 +21,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use zerocopy::FromZeros;
 
-/// Number of a batch. `append` returns it, `flush_to` waits for it. Each batch adds one, even across incarnations.
+/// Number of a batch. `append` returns it, `flush_to` waits for it. It increases with each batch, even across incarnations.
 pub type Sequence = u64;
 
 /// Distance in ring blocks that `reach` in the header is ahead of the newest record. The writer must write a header

@@ -5,8 +5,8 @@
 //! a sparse image writes many short extents with holes between them.
 //!
 //! The last close frees the unwritten blocks, both past the end of the file and inside it. Those inside look like blocks that were
-//! requested with fallocate(2), so the file remembers where its speculative ones begin. They are freed before any fallocate(2) on this
-//! host. Once another host could call it, they are forgotten and stay allocated.
+//! requested with fallocate(2), so the file remembers where its speculative ones begin. They are freed before fallocate(2) allocates
+//! blocks on this host. Once another host could call it, they are forgotten and stay allocated.
 //!
 //! A write into a hole of a large file allocates the whole chunk around it. A snapshot would keep the unwritten rest for nothing, and the image
 //! would allocate it again. So that rest is freed before each snapshot, as far as this host remembers it.

@@ -9,8 +9,8 @@
 //! - A snapshot never changes its extents.
 //! - An inode's birth generation increases whenever it inherits the content of a snapshot. While the generation stays the same, it inherits
 //!   no further blocks.
-//! - Every block of an origin is either still inherited by its child, or on the child's deadlist. So when an origin with one child is
-//!   deleted, that child can take over its blocks in a single step (`hand_over`).
+//! - Every block of an origin is either still inherited by its child, or on the child's deadlist, unless that child is being freed. So when
+//!   an origin with one child is deleted, that child can take over its blocks in a single step (`hand_over`).
 //! - Changed tree nodes are on the LUN before another version can reach them: it reads them under its own lock.
 
 use crate::error::{Fetch, FsError, Step};

@@ -5,7 +5,7 @@
 //! Invariants:
 //! - The space that a pass costs is in proportion to what the guest has changed. An idle linked clone is never unshared from its template.
 //! - It never waits for another host while it holds the lock of the image. It requests what it lacks, releases the image, and tries again.
-//! - Errors other than a lack of space become events.
+//! - An error during the pass becomes an event, unless it only means that the pass should not run now (`is_routine`).
 
 use super::{DefragStep, Defragmenter, UNREADABLE, WINDOW_BYTES};
 use crate::error::FsError;

@@ -4,7 +4,7 @@
 //! guests rarely have to wait for that.
 //!
 //! Invariants:
-//! - No operation fails for lack of space while a closed, retained image could provide it.
+//! - No operation except defragmentation fails for lack of space while a closed, retained image could provide it.
 //! - A request that is refused costs no image: it counts only the blocks that no live version needs. A write may also try uncertain ones.
 //! - One thread in the cluster frees at a time, and the others look for space again afterwards. Otherwise each waiting write would cost
 //!   an image.
