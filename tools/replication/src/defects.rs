@@ -14,15 +14,18 @@ pub(crate) fn describe(manifest: &Manifest, lacking: &[String]) -> Vec<String> {
         defects.push("the recovery point has no disk image".to_owned());
     }
     defects.extend_from_slice(&manifest.gaps.missing);
-    defects
-        .extend(lacking.iter().map(|path| format!("a disk needs the backing or data file {path}, which is in no set at the replica site")));
+    defects.extend(
+        lacking
+            .iter()
+            .map(|path| format!("a disk needs the backing or data file {path}, which is in no set at the replica site, or differs there")),
+    );
     defects
 }
 
 /// The needs that this site has neither in a set nor in their place.
 pub(crate) fn lacking_here(store: &Store, manifest: &Manifest) -> Vec<String> {
     let is_in_place = |path: &str| whole_mount(store).is_ok_and(|root| root.join(path).is_file()) && !differs_here(store, manifest, path);
-    let is_replicated = |path: &str| holder_of(store, path, |set| !set.is_primary()).is_some();
+    let is_replicated = |path: &str| holder_of(store, path, |set| !set.is_primary() && set.has_version_for(manifest, path)).is_some();
     manifest.gaps.needs.iter().filter(|path| !is_replicated(path) && !is_in_place(path)).cloned().collect()
 }
 
@@ -48,6 +51,7 @@ pub(crate) fn at_other_site(store: &Store, manifest: &Manifest, status: &Status)
         _ => set.is_primary() && status.lacking.is_none(),
     };
     let mut lacking = status.lacking.as_ref().unwrap_or(&manifest.gaps.needs).clone();
-    lacking.retain(|path| manifest.gaps.needs.contains(path) && holder_of(store, path, has_delivered).is_none());
+    let has_arrived = |path: &str| holder_of(store, path, |set| has_delivered(set) && set.has_version_for(manifest, path)).is_some();
+    lacking.retain(|path| manifest.gaps.needs.contains(path) && !has_arrived(path));
     describe(manifest, &lacking)
 }

@@ -1,6 +1,7 @@
 //! Finds the set that replicates a given file, such as the template of a linked clone.
 
 use super::catalog::{Catalog, complete_point, read_state};
+use super::fingerprint::differs_in;
 use super::recent::Recent;
 use super::register::{registered, whole_mount};
 use super::status::Status;
@@ -33,6 +34,11 @@ impl Neighbor {
 
     pub(crate) fn is_primary(&self) -> bool {
         self.state.role(&self.store.volume) == Role::Primary
+    }
+
+    /// Whether its newest recovery point, which a failover of all sets restores, has the version of a file that `clone` builds on.
+    pub(crate) fn has_version_for(&self, clone: &Manifest, path: &str) -> bool {
+        self.status.manifest.as_ref().is_some_and(|newest| !differs_in(&self.store, newest, clone, path))
     }
 }
 

@@ -239,7 +239,8 @@ fn writes_outside(test_directory: &Path, image: &Path) -> Vec<String> {
 
 /// Creates a file from the set that has it. That set does not fail over, and no existing file is replaced.
 fn restore_need(options: &RestoreOptions, layout: Layout<'_>, store: &Store, clone: &Point, path: &str) -> Result<Option<RestoredImage>> {
-    let Some(holder) = neighbors::holder_of(store, path, |set| !set.is_primary()) else {
+    let matching = neighbors::holder_of(store, path, |set| !set.is_primary() && set.has_version_for(&clone.manifest, path));
+    let Some(holder) = matching.or_else(|| neighbors::holder_of(store, path, |set| !set.is_primary())) else {
         ensure!(
             !fingerprint::differs_here(store, &clone.manifest, path),
             "this site has another file at that path; put the original there"
@@ -252,13 +253,22 @@ fn restore_need(options: &RestoreOptions, layout: Layout<'_>, store: &Store, clo
     let _lock = holder.store.lock_state()?;
     let mut points = Catalog::default().points(&holder.store)?;
     points.retain(|point| point.is_complete && point.manifest.image_at(path).is_some());
+    points.retain(|point| !fingerprint::differs_in(&holder.store, &point.manifest, &clone.manifest, path));
     let point = match &options.at {
         // A template may have been sent only after its clone.
         Some(At::Time(time)) => list::not_later_than(&points, *time).pop().or(points.first()),
         Some(At::Name(_)) => points.iter().rfind(|point| point.time_ms <= clone.time_ms).or(points.first()),
         None => points.last(),
     };
-    let Some((point, entry)) = point.and_then(|point| Some((point, point.manifest.image_at(path)?))) else { return Ok(None) };
+    let Some((point, entry)) = point.and_then(|point| Some((point, point.manifest.image_at(path)?))) else {
+        let root = if let Layout::Tree(directory) = layout { directory.to_owned() } else { whole_mount(store)? };
+        ensure!(
+            fingerprint::of_file(&root.join(path)).as_ref() == fingerprint::expected(&clone.manifest, path),
+            "{} has only other versions of it; send that set again, or put the original at that path",
+            escaped(&holder.store.path)
+        );
+        return Ok(None);
+    };
     let file = point.open(&holder.store, &entry.name)?.context("its snapshot has been deleted or replaced")?;
     let image = destination(layout, store, entry)?;
     if image.symlink_metadata().is_ok() {

@@ -106,3 +106,29 @@ fn status_and_restore_judge_the_whole_vm() -> Result {
     sites.run(a_vm_must_not_run_at_the_site_that_has_handed_over)?;
     sites.finish()
 }
+
+#[test]
+fn a_clone_is_never_put_on_another_version_of_its_template() -> Result {
+    let sites = Sites::new("rebuilt-template", 1)?;
+    let mut template = Set::new(&sites, "9000", &[("base.raw", MIB)])?;
+    template.send(A)?;
+    template.remove(A, "base.raw")?;
+    template.create(A, "base.raw", MIB)?;
+    let original = fs::read(template.image(A, "base.raw"))?;
+    let clone = Set::new(&sites, "101", &[])?;
+    tool("qemu-img", &["create", "-f", "qcow2", "-F", "raw", "-b", "../9000/base.raw", &text(clone.image(A, "vm.qcow2"))])?;
+    luna(&clone.send_args(A, &receiver(""), &[]))?.ok("luna send")?;
+    let restore_all = ["restore", &text(clone.path(B, "replica")), "--all", "--into", &text(clone.path(B, "test"))];
+    expect_exit(&luna(&restore_all)?, FAILED, "only other versions")?;
+    clone.expect_health("incomplete")?;
+    template.send(A)?;
+    clone.expect_health("ok")?;
+
+    template.remove(A, "base.raw")?;
+    template.create(A, "base.raw", MIB)?;
+    template.send(A)?;
+    clone.expect_health("incomplete")?;
+    clone.try_restore(B, &[])?.ok("luna restore")?;
+    ensure!(fs::read(template.image(B, "base.raw"))? == original, "the clone has got a later version of its template");
+    sites.finish()
+}
