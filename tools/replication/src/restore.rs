@@ -208,25 +208,44 @@ fn complete(options: &RestoreOptions, layout: Layout<'_>, set: &Path, point: &Po
         let directory = directory.canonicalize()?;
         defects.extend(images.iter().flat_map(|restored| writes_outside(&directory, &restored.image)));
     }
-    let advice = if is_flat { " (with --all, test copies keep their directories)" } else { "" };
-    let mut pending: Vec<PathBuf> = images.iter().map(|restored| restored.image.clone()).collect();
-    let mut seen: HashSet<PathBuf> = pending.iter().cloned().collect();
-    let root = whole_mount(&store).unwrap_or_else(|_| store.mount.dir.clone());
-    while let Some(image) = pending.pop() {
-        let names = references(&image, &image).map_err(|error| defects.push(one_line(&error))).unwrap_or_default();
-        for file in names.iter().map(|name| resolve_reference(&image, name)).filter(|file| seen.insert(file.clone())) {
+    defects.extend(broken_references(layout, &store, point, &images));
+    Ok(Restored { point: RecoveryPoint::of(point), images, defects, departed: point.manifest.gaps.departed.clone() })
+}
+
+/// A sentence for each file that QEMU would open with the images of a recovery point, and that is missing or is not the original.
+fn broken_references(layout: Layout<'_>, store: &Store, point: &Point, images: &[RestoredImage]) -> Vec<String> {
+    let advice = if matches!(layout, Layout::Flat(_)) { " (with --all, test copies keep their directories)" } else { "" };
+    let root = whole_mount(store).unwrap_or_else(|_| store.mount.dir.clone());
+    let mut pending: Vec<_> = images.iter().zip(point.paths()).map(|(restored, path)| (restored.image.clone(), Some(path))).collect();
+    let mut seen: HashSet<PathBuf> = pending.iter().map(|(image, _)| image.clone()).collect();
+    let expected =
+        |path| fingerprint::expected(&point.manifest, path).cloned().or_else(|| fingerprint::of_snapshot(store, &point.manifest, path));
+    let mut defects = Vec::new();
+    while let Some((image, image_origin)) = pending.pop() {
+        for name in references(&image, &image).map_err(|error| defects.push(one_line(&error))).unwrap_or_default() {
+            let file = resolve_reference(&image, &name);
+            if !seen.insert(file.clone()) {
+                continue;
+            }
+            let origin = image_origin.and_then(|path| origin_of(point, path, &name));
+            let need = format!("{} needs the backing or data file {}", escaped(&image), escaped(&file));
             if !file.exists() {
-                defects.push(format!(
-                    "{} needs the backing or data file {}, which does not exist{advice}",
-                    escaped(&image),
-                    escaped(&file)
-                ));
+                defects.push(format!("{need}, which does not exist{advice}"));
+            } else if origin.and_then(expected).is_some_and(|expected| fingerprint::of_file(&file) != Some(expected)) {
+                defects.push(format!("{need}, which differs from the original or cannot be read"));
             } else if file.starts_with(&root) && file.is_file() {
-                pending.push(file);
+                pending.push((file, origin));
             }
         }
     }
-    Ok(Restored { point: RecoveryPoint::of(point), images, defects, departed: point.manifest.gaps.departed.clone() })
+    defects
+}
+
+/// The path on the sender's volume to which a name in the header of `image` led. An absolute name begins with an unknown mount point.
+fn origin_of<'a>(point: &'a Point, image: &str, name: &Path) -> Option<&'a str> {
+    let target = resolve_reference(Path::new(image), name);
+    let known = point.paths().chain(point.manifest.gaps.needs.iter().map(String::as_str));
+    known.filter(|path| target.ends_with(path)).max_by_key(|path| path.len())
 }
 
 /// A sentence for each existing data file of a test copy that is not a test copy itself, because the header has its absolute path.

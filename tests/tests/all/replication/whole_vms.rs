@@ -132,3 +132,27 @@ fn a_clone_is_never_put_on_another_version_of_its_template() -> Result {
     ensure!(fs::read(template.image(B, "base.raw"))? == original, "the clone has got a later version of its template");
     sites.finish()
 }
+
+#[test]
+fn a_test_copy_does_not_accept_another_file_at_an_absolute_backing_path() -> Result {
+    let sites = Sites::new("absolute-backing", 1)?;
+    let mut template = Set::new(&sites, "9000", &[("base.raw", MIB)])?;
+    template.send(A)?;
+    let clone = Set::new(&sites, "101", &[("own.raw", MIB)])?;
+    let bases = [text(template.image(A, "base.raw")), text(clone.image(A, "own.raw"))];
+    for (base, overlay) in bases.iter().zip(["first.qcow2", "second.qcow2"]) {
+        tool("qemu-img", &["create", "-f", "qcow2", "-F", "raw", "-b", base, &text(clone.image(A, overlay))])?;
+    }
+    luna(&clone.send_args(A, &receiver(""), &[]))?.ok("luna send")?;
+    let restore_flat = || clone.try_restore(B, &["--into", &text(clone.path(B, "flat"))]);
+    let restore_tree = || clone.try_restore(B, &["--all", "--into", &text(clone.path(B, "tree"))]);
+    restore_flat()?.ok("luna restore --into")?;
+    restore_tree()?.ok("luna restore --all --into")?;
+    for base in &bases {
+        fs::write(base, vec![7; MIB])?;
+        let reason = format!("{base}, which differs");
+        expect_exit(&restore_flat()?, FAILED, &reason)?;
+        expect_exit(&restore_tree()?, FAILED, &reason)?;
+    }
+    sites.finish()
+}
