@@ -149,8 +149,8 @@ impl Worker<'_> {
         let saves_configuration = kind == JobKind::Backup || self.policy.backup.is_none();
         let unsaved = if saves_configuration { luna_guests::save_configurations(&[self.directory.to_owned()]) } else { Vec::new() };
         let filling = Writers::filling(self.store, record, &self.store.disks(&self.files()?))?;
-        let was_partial = has_advanced(record, &filling);
-        let mut coverage = Coverage { filling, ..self.copy_frozen(kind, was_partial)? };
+        let is_forced = urgency == Urgency::Now || has_advanced(record, &filling);
+        let mut coverage = Coverage { filling, ..self.copy_frozen(kind, is_forced)? };
         coverage.notes.extend(unsaved.iter().map(one_line));
         coverage.notes.iter().for_each(progress::warn);
         record.succeed(coverage, now_ms());

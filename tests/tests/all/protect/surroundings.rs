@@ -190,3 +190,16 @@ fn extra_snapshots_displace_no_other_and_expire_with_their_period() -> Result {
     ensure!(snapshots_per_disk()? == 2);
     lab.finish()
 }
+
+#[test]
+fn now_takes_a_snapshot_of_an_overwritten_disk() -> Result {
+    let lab = Lab::new("protect-now", 1)?;
+    let disk = lab.new_vm(100)?;
+    lab.ok("protect VOLUME/images --snapshots daily=2 --run")?;
+    let first_snapshot = newest_snapshot(&lab)?;
+    scribble(&disk, 0, 4096, 1)?;
+    lab.ok("protect VOLUME --now")?;
+    compare(&disk, &newest_snapshot(&lab)?)?;
+    ensure!(first_snapshot.exists(), "the snapshot from before the overwrite was displaced");
+    lab.finish()
+}

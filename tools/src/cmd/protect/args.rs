@@ -53,7 +53,7 @@ pub struct StartArgs {
     /// Run the jobs that are due on this host, and wait for them
     #[arg(long, group = "action")]
     run: bool,
-    /// Like --run, but also make the backups and recovery points that are not due
+    /// Like --run, but also make the snapshots, backups and recovery points that are not due
     #[arg(long, group = "action")]
     now: bool,
 }
