@@ -8,6 +8,7 @@
 #![forbid(unsafe_code)]
 
 pub mod manifest;
+mod pending_marks;
 pub mod prune;
 mod qemu_img;
 pub mod repository;

@@ -1,10 +1,13 @@
 //! Deletes the expired backups of a set, and the exports that no backup needs.
 
 use super::manifest::{Manifest, sequence_of};
+use super::pending_marks;
 use super::retention::Retention;
 use super::set::{self, BackupSet, DAMAGED_SUFFIX, MANIFEST_SUFFIX};
 use anyhow::{Context, Result, bail};
 use luna_client::escape::escaped;
+use luna_client::failure::one_line;
+use luna_client::progress;
 use serde::Serialize;
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -32,7 +35,11 @@ pub struct Pruned {
 /// Prunes the set in this directory.
 pub fn prune(directory: &Path, options: PruneOptions) -> Result<Pruned> {
     let _lock = set::lock(directory)?;
-    let set = BackupSet::read(directory)?;
+    let mut set = BackupSet::read(directory)?;
+    match set.backups.last().map_or(Ok(Vec::new()), pending_marks::find) {
+        Ok(exports) => set.damaged.extend(exports),
+        Err(error) => progress::warn(format!("cannot look on the volume for known damage: {}", one_line(&error))),
+    }
     let days = options.keep_days.or(set.backups.last().map(|newest| newest.keep_days)).unwrap_or(u32::MAX);
     let pruned = apply(&set, Retention { days, keeps_departed_disks: !options.drops_departed_disks }, options.is_dry_run)?;
     // This comes last, because a full share has no room for it before.

@@ -5,6 +5,7 @@
 //! - A failed run leaves no file in the repository, and keeps the base of the next incremental backup.
 
 use super::manifest::{DAY_MS, Export, FORMAT, Manifest, Rights, SavedFile, sequence_of};
+use super::pending_marks;
 use super::prune::{self, Pruned};
 use super::repository::{Repository, label};
 use super::retention::Retention;
@@ -108,9 +109,13 @@ impl Backup<'_> {
         Ok(self.repository.set_directory(&volume_of(&self.store.root)?, &self.job().source))
     }
 
+    fn read_set(&self, directory: &Path) -> Result<BackupSet> {
+        pending_marks::read_set(directory, &self.working_directory())
+    }
+
     /// Checks that the backup of this time is still the newest one, and still whole.
     pub fn check_newest(&self, time_ms: i64) -> Result<()> {
-        let set = BackupSet::read(&self.set_directory()?)?;
+        let set = self.read_set(&self.set_directory()?)?;
         set.check(set.backups.last().filter(|newest| newest.time_ms == time_ms).context("the last backup has been deleted")?)
     }
 
@@ -153,7 +158,7 @@ impl Backup<'_> {
             .and_then(|()| set::sync_directory(&self.repository.path))
             .with_context(|| format!("cannot create {}", escaped(&directory)))?;
         let _lock = set::lock(&directory)?;
-        let set = BackupSet::read(&directory)?;
+        let set = self.read_set(&directory)?;
         let manifest = self.new_manifest(&set)?;
         let name = manifest.name.clone();
         let working_directory = self.working_directory();
@@ -164,7 +169,7 @@ impl Backup<'_> {
         let mut finished = saved?;
         finished.warnings.extend(released.err().as_ref().map(one_line));
         let retention = Retention { days: finished.manifest.keep_days, keeps_departed_disks: true };
-        match BackupSet::read(&directory).and_then(|set| prune::apply(&set, retention, false)) {
+        match self.read_set(&directory).and_then(|set| prune::apply(&set, retention, false)) {
             Ok(pruned) => {
                 finished.pruned.deleted.extend(pruned.deleted);
                 finished.pruned.freed_bytes += pruned.freed_bytes;

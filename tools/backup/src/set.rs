@@ -29,6 +29,8 @@ pub struct BackupSet {
     /// The script of earlier releases has made it. Such a set is never changed.
     pub is_from_script: bool,
     pub(crate) names: BTreeSet<String>,
+    /// The exports that have failed a verification.
+    pub(crate) damaged: BTreeSet<String>,
 }
 
 pub(crate) fn names_in(directory: &Path) -> Result<BTreeSet<String>> {
@@ -68,6 +70,7 @@ fn read_manifest(directory: &Path, file: &str) -> Result<Manifest> {
 impl BackupSet {
     pub(crate) fn read(directory: &Path) -> Result<Self> {
         let mut set = Self { directory: directory.to_owned(), names: names_in(directory)?, ..Self::default() };
+        set.damaged = set.names.iter().filter_map(|name| name.strip_suffix(DAMAGED_SUFFIX)).map(String::from).collect();
         for file in set.names.iter().filter(|name| name.ends_with(MANIFEST_SUFFIX) && sequence_of(name).is_some()) {
             match read_manifest(directory, file) {
                 Ok(manifest) => set.backups.push(manifest),
@@ -101,7 +104,7 @@ impl BackupSet {
     }
 
     pub(crate) fn check_file(&self, file: &SavedFile) -> Result<()> {
-        if let Some(export) = file.chain.iter().find(|export| self.names.contains(&format!("{}{DAMAGED_SUFFIX}", export.file))) {
+        if let Some(export) = file.chain.iter().find(|export| self.damaged.contains(&export.file)) {
             bail!("{} has failed its verification", escaped(self.directory.join(&export.file)));
         }
         let top = self.top_of(file);

@@ -3,15 +3,13 @@
 //! A damaged export gets a mark. The next backup then starts a new chain, and the retention no longer counts the backups that need it.
 
 use super::manifest::{Export, Manifest};
+use super::pending_marks;
 use super::qemu_img;
 use super::set::{BackupSet, DAMAGED_SUFFIX};
 use anyhow::{Context, Result, anyhow, ensure};
-use luna_client::daemon;
 use luna_client::escape::escaped;
 use luna_client::failure::one_line;
-use luna_client::jobs::{JobKind, JobStore, Record};
-use luna_client::lun_check::require_lun;
-use luna_client::mounts::{self, Mount};
+use luna_client::jobs::Record;
 use luna_client::progress::{self, Progress};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -21,14 +19,21 @@ pub fn verify(set: &BackupSet, backups: &[Manifest]) -> Result<Vec<Result<()>>> 
     let exports: BTreeSet<&Export> = backups.iter().flat_map(Manifest::exports).collect();
     let progress = Progress::begin("verifying", exports.iter().fold(0, |sum, export| export.bytes.saturating_add(sum)));
     let mut damage = BTreeMap::new();
+    let mut unmarked = Vec::new();
     for export in exports {
         let result = verify_export(set, export, &progress);
         let mark = set.directory.join(format!("{}{DAMAGED_SUFFIX}", export.file));
         if !set.is_from_script && result.is_err() != mark.exists() {
             let changed = if result.is_err() { File::create_new(&mark).map(drop) } else { fs::remove_file(&mark) };
+            unmarked.extend((result.is_err() && changed.is_err()).then_some(export.file.as_str()));
             changed.unwrap_or_else(|error| progress::warn(format!("cannot update {}: {error}", escaped(&mark))));
         }
         damage.extend(result.err().map(|error| (export, one_line(&error))));
+    }
+    if let Some(backup) = backups.last().filter(|_| !unmarked.is_empty())
+        && let Err(error) = pending_marks::add(backup, &unmarked)
+    {
+        progress::warn(format!("cannot record the damage: {}; start a new chain with 'luna backup run --full'", one_line(&error)));
     }
     let with_new_marks = BackupSet::read(&set.directory)?;
     let judge = |backup: &Manifest| match backup.exports().find_map(|export| damage.get(export)) {
@@ -40,20 +45,15 @@ pub fn verify(set: &BackupSet, backups: &[Manifest]) -> Result<Vec<Result<()>>> 
 
 /// Tells the job that has made this backup of its damage, if the volume is mounted here. Otherwise the hourly check of the service finds it.
 pub fn record_damage(backup: &Manifest, damage: &anyhow::Error) -> Result<()> {
-    let has_made_it = |record: &Record| {
-        record.job.kind == JobKind::Backup
-            && record.job.source == backup.source
-            && record.newest.as_ref().is_some_and(|newest| newest.time_ms == backup.time_ms)
-    };
-    let is_source = |mount: &Mount| mount.is_whole() && daemon::status(&mount.dir).is_ok_and(|status| status.volume.id == backup.volume);
-    let Some(mount) = mounts::all_members()?.into_iter().find(is_source) else { return Ok(()) };
-    let _lun = require_lun(&mount, None)?;
-    let store = JobStore { root: mount.dir };
-    let Some(Record { job, .. }) = store.records()?.into_iter().find(has_made_it) else { return Ok(()) };
-    let _lock = store.lock_job(&job)?;
-    let record = store.record(&job);
-    // Without an attempt, the service does not wait before it checks and repeats the backup.
-    if has_made_it(&record) { store.save(&Record { error: Some(one_line(damage)), attempt_ms: None, ..record }) } else { Ok(()) }
+    let has_made_it = |record: &Record| record.newest.as_ref().is_some_and(|newest| newest.time_ms == backup.time_ms);
+    let recorded = pending_marks::with_jobs(backup, |store, records| {
+        let Some(Record { job, .. }) = records.into_iter().find(has_made_it) else { return Ok(()) };
+        let _lock = store.lock_job(&job)?;
+        let record = store.record(&job);
+        // Without an attempt, the service does not wait before it checks and repeats the backup.
+        if has_made_it(&record) { store.save(&Record { error: Some(one_line(damage)), attempt_ms: None, ..record }) } else { Ok(()) }
+    });
+    recorded.map(drop)
 }
 
 fn verify_export(set: &BackupSet, export: &Export, progress: &Progress) -> Result<()> {

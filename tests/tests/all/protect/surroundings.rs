@@ -203,3 +203,24 @@ fn now_takes_a_snapshot_of_an_overwritten_disk() -> Result {
     ensure!(first_snapshot.exists(), "the snapshot from before the overwrite was displaced");
     lab.finish()
 }
+
+#[test]
+fn damage_is_remembered_if_the_share_cannot_be_written() -> Result {
+    let lab = Lab::new("protect-read-only", 1)?;
+    let remount = |mode: &str| luna_tests::tool("mount", &["-o", &format!("remount,{mode}"), &text(lab.share.path())]);
+    lab.new_vm(100)?;
+    protect_with_backups(&lab, "--run")?;
+    lab.day.set(1);
+    lab.ok("backup run VOLUME/images --to SHARE --full")?;
+    let backups = lab.json("backup list SHARE")?;
+    scribble(backups[1]["files"][0]["export"].as_str().context("no export")?.as_ref(), 100_000, 8, 1)?;
+    remount("ro")?;
+    lab.fails("backup verify SHARE", "cannot be restored")?;
+    lab.fails(RUN, "unprotected")?;
+    remount("rw")?;
+    lab.ok("backup prune SHARE --keep 1")?;
+    ensure!(backup_count(&lab)? == 2, "the last intact backup was deleted");
+    lab.ok(RUN)?;
+    lab.ok("backup restore SHARE --into VOLUME/test")?;
+    lab.finish()
+}
