@@ -205,6 +205,7 @@ fn store_counts(store: &JobStore, directory: &Path, counts: luna_schedule::Polic
     let is_own = |job: &&Job| survey.policies.owner_of(job).is_some_and(|policy| store.absolute(&policy.directory) == directory);
     let jobs: Vec<_> =
         survey.records.keys().filter(is_own).filter(|job| job.kind == JobKind::Snapshot && !survey.is_removed(job)).collect();
+    luna_schedule::keep_backing_files_of(&survey.vms.keys().cloned().collect::<Vec<_>>());
     let progress = Progress::begin("updating", jobs.len() as u64);
     for job in jobs {
         let report = Schedule { shortens: true, ..schedule(counts) }.run_directory(&store.absolute(&job.source));

@@ -43,10 +43,9 @@ pub fn run_once(store: &JobStore, directory: &Path, urgency: Urgency) -> Result<
     save_configurations(&survey);
     release_removed(&survey)?;
     let mut queue = Queue::new(urgency);
-    queue.refill(
-        tasks(&survey, |_, record, is_due| is_due || urgency == Urgency::Now || record.job.kind == JobKind::Backup),
-        survey.policies.transfers,
-    );
+    let wanted = tasks(&survey, |_, record, is_due| is_due || urgency == Urgency::Now || record.job.kind == JobKind::Backup);
+    keep_backing_files(&wanted);
+    queue.refill(wanted, survey.policies.transfers);
     let total = queue.unfinished() as u64;
     let progress = Progress::begin("protecting", total);
     while queue.unfinished() > 0 {
@@ -147,7 +146,9 @@ impl Service {
                 && !self.pace.is_too_soon(record, now_ms, Instant::now())
                 && (is_own || needs_help())
         };
-        self.queue.refill(tasks(&survey, is_wanted), survey.policies.transfers);
+        let wanted = tasks(&survey, is_wanted);
+        keep_backing_files(&wanted);
+        self.queue.refill(wanted, survey.policies.transfers);
         let intervals = survey.policies.policies.iter().filter_map(|policy| interval_seconds(policy, JobKind::Replication));
         Ok(intervals.map(|seconds| Duration::from_secs(seconds) / 4).fold(MAX_SCAN_INTERVAL, Duration::min))
     }
@@ -181,6 +182,14 @@ fn tasks(survey: &Survey<'_>, is_wanted: impl Fn(&VmFiles, &Record, bool) -> boo
     }
     tasks.sort_by_key(|(rank, _)| *rank);
     tasks.into_iter().map(|(_, task)| task).collect()
+}
+
+/// A worker sees only its own VM, so it could prune a snapshot on which a VM later in the queue builds.
+fn keep_backing_files(tasks: &[Task]) {
+    if tasks.iter().any(|task| task.kind == JobKind::Snapshot) {
+        let directories: BTreeSet<PathBuf> = tasks.iter().map(|task| task.directory.clone()).collect();
+        luna_schedule::keep_backing_files_of(&Vec::from_iter(directories));
+    }
 }
 
 /// Stores the record of a new job, so that the job becomes late even if it never gets its turn.

@@ -1,7 +1,7 @@
 //! What a run has covered in one directory tree or group of images, and what their VMs need besides.
 
+use super::backing::keep_backing_file;
 use super::groups::{Group, Inventory};
-use super::mark::keep_backing_file;
 use jiff::Timestamp;
 use luna_client::escape::escaped;
 use luna_client::failure::one_line;

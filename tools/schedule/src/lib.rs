@@ -3,6 +3,7 @@
 //! Invariant: a schedule deletes only the snapshots that it has marked as its own.
 #![forbid(unsafe_code)]
 
+mod backing;
 mod findings;
 mod groups;
 mod lock;
@@ -12,7 +13,7 @@ mod report;
 mod retention;
 mod schedule;
 
-pub use mark::keep_backing_file;
+pub use backing::{keep_backing_file, keep_backing_files_of};
 pub use report::{Outcome, Report};
 pub use retention::Policy;
 pub use schedule::Schedule;

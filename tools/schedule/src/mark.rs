@@ -8,12 +8,9 @@ use super::retention::{Policy, Stamp};
 use anyhow::{Context, Result};
 use jiff::{Timestamp, civil::DateTime, tz::Offset};
 use luna_client::escape::escaped;
-use luna_client::file_flags::require_unprotected;
 use luna_client::images::vm::FileId;
-use luna_client::progress;
 use luna_client::snapshots::attribute::is_snapshot;
 use luna_client::snapshots::create::{TIME_FORMAT, time_as_name};
-use luna_client::snapshots::new_file::make_durable;
 use rustix::{fs::XattrFlags, io::Errno};
 use std::{
     ffi::{OsStr, OsString},
@@ -92,20 +89,12 @@ pub(super) fn is_marked(file: &Path) -> Result<bool> {
     }
 }
 
-/// If a backing file is a scheduled snapshot, takes it out of its schedule. Its expiry would destroy the disks that build on it.
-pub fn keep_backing_file(file: &Path) -> Result<()> {
-    // An immutable one can be neither changed nor deleted.
-    if !is_marked(file)? || require_unprotected(file).is_err() {
-        return Ok(());
-    }
-    let shown = escaped(file);
+/// Takes a snapshot out of its schedule. Returns `false` if another job was faster.
+pub(super) fn remove(file: &Path) -> Result<bool, Errno> {
     match rustix::fs::lremovexattr(file, MARK) {
-        // Another job was faster.
-        Err(Errno::NODATA) => return Ok(()),
-        other => other.with_context(|| format!("the backing file {shown} will expire, and cannot be taken out of its schedule"))?,
+        Err(Errno::NODATA) => Ok(false),
+        other => other.map(|()| true),
     }
-    progress::notice(format!("{shown} is a backing file, so it has left its schedule; it stays until you delete it with rm"));
-    make_durable(file)
 }
 
 /// `None` if the file does not belong to this schedule.

@@ -7,6 +7,7 @@
 //! - The snapshots record their retention, and a run keeps at least that unless it is told to shorten it.
 //! - A failure affects only its own group of images. The run continues with the others.
 
+use super::backing::{BackingFiles, keep_backing_file};
 use super::findings::Findings;
 use super::groups::{Group, Inventory, batches, is_gone, subdirectories};
 use super::lock::DirectoryLock;
@@ -73,6 +74,7 @@ impl Schedule<'_> {
                 Err(error) => recorder.fail(error),
             }
         }
+        let backing = BackingFiles::below(&roots);
         let mut jobs = Vec::new();
         if let Some(first) = images.first().cloned() {
             let mut findings = Findings::default();
@@ -80,7 +82,7 @@ impl Schedule<'_> {
             if count > MAX_IMAGES {
                 recorder
                     .fail(anyhow!("cannot snapshot {count} images atomically: the limit is {MAX_IMAGES}; specify their directory instead"));
-            } else if let Err(error) = self.run_group(&Group::Images(images), &mut findings, &mut recorder) {
+            } else if let Err(error) = self.run_group(&Group::Images(images), &backing, &mut findings, &mut recorder) {
                 recorder.fail(error);
             }
             // A path that was not found may be one of these images.
@@ -90,7 +92,7 @@ impl Schedule<'_> {
         for root in roots.iter().filter(|root| !root.ancestors().skip(1).any(|above| roots.contains(above) && is_reached(above, root))) {
             let mut findings = Findings::default();
             let errors_before = recorder.report.errors.len();
-            self.run_tree(root, &mut findings, &mut recorder);
+            self.run_tree(root, &backing, &mut findings, &mut recorder);
             findings.error = recorder.error_after(errors_before);
             jobs.push((root.clone(), findings));
         }
@@ -109,20 +111,20 @@ impl Schedule<'_> {
         let mut findings = Findings::default();
         let mut checked_mounts = BTreeMap::new();
         let group = resolve(dir, self.patience, &mut checked_mounts).map(Group::Directory);
-        if let Err(error) = group.and_then(|group| self.run_group(&group, &mut findings, &mut recorder)) {
+        if let Err(error) = group.and_then(|group| self.run_group(&group, &BackingFiles::default(), &mut findings, &mut recorder)) {
             recorder.fail(error);
         }
         conclude(recorder.report, vec![&mut findings])
     }
 
     /// Runs the schedule for a directory and for each one below it.
-    fn run_tree(&self, root: &Path, findings: &mut Findings, recorder: &mut Recorder<'_>) {
+    fn run_tree(&self, root: &Path, backing: &BackingFiles, findings: &mut Findings, recorder: &mut Recorder<'_>) {
         let mut is_complete = true;
         let mut pending = vec![root.to_owned()];
         while let Some(dir) = pending.pop() {
             let result = subdirectories(&dir).and_then(|below| {
                 pending.extend(below.into_iter().rev());
-                self.run_group(&Group::Directory(dir.clone()), findings, recorder)
+                self.run_group(&Group::Directory(dir.clone()), backing, findings, recorder)
             });
             // A VM may be destroyed during the run.
             if let Some(error) = result.err().filter(|_| !is_gone(&dir)) {
@@ -135,7 +137,7 @@ impl Schedule<'_> {
         }
     }
 
-    fn run_group(&self, group: &Group, findings: &mut Findings, recorder: &mut Recorder<'_>) -> Result<()> {
+    fn run_group(&self, group: &Group, backing: &BackingFiles, findings: &mut Findings, recorder: &mut Recorder<'_>) -> Result<()> {
         let mut inventory = group.inventory(self.name)?;
         let mut locks = Vec::new();
         let mut can_create = true;
@@ -161,7 +163,7 @@ impl Schedule<'_> {
         let is_creating = can_create && (self.is_dry_run || !locks.is_empty());
         let new = if is_creating { self.create_due(&mut inventory, retention, recorder) } else { None };
         findings.add(group, &inventory, self.is_dry_run);
-        self.prune(&inventory, retention, new, recorder)?;
+        self.prune(&inventory, backing, retention, new, recorder)?;
         if !self.is_dry_run {
             self.store_retention(&inventory, retention);
         }
@@ -286,7 +288,14 @@ impl Schedule<'_> {
     }
 
     /// `new`: the stamp of the snapshots that this run has created.
-    fn prune(&self, inventory: &Inventory, retention: Option<Policy>, new: Option<Stamp>, recorder: &mut Recorder<'_>) -> Result<()> {
+    fn prune(
+        &self,
+        inventory: &Inventory,
+        backing: &BackingFiles,
+        retention: Option<Policy>,
+        new: Option<Stamp>,
+        recorder: &mut Recorder<'_>,
+    ) -> Result<()> {
         let kept = kept(inventory, retention);
         let mut is_synced = self.is_dry_run;
         for (image, history) in &inventory.histories {
@@ -308,7 +317,7 @@ impl Schedule<'_> {
                     make_durable(image)?;
                     is_synced = true;
                 }
-                match self.delete(&snapshot) {
+                match self.delete(&snapshot, backing) {
                     Ok(outcome) => recorder.add(outcome, &snapshot),
                     Err(_) if is_gone(&snapshot) => {}
                     Err(error) => recorder.fail(error),
@@ -318,9 +327,15 @@ impl Schedule<'_> {
         Ok(())
     }
 
-    fn delete(&self, snapshot: &Path) -> Result<Outcome> {
+    fn delete(&self, snapshot: &Path, backing: &BackingFiles) -> Result<Outcome> {
         // It may have turned out to be a backing file since it was listed.
         if !mark::is_marked(snapshot)? || require_unprotected(snapshot).is_err() {
+            return Ok(Outcome::Held);
+        }
+        if backing.contains(snapshot)? {
+            if !self.is_dry_run {
+                keep_backing_file(snapshot)?;
+            }
             return Ok(Outcome::Held);
         }
         if !self.is_dry_run {

@@ -224,3 +224,55 @@ fn damage_is_remembered_if_the_share_cannot_be_written() -> Result {
     lab.ok("backup restore SHARE --into VOLUME/test")?;
     lab.finish()
 }
+
+/// Creates VM 101 on the newest snapshot of VM 100.
+fn overlay_on_snapshot(lab: &Lab) -> Result<PathBuf> {
+    fs::create_dir(lab.path("images/101"))?;
+    lab.qemu_img(&format!("create -f qcow2 -F raw -b {} VOLUME/images/101/overlay.qcow2", text(newest_snapshot(lab)?)))?;
+    Ok(lab.path("images/101/overlay.qcow2"))
+}
+
+#[test]
+fn a_schedule_looks_at_all_overlays_before_it_prunes() -> Result {
+    let lab = Lab::new("protect-later-overlay", 1)?;
+    let disk = lab.new_vm(100)?;
+    lab.ok("snapshot VOLUME/images --keep daily=1")?;
+    let overlay = overlay_on_snapshot(&lab)?;
+    lab.day.set(1);
+    lab.ok("snapshot VOLUME/images --keep daily=1")?;
+    compare(&disk, &overlay)?;
+    lab.finish()
+}
+
+#[test]
+fn a_policy_looks_at_all_overlays_before_it_prunes() -> Result {
+    let lab = Lab::new("protect-new-overlay", 1)?;
+    let disk = lab.new_vm(100)?;
+    lab.ok("protect VOLUME/images --snapshots daily=2 --run")?;
+    for line in ["protect VOLUME/images --snapshots daily=1", RUN] {
+        let overlay = overlay_on_snapshot(&lab)?;
+        lab.day.update(|day| day + 1);
+        lab.ok(line)?;
+        compare(&disk, &overlay)?;
+        fs::remove_dir_all(lab.path("images/101"))?;
+    }
+    lab.finish()
+}
+
+#[test]
+fn a_backing_file_that_was_immutable_does_not_expire() -> Result {
+    let lab = Lab::new("protect-held-backing", 1)?;
+    let disk = lab.new_vm(100)?;
+    lab.ok("snapshot VOLUME/images/100 --keep daily=1")?;
+    let snapshot = text(newest_snapshot(&lab)?);
+    luna_tests::tool("chattr", &["+i", &snapshot])?;
+    let overlay = overlay_on_snapshot(&lab)?;
+    lab.ok("snapshot VOLUME/images/101 --keep daily=1")?;
+    luna_tests::tool("chattr", &["-i", &snapshot])?;
+    for day in [1, 2] {
+        lab.day.set(day);
+        lab.ok("snapshot VOLUME/images/100 --keep daily=1")?;
+        compare(&disk, &overlay)?;
+    }
+    lab.finish()
+}
