@@ -16,7 +16,7 @@ use jiff::Timestamp;
 use luna_client::escape::escaped;
 use luna_client::failure::one_line;
 use luna_client::images::vm::{Role, VmFile, VmFiles};
-use luna_client::jobs::{Coverage, Disk, Job, JobKind, JobStore};
+use luna_client::jobs::{Coverage, Disk, Filling, Job, JobKind, JobStore, Record};
 use luna_client::local_time::now_ms;
 use luna_client::snapshots::attribute::volume_of;
 use luna_client::{paste, progress};
@@ -126,15 +126,16 @@ impl Backup<'_> {
     }
 
     /// Like [`Self::run`], but takes the lock of the job and records the result. `interval_seconds` changes when the next one is expected.
-    pub fn run_recorded(&self, interval_seconds: Option<u64>) -> Result<Finished> {
+    /// A policy shares the record, so `filling` must tell which disks may be incomplete.
+    pub fn run_recorded(&self, interval_seconds: Option<u64>, filling: impl FnOnce(&Record) -> Result<Filling>) -> Result<Finished> {
         let job = self.job();
         let _lock = self.store.lock_job(&job)?;
         let mut record = self.store.record(&job);
         record.interval_seconds = interval_seconds.or(record.interval_seconds).or(Some(DEFAULT_INTERVAL_SECONDS));
-        let result = self.run();
-        match &result {
-            Ok(finished) => record.succeed(finished.coverage(), now_ms()),
-            Err(error) => record.fail(one_line(error), now_ms()),
+        let result = filling(&record)
+            .and_then(|filling| self.run().inspect(|finished| record.succeed(Coverage { filling, ..finished.coverage() }, now_ms())));
+        if let Err(error) = &result {
+            record.fail(one_line(error), now_ms());
         }
         if let Err(error) = self.store.save(&record) {
             progress::warn(format!("{}; 'luna status' does not know of this run", one_line(&error)));

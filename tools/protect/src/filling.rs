@@ -6,10 +6,12 @@
 use super::due::uncovered;
 use anyhow::Result;
 use luna_client::daemon;
+use luna_client::images::vm::VmFiles;
 use luna_client::jobs::{Disk, Filling, JobStore, Record, Writer};
 use luna_client::local_time::now_ms;
 use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt;
+use std::path::PathBuf;
 use std::time::Duration;
 
 /// The daemons report their open disks every two seconds.
@@ -42,6 +44,16 @@ pub(crate) fn has_advanced(record: &Record, now: &Filling) -> bool {
     recorded(record).any(|writer| !now.first_writers.contains(writer)) || recorded_empty(record).any(|path| !now.empty_disks.contains(path))
 }
 
+/// What to record for a copy of these images or directories that is about to be made.
+pub fn before_copy(store: &JobStore, record: &Record, paths: &[PathBuf]) -> Result<Filling> {
+    let disks = store.disks(&VmFiles::find(paths)?);
+    let mut filling = Writers::filling(store, record, &disks)?;
+    // That may have waited for a report. A disk that has appeared meanwhile has an unknown writer, so it must count as new again.
+    let appeared = store.disks(&VmFiles::find(paths)?).into_iter().filter(|disk| !disks.contains(disk));
+    filling.empty_disks.extend(appeared.map(|disk| disk.path));
+    Ok(filling)
+}
+
 fn is_younger(writer: &Writer, age_ms: u64) -> bool {
     writer.since_ms == 0 || now_ms().abs_diff(writer.since_ms.cast_signed()) < age_ms
 }
@@ -64,8 +76,7 @@ impl Writers {
         recorded(record).any(|writer| !self.0.contains(writer)) || recorded_empty(record).any(|path| has_data(store, path))
     }
 
-    /// What to record for a copy that is about to be made.
-    pub(crate) fn filling(store: &JobStore, record: &Record, disks: &[Disk]) -> Result<Filling> {
+    fn filling(store: &JobStore, record: &Record, disks: &[Disk]) -> Result<Filling> {
         let (filled, empty): (Vec<&Disk>, Vec<&Disk>) = disks.iter().partition(|disk| has_data(store, &disk.path));
         let just_filled = filled.into_iter().filter(|disk| recorded_empty(record).any(|path| *path == disk.path));
         let new_disks: Vec<&Disk> = uncovered(record, disks).chain(just_filled).collect();

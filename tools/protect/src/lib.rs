@@ -9,7 +9,7 @@
 
 pub mod change;
 mod due;
-mod filling;
+pub mod filling;
 mod pace;
 pub mod policy;
 mod presence;

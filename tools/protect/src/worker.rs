@@ -3,7 +3,7 @@
 //! Invariant: a worker decides under the lock of its job. Any number of hosts may therefore start one for the same job.
 
 use super::due::{self, Need};
-use super::filling::{Writers, has_advanced};
+use super::filling::{self, Writers, has_advanced};
 use super::policy::{Policies, Policy, ReplicationPolicy, Scope, schedule};
 use super::report::OTHER_VOLUME;
 use super::stall;
@@ -148,9 +148,9 @@ impl Worker<'_> {
         // The service saves the configurations too, but only the record of a job shows a failure in the report.
         let saves_configuration = kind == JobKind::Backup || self.policy.backup.is_none();
         let unsaved = if saves_configuration { luna_guests::save_configurations(&[self.directory.to_owned()]) } else { Vec::new() };
-        let filling = Writers::filling(self.store, record, &self.store.disks(&self.files()?))?;
+        let filling = filling::before_copy(self.store, record, &[self.directory.to_owned()])?;
         let is_forced = urgency == Urgency::Now || has_advanced(record, &filling);
-        let mut coverage = Coverage { filling, ..self.copy_frozen(kind, is_forced)? };
+        let mut coverage = Coverage { filling, ..self.copy_frozen(record, is_forced)? };
         coverage.notes.extend(unsaved.iter().map(one_line));
         coverage.notes.iter().for_each(progress::warn);
         record.succeed(coverage, now_ms());
@@ -158,21 +158,21 @@ impl Worker<'_> {
     }
 
     /// A guest that cannot be frozen still gets its crash-consistent copy.
-    fn copy_frozen(&self, kind: JobKind, is_forced: bool) -> Result<Coverage> {
+    fn copy_frozen(&self, record: &Record, is_forced: bool) -> Result<Coverage> {
         if !self.policy.freeze {
-            return self.copy(kind, is_forced);
+            return self.copy(record, is_forced);
         }
         let notes = Rc::new(RefCell::new(Vec::new()));
         let directory = self.directory.to_owned();
         let shared_notes = Rc::clone(&notes);
         let freeze = move || Box::new(Freeze::begin(&directory, Rc::clone(&shared_notes))) as Box<dyn Any>;
-        let mut coverage = quiesce::with_freeze(Rc::new(freeze), || self.copy(kind, is_forced))?;
+        let mut coverage = quiesce::with_freeze(Rc::new(freeze), || self.copy(record, is_forced))?;
         coverage.notes.append(&mut notes.borrow_mut());
         Ok(coverage)
     }
 
     /// `is_forced`: take snapshots even if the current period has some.
-    fn copy(&self, kind: JobKind, is_forced: bool) -> Result<Coverage> {
+    fn copy(&self, record: &Record, is_forced: bool) -> Result<Coverage> {
         // A disk that appears after this is not claimed, and makes the job due again.
         let files = self.files()?;
         let backing_files = files.files.iter().filter(|file| file.role == Role::Dependency);
@@ -184,9 +184,9 @@ impl Worker<'_> {
             ..Coverage::default()
         };
         coverage.missing.extend(luna_guests::disks_elsewhere(self.directory));
-        match (kind, &self.policy.snapshots, &self.policy.replication) {
+        match (record.job.kind, &self.policy.snapshots, &self.policy.replication) {
             (JobKind::Snapshot, Some(keep), _) => {
-                self.take_snapshots(&Schedule { is_forced, ..schedule(keep.parse()?) }, &mut coverage)?;
+                self.take_snapshots(record, &Schedule { is_forced, ..schedule(keep.parse()?) }, &mut coverage)?;
                 let has_snapshots =
                     |path: &String| matches!(self.policies.scope(path), Scope::Covered(policy) if policy.snapshots.is_some());
                 let uncovered = files.files.iter().map(|file| self.store.relative(&file.path)).filter(|path| !has_snapshots(path));
@@ -199,8 +199,13 @@ impl Worker<'_> {
         Ok(coverage)
     }
 
-    fn take_snapshots(&self, schedule: &Schedule<'_>, coverage: &mut Coverage) -> Result<()> {
-        let report = schedule.run_directory(self.directory);
+    fn take_snapshots(&self, record: &Record, schedule: &Schedule<'_>, coverage: &mut Coverage) -> Result<()> {
+        let mut report = schedule.run_directory(self.directory);
+        // A run that has left no record may have caught a new disk half filled. A job that keeps failing must not pile up snapshots, though.
+        let was_not_due = report.errors.is_empty() && report.with(Outcome::Created).next().is_none();
+        if was_not_due && due::uncovered(record, &coverage.disks).next().is_some() {
+            report = Schedule { is_forced: true, ..*schedule }.run_directory(self.directory);
+        }
         if let Some(first) = report.with(Outcome::Orphaned).next().map(|path| self.store.relative(path)) {
             let count = report.with(Outcome::Orphaned).count();
             coverage.notes.push(format!("the snapshots of former disks ({count}), such as {first}, stay until you delete them with rm"));

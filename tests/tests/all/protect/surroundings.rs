@@ -276,3 +276,37 @@ fn a_backing_file_that_was_immutable_does_not_expire() -> Result {
     }
     lab.finish()
 }
+
+#[test]
+fn a_backup_by_hand_records_the_first_writer_too() -> Result {
+    let lab = Lab::new("protect-by-hand", 1)?;
+    let disk = lab.new_vm(100)?;
+    let import = File::options().write(true).open(&disk)?;
+    scribble(&disk, 0, LARGE_BYTES, 1)?;
+    wait_until("the writer is reported", PATIENCE, || lab.ok("disks VOLUME").is_ok_and(|disks| disks.out.contains("host-a")))?;
+    protect_with_backups(&lab, "--no-compress")?;
+    (0..2).try_for_each(|_| lab.ok("backup run VOLUME/images --to SHARE").map(drop))?;
+    scribble(&disk, 0, 4096, 2)?;
+    drop(import);
+    await_no_writer(&lab)?;
+    lab.ok(RUN)?;
+    lab.ok("backup restore SHARE --into VOLUME/test")?;
+    compare(&disk, &lab.path("test/images/100/disk.raw"))?;
+    lab.finish()
+}
+
+#[test]
+fn the_copies_of_a_run_that_left_no_record_are_not_trusted() -> Result {
+    let lab = Lab::new("protect-no-record", 1)?.with_second_site()?;
+    let disk = lab.new_vm(100)?;
+    lab.ok("protect VOLUME/images --snapshots daily=2 --replicate REMOTE/replica --via RECEIVER --run")?;
+    // This is what the workers leave if they are killed just after their copies.
+    let files = lab.path(".luna-protect").read_dir()?.flatten().map(|entry| text(entry.path()));
+    files.filter(|file| file.ends_with(".job")).try_for_each(fs::remove_file)?;
+    scribble(&disk, 0, 4096, 1)?;
+    lab.ok(RUN)?;
+    lab.ok("restore REMOTE/replica/100 --into REMOTE/test")?;
+    compare(&disk, lab.expand("REMOTE/test/disk.raw").as_ref())?;
+    compare(&disk, &newest_snapshot(&lab)?)?;
+    lab.finish()
+}

@@ -106,7 +106,8 @@ fn back_up(args: &RunArgs) -> Result<()> {
     let results = vms.into_iter().map(|paths| {
         let chain_files = if args.full { 1 } else { args.chain.into() };
         let backup = Backup { store: &store, paths, repository: &repository, keep_days: args.keep, chain_files, compresses: args.compress };
-        let result = backup.run_recorded(args.expect_every.map(|interval| interval.as_secs())).map(|finished| {
+        let filling = |record: &_| luna_protect::filling::before_copy(&store, record, &backup.paths);
+        let result = backup.run_recorded(args.expect_every.map(|interval| interval.as_secs()), filling).map(|finished| {
             finished.warnings.iter().for_each(progress::warn);
             let manifest = finished.manifest;
             BackedUp {
