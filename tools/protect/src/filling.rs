@@ -2,6 +2,9 @@
 //!
 //! Such a writer cannot be told from a guest. So the first writer of every disk is recorded, and the copy is outdated once it has closed the disk.
 //! The writer may also come after the copy. So the copy of a nearly empty disk is outdated once that has data, and the disk counts as new again.
+//!
+//! Reports travel only over the network. While a host is cut off, a writer that has vanished may or may not have closed its disk. The disk is
+//! then copied once, and is recorded with an *unseen* writer, which lasts until all hosts report again and the disk is closed.
 
 use super::due::uncovered;
 use anyhow::Result;
@@ -22,10 +25,16 @@ const MIN_GUEST_AGE_MS: u64 = 60_000;
 const MAX_FILL_TIME_MS: u64 = 86_400_000;
 /// A disk with less data counts as empty. The daemons report the writers of all files that are at least this large.
 const MIN_FILLED_BYTES: u64 = 16 << 20;
+/// The [`Writer::since_ms`] of an unseen writer.
+const UNSEEN_MS: u64 = u64::MAX;
 
 /// The writers on all hosts.
 #[derive(Default)]
-pub(crate) struct Writers(BTreeSet<Writer>);
+pub(crate) struct Writers {
+    reported: BTreeSet<Writer>,
+    /// A host may have further ones, because its reports do not arrive.
+    is_partial: bool,
+}
 
 fn recorded(record: &Record) -> impl Iterator<Item = &Writer> {
     record.newest.iter().flat_map(|newest| &newest.filling.first_writers)
@@ -60,10 +69,27 @@ fn is_younger(writer: &Writer, age_ms: u64) -> bool {
 
 impl Writers {
     fn read(store: &JobStore) -> Result<Self> {
-        let open = daemon::disks(&store.root)?.disks;
-        Ok(Self(
-            open.iter().filter(|disk| disk.writers > 0).map(|disk| Writer { inode: disk.inode, since_ms: disk.writing_since_ms }).collect(),
-        ))
+        let status = daemon::status(&store.root)?;
+        let mut members = status.members.iter().filter(|member| member.state.as_str() == "member");
+        let written = daemon::disks(&store.root)?.disks.into_iter().filter(|disk| disk.writers > 0);
+        Ok(Self {
+            reported: written.map(|disk| Writer { inode: disk.inode, since_ms: disk.writing_since_ms }).collect(),
+            is_partial: members.any(|member| member.silent || member.link.as_str() == "lun"),
+        })
+    }
+
+    fn of(&self, inode: u64) -> Option<&Writer> {
+        self.reported.iter().find(|writer| writer.inode == inode)
+    }
+
+    /// Whether a writer in the record calls for another copy.
+    fn has_lost(&self, record: &Record, first: &Writer) -> bool {
+        if first.since_ms != UNSEEN_MS {
+            return !self.reported.contains(first);
+        }
+        let began_after_copy =
+            |writer: &Writer| record.newest.as_ref().is_some_and(|newest| writer.since_ms.cast_signed() > newest.time_ms);
+        !self.is_partial && self.of(first.inode).is_none_or(began_after_copy)
     }
 
     /// For [`Self::have_finished`]. Asks the daemon only if one of these records depends on it.
@@ -73,7 +99,7 @@ impl Writers {
 
     /// Whether the newest copy may hold only a part of a disk that is complete now.
     pub(crate) fn have_finished(&self, store: &JobStore, record: &Record) -> bool {
-        recorded(record).any(|writer| !self.0.contains(writer)) || recorded_empty(record).any(|path| has_data(store, path))
+        recorded(record).any(|writer| self.has_lost(record, writer)) || recorded_empty(record).any(|path| has_data(store, path))
     }
 
     fn filling(store: &JobStore, record: &Record, disks: &[Disk]) -> Result<Filling> {
@@ -81,22 +107,39 @@ impl Writers {
         let just_filled = filled.into_iter().filter(|disk| recorded_empty(record).any(|path| *path == disk.path));
         let new_disks: Vec<&Disk> = uncovered(record, disks).chain(just_filled).collect();
         let mut writers = Self::read(store)?;
-        if new_disks.iter().any(|disk| writers.may_be_outdated_for(store, disk)) {
+        // The first report of a host that has just reconnected may be on its way too.
+        if new_disks.iter().any(|disk| writers.may_be_outdated_for(store, disk))
+            || recorded(record).any(|first| writers.has_lost(record, first))
+        {
             std::thread::sleep(REPORT_DELAY);
-            writers = Self::read(store)?;
+            let later = Self::read(store)?;
+            writers = Self { is_partial: writers.is_partial || later.is_partial, ..later };
         }
-        let is_first = |writer: &Writer| {
-            new_disks.iter().any(|disk| disk.id.inode == writer.inode)
-                || recorded(record).any(|first| first.inode == writer.inode && [0, writer.since_ms].contains(&first.since_ms))
-        };
-        Ok(Filling {
-            empty_disks: empty.iter().map(|disk| disk.path.clone()).collect(),
-            first_writers: writers.0.into_iter().filter(|writer| is_first(writer) && is_younger(writer, MAX_FILL_TIME_MS)).collect(),
-        })
+        let mut first_writers = Vec::new();
+        for disk in disks {
+            let inode = disk.id.inode;
+            let is_new = new_disks.contains(&disk);
+            let earlier: Vec<&Writer> = recorded(record).filter(|first| first.inode == inode).collect();
+            let unseen = Writer { inode, since_ms: UNSEEN_MS };
+            let is_unseen = match writers.of(inode) {
+                // If the real writer took its place, a host that is still cut off would lose that again, and repeat the copy.
+                Some(writer) => earlier.contains(&&unseen) && !writers.has_lost(record, &unseen) && is_younger(writer, MAX_FILL_TIME_MS),
+                None => writers.is_partial && (!earlier.is_empty() || is_new && !empty.contains(&disk)),
+            };
+            let is_first =
+                |writer: &&Writer| is_new || earlier.iter().any(|first| [0, UNSEEN_MS, writer.since_ms].contains(&first.since_ms));
+            if is_unseen {
+                first_writers.push(unseen);
+            } else {
+                let recent = writers.reported.iter().filter(|writer| writer.inode == inode && is_younger(writer, MAX_FILL_TIME_MS));
+                first_writers.extend(recent.filter(is_first));
+            }
+        }
+        Ok(Filling { empty_disks: empty.iter().map(|disk| disk.path.clone()).collect(), first_writers })
     }
 
     fn may_be_outdated_for(&self, store: &JobStore, disk: &Disk) -> bool {
-        match self.0.iter().find(|writer| writer.inode == disk.id.inode) {
+        match self.of(disk.id.inode) {
             Some(writer) => is_younger(writer, MIN_GUEST_AGE_MS),
             None => store
                 .absolute(&disk.path)

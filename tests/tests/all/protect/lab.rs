@@ -47,7 +47,10 @@ fn volume(name: &str, hosts: usize) -> Result<Cluster> {
 
 impl Lab {
     pub(crate) fn new(name: &str, hosts: usize) -> Result<Self> {
-        let cluster = volume(name, hosts)?;
+        Self::on(name, volume(name, hosts)?)
+    }
+
+    pub(crate) fn on(name: &str, cluster: Cluster) -> Result<Self> {
         fs::create_dir(cluster.path(0, "images"))?;
         Ok(Self { cluster, remote: None, share: SmallDisk::new(name, "256M")?, host: Cell::new(0), day: Cell::new(0) })
     }

@@ -2,7 +2,7 @@
 
 use super::lab::{Lab, compare, scribble, text};
 use anyhow::{Context, ensure};
-use luna_tests::{Result, wait_until};
+use luna_tests::{Cluster, Result, Setup, net::Net, wait_until};
 use std::fs::{self, File};
 use std::path::PathBuf;
 use std::time::Duration;
@@ -307,6 +307,33 @@ fn the_copies_of_a_run_that_left_no_record_are_not_trusted() -> Result {
     lab.ok(RUN)?;
     lab.ok("restore REMOTE/replica/100 --into REMOTE/test")?;
     compare(&disk, lab.expand("REMOTE/test/disk.raw").as_ref())?;
+    compare(&disk, &newest_snapshot(&lab)?)?;
+    lab.finish()
+}
+
+#[test]
+fn a_writer_is_not_forgotten_while_the_network_to_its_host_is_down() -> Result {
+    let net = Net::new(2)?;
+    let setup = Setup { hosts: 2, namespaces: net.namespaces.clone(), listen: "10.77.0.{}:7700", ..Setup::default() };
+    let lab = Lab::on("protect-cut", Cluster::with("protect-cut", setup)?)?;
+    let await_writer =
+        || wait_until("the writer is reported", PATIENCE, || lab.ok("disks VOLUME").is_ok_and(|disks| disks.out.contains("host-b")));
+    let disk = lab.new_vm(100)?;
+    let on_other_host = lab.cluster.path(1, "images/100/disk.raw");
+    let import = File::options().write(true).open(&on_other_host)?;
+    scribble(&on_other_host, 0, LARGE_BYTES, 1)?;
+    await_writer()?;
+    lab.ok("protect VOLUME/images --snapshots daily=2 --run")?;
+    net.cut(1)?;
+    await_no_writer(&lab)?;
+    lab.ok(RUN)?;
+    net.heal(1)?;
+    await_writer()?;
+    lab.expect_states(&["100 protected"])?;
+    scribble(&on_other_host, 0, 4096, 2)?;
+    drop(import);
+    await_no_writer(&lab)?;
+    lab.ok(RUN)?;
     compare(&disk, &newest_snapshot(&lab)?)?;
     lab.finish()
 }
