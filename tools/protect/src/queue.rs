@@ -5,7 +5,7 @@ use super::worker::{self, Urgency, max_transfers};
 use anyhow::{Context, Result};
 use luna_client::jobs::JobKind;
 use luna_client::limited::own_command;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::process::{Child, Stdio};
 use std::time::Instant;
@@ -27,13 +27,13 @@ pub(crate) struct Queue {
     running: Vec<(Task, Child)>,
     /// The backups that have failed here, and when. Another host may be able to make them.
     failed_backups: BTreeMap<PathBuf, Instant>,
-    /// The workers that have exited with an error.
-    pub failures: usize,
+    /// The VMs for which a worker has exited with an error.
+    pub failures: BTreeSet<PathBuf>,
 }
 
 impl Queue {
     pub(crate) fn new(urgency: Urgency) -> Self {
-        Self { urgency, transfers: 1, waiting: Vec::new(), running: Vec::new(), failed_backups: BTreeMap::new(), failures: 0 }
+        Self { urgency, transfers: 1, waiting: Vec::new(), running: Vec::new(), failed_backups: BTreeMap::new(), failures: BTreeSet::new() }
     }
 
     /// Replaces the tasks that have not started. The first ones start first.
@@ -54,7 +54,7 @@ impl Queue {
         self.running.retain_mut(|(task, child)| {
             let Some(status) = child.try_wait().transpose() else { return true };
             if !status.is_ok_and(|status| status.success()) {
-                self.failures += 1;
+                self.failures.insert(task.directory.clone());
                 self.failed_backups.extend((task.kind == JobKind::Backup).then(|| (task.directory.clone(), Instant::now())));
             }
             false

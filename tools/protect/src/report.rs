@@ -15,6 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 pub(crate) const OTHER_VOLUME: &str = "the policy was set for another volume, of which this one is a copy; set it again, or remove it";
+const FAILED_OVER: &str = "it has failed over to the other site, so no copies are made here";
 const NO_SERVICE: &str = "no host runs the service; run 'systemctl enable --now luna-protect' on every host";
 
 /// The verdict on a VM, in the order of a report.
@@ -170,7 +171,10 @@ impl Report {
                 (_, Err(error)) => vm.add_reason(State::Unprotected, one_line(error)),
                 _ if store.absolute(&vm.vm) != *path => vm.add_reason(State::Unprotected, "its path is not UTF-8; rename it".into()),
                 (Scope::Covered(policy), _) if policy.volume != volume => vm.add_reason(State::Unprotected, OTHER_VOLUME.into()),
-                _ if survey.is_standby(path) => vm.state = State::Standby,
+                _ if survey.is_standby(path) => {
+                    vm.state = State::Standby;
+                    vm.reasons.push(FAILED_OVER.into());
+                }
                 (Scope::Covered(policy), Ok(files)) => vm.judge(survey, policy, files, now_ms),
             }
             if vm.state == State::Pending && report.hosts.is_empty() {

@@ -32,7 +32,7 @@ const MOUNT_POLL_INTERVAL: Duration = Duration::from_secs(5);
 const WORKER_POLL_INTERVAL: Duration = Duration::from_millis(20);
 const CONFIGURATION_INTERVAL: Duration = Duration::from_secs(300);
 
-/// Runs the jobs in and below a directory on this host, and waits for them. Returns how many have failed.
+/// Runs the jobs in and below a directory on this host, and waits for them. Returns for how many VMs a job has failed.
 pub fn run_once(store: &JobStore, directory: &Path, urgency: Urgency) -> Result<usize> {
     let survey = Survey::of_policies(store, directory)?;
     ensure!(
@@ -53,7 +53,12 @@ pub fn run_once(store: &JobStore, directory: &Path, urgency: Urgency) -> Result<
         progress.set_position(total - queue.unfinished() as u64);
         std::thread::sleep(WORKER_POLL_INTERVAL);
     }
-    Ok(queue.failures)
+    if queue.failures.is_empty() {
+        return Ok(0);
+    }
+    // A refused recovery point is how this site learns of a failover.
+    let survey = Survey::of_policies(store, directory)?;
+    Ok(queue.failures.iter().filter(|vm| !survey.is_standby(vm)).count())
 }
 
 /// Serves the volume that is mounted on `only`, or all that are ever mounted on this host.

@@ -131,7 +131,11 @@ fn the_policies_of_both_sites_follow_a_failover_and_a_failback() -> Result {
     scribble(moved.as_ref(), 0, 4096, 1)?;
     ensure!(lab.run("restore REMOTE/replica --all --replace")?.code == 3, "a second failover would roll the VM back");
     lab.ok("protect REMOTE/images --replicate VOLUME/replica --via RECEIVER --run")?;
-    lab.run("protect VOLUME --now")?;
+    // Only the first run learns of the failover by being refused.
+    for _ in 0..2 {
+        let report = lab.ok("protect VOLUME --now")?.out;
+        ensure!(report.contains("standby: it has failed over"), "{report}");
+    }
     lab.expect_states(&["100 standby"])?;
     lab.ok("send REMOTE/images/100 --dir REMOTE/replica/100 --to VOLUME/replica/100 --via RECEIVER --final")?;
     lab.ok("restore VOLUME/replica/100 --replace")?;
