@@ -29,6 +29,7 @@ mod queries;
 mod recovery;
 mod registers;
 mod requests;
+mod restart;
 mod settings;
 mod summary;
 mod switch_off;
@@ -210,6 +211,10 @@ pub struct Core {
     fence_flags: u32,
     /// The bits of `Beat::flags`.
     beat_flags: u64,
+    /// When the heartbeats began to announce a restart.
+    restart_announced_ms: Option<Ms>,
+    /// This process has replaced another one, and its RESTART is not chosen yet.
+    awaits_restart: bool,
     leave_requested: bool,
     journal_clean: bool,
     /// Whether the last report was `Output::Resumed`, not `Output::Paused`.
@@ -267,6 +272,8 @@ impl Core {
             names: BTreeMap::new(),
             fence_flags: 0,
             beat_flags: 0,
+            restart_announced_ms: None,
+            awaits_restart: false,
             leave_requested: false,
             journal_clean: false,
             active: false,
@@ -411,9 +418,9 @@ impl Core {
         self.lease_changed.filter(|_| self.active)
     }
 
-    /// Whether this host is in a view. A host that only joined is not.
+    /// Whether this host is in a view. A host that only joined is not, nor is a successor before its RESTART.
     fn has_entered(&self) -> bool {
-        self.phase == Phase::Member && self.me.is_some_and(|(s, i)| self.membership.is_member(s, i))
+        self.phase == Phase::Member && !self.awaits_restart && self.me.is_some_and(|(s, i)| self.membership.is_member(s, i))
     }
 
     /// Reports when this host may no longer, or again, use the LUN.
@@ -478,7 +485,9 @@ impl Core {
                 self.scan_log(out);
                 self.read_beats(out);
             }
-            Input::Start | Input::Tick | Input::Drained => {}
+            Input::Resume if self.phase == Phase::Idle => self.resume(out),
+            Input::AnnounceRestart(is_restarting) => self.announce_restart(is_restarting),
+            Input::Start | Input::Resume | Input::Tick | Input::Drained => {}
             Input::ReadDone { token, result } => self.read_done(token, result, out),
             Input::WriteDone { token, result } => self.write_done(token, result, out),
             Input::Message { from, msg } => self.message(from, msg, out),
@@ -571,6 +580,7 @@ impl Core {
         self.arbitrate_power_off();
         match self.phase {
             Phase::Idle | Phase::Ended => return,
+            Phase::Joining(_) if self.awaits_restart => self.require_predecessor(out),
             Phase::Joining(_) | Phase::Claiming(_) => self.discover(out),
             Phase::Claimed(slot, incarnation) => {
                 self.check_claim(slot, incarnation);

@@ -8,7 +8,7 @@
 
 use crate::links::{LinkFailure, Links};
 use crate::types::{ClusterLayout, LinkState, Ms, Timing};
-use luna_format::cluster::{BEAT_JOINING, BEAT_LEAVING, BEAT_MEMBER, Beat, FENCED_AT_TARGET, FENCED_BY_WATCHDOG, read_beat};
+use luna_format::cluster::{BEAT_JOINING, BEAT_LEAVING, BEAT_MEMBER, Beat, FENCED_AT_TARGET, FENCED_BY_WATCHDOG, RESTARTING, read_beat};
 use luna_format::{Block, Incarnation, Slot, block};
 use std::collections::BTreeMap;
 use zerocopy::IntoBytes;
@@ -294,11 +294,19 @@ impl HeartbeatMonitor {
         let (time, why) = match self.links.failure(s)? {
             LinkFailure::Mute if !self.has_storage_fencing(s) || self.is_reached_by_others(s, &t) => return None,
             LinkFailure::Mute => (t.lease_ms / 4, "no heartbeat, and its machine does not answer"),
+            // The port stays open during a restart, and closes if that fails. But a firewall may refuse connections all the time.
+            LinkFailure::Reset if self.is_restarting(s) => return None,
+            LinkFailure::Refused if self.is_restarting(s) => (t.lease_ms / 4, "its restart has failed"),
             LinkFailure::Refused if self.has_storage_fencing(s) => (t.beat_ms + t.beat_ms / 4, "connection refused and heartbeats missing"),
             LinkFailure::Refused => (2 * t.beat_ms, "connection refused and heartbeats missing"),
             LinkFailure::Reset => (2 * t.beat_ms + t.beat_ms / 2, "connection reset and heartbeats missing"),
         };
         (silent >= time.max(self.latency_allowance_ms(s, &t))).then_some(why)
+    }
+
+    /// Whether the last heartbeat in this slot has announced a restart.
+    pub(crate) fn is_restarting(&self, s: Slot) -> bool {
+        self.beat(s).is_some_and(|b| b.flags & RESTARTING != 0)
     }
 
     /// For how long the heartbeat of slot `s` may be missing only because the LUN is slow.

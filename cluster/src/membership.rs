@@ -4,6 +4,7 @@
 //! Invariants (`fits` checks them; a decision that does not fit changes only the index):
 //! - JOIN: only into a free slot, with its next incarnation.
 //! - ENTER: only hosts that have joined.
+//! - RESTART: only a member, with its next incarnation. It begins a new view, although the slots of the members stay the same.
 //! - EVICT and LEAVE: only hosts that have joined or entered.
 //! - FENCED: only evicted hosts. The proposer becomes the recoverer.
 //! - RECOVERED: only fenced hosts, by their recoverer, and only if no host is evicted and not fenced. So all failed
@@ -122,6 +123,10 @@ impl Membership {
         let owner = same && matches!(s.state, SLOT_MEMBER | SLOT_JOINED);
         match d.kind {
             DECIDE_JOIN => s.state == SLOT_FREE && d.incarnation == s.incarnation + 1,
+            DECIDE_RESTART => {
+                let is_successor = s.state == SLOT_MEMBER && s.nonce == d.nonce && d.incarnation == s.incarnation + 1;
+                is_successor && self.record.settings.level >= RESTART_LEVEL
+            }
             DECIDE_ENTER => d.slots() & !self.joined_bits() == 0,
             DECIDE_EVICT => owner && d.slots() & !(self.member_bits() | self.joined_bits()) == 0,
             DECIDE_LEAVE => owner && !self.has_journal_to_replay(d.slot),
@@ -168,6 +173,7 @@ impl Membership {
                         *s = SlotState { incarnation, host_id, nonce, state, died_epoch: 0, last_members: 0, recoverer: 0 };
                     }
                     DECIDE_ENTER => s.state = SLOT_MEMBER,
+                    DECIDE_RESTART => s.incarnation = d.incarnation,
                     DECIDE_EVICT => {
                         s.state = SLOT_EVICTED;
                         s.died_epoch = index;
@@ -192,7 +198,7 @@ impl Membership {
                     _ => {}
                 }
             }
-            if state_bits(&r, SLOT_MEMBER) != members {
+            if state_bits(&r, SLOT_MEMBER) != members || d.kind == DECIDE_RESTART {
                 r.view_epoch = r.index;
             }
         }
@@ -242,6 +248,7 @@ pub(crate) fn describe(d: &Decision) -> String {
     let i = d.incarnation;
     match d.kind {
         DECIDE_JOIN => format!("JOIN slot {s} incarnation {i} host {}", untext(&d.name)),
+        DECIDE_RESTART => format!("RESTART slot {s} incarnation {i} host {}", untext(&d.name)),
         DECIDE_ENTER => format!("ENTER slots {} by slot {}", slot_list(d.slots()), d.by),
         DECIDE_EVICT => format!("EVICT slot {s} incarnation {i}{} by slot {}: {}", further_slots(d), d.by, untext(&d.text)),
         DECIDE_FENCED => format!("FENCED slot {s} incarnation {i}{} by slot {}: {}", further_slots(d), d.by, untext(&d.text)),

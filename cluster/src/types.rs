@@ -439,6 +439,10 @@ pub enum Input {
     EvictWhenCutOff,
     /// The LUN may be a copy. Send it before [`Input::Start`].
     Doubts(Doubts),
+    /// Whether this host is about to replace its daemon. The other hosts then wait longer for its heartbeats.
+    AnnounceRestart(bool),
+    /// Sent instead of [`Input::Start`]: take over the membership of the process that had this nonce. None of its writes may be in flight.
+    Resume,
     /// This host wants to leave. The caller then stops the file system and closes the journal.
     LeaveRequested,
     /// The journal of this host is closed and clean: it may leave.

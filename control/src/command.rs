@@ -67,6 +67,8 @@ pub enum Command {
     },
     /// Makes everything durable that applications on any host have written. Reply: [`Flushed`](crate::reply::Flushed).
     Sync,
+    /// Replaces the daemon by the executable with this path. Reply: [`Restarted`](crate::reply::Restarted).
+    Restart(Vec<u8>),
     /// Changes a setting of the volume. Reply: [`Settings`](crate::status::Settings).
     Set {
         /// Name of the setting.
@@ -248,6 +250,7 @@ impl fmt::Display for Command {
             }
             Self::PauseMetadata { ms } => write!(f, "freeze {ms}"),
             Self::FreezeVolume { ms } => write!(f, "freeze-volume {ms}"),
+            Self::Restart(program) => f.write_str("restart ").and_then(|()| write_hex(f, program)),
             Self::Sync => f.write_str("sync"),
             Self::Set { key, value } => write!(f, "set {key} {value}"),
             Self::Label(label) => write!(f, "label {label}"),
@@ -337,6 +340,7 @@ impl FromStr for Command {
             ("freeze", Some(ms)) => Self::PauseMetadata { ms: parse_freeze_limit(ms, MAX_METADATA_PAUSE_MS)? },
             ("freeze-volume", Some(ms)) => Self::FreezeVolume { ms: parse_freeze_limit(ms, MAX_VOLUME_FREEZE_MS)? },
             ("sync", None) => Self::Sync,
+            ("restart", Some(hex)) => Self::Restart(parse_hex(hex).ok_or_else(|| ParseError::UnknownCommand(line.into()))?),
             ("set", Some(words)) => words
                 .split_once(' ')
                 .and_then(|(key, value)| Some(Self::Set { key: key.into(), value: value.trim().parse().ok()? }))
@@ -473,6 +477,7 @@ mod tests {
             (Command::PauseMetadata { ms: 30_000 }, "freeze 30000"),
             (Command::FreezeVolume { ms: 60_000 }, "freeze-volume 60000"),
             (Command::Sync, "sync"),
+            (Command::Restart(b"/l".to_vec()), "restart 2f6c"),
             (Command::Set { key: "lease".into(), value: 12_000 }, "set lease 12000"),
             (Command::Label("my vms".into()), "label my vms"),
             (Command::Label(String::new()), "label "),

@@ -26,6 +26,20 @@ pub struct Failure {
     pub error: String,
 }
 
+/// The reply to `restart`.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[serde(default)]
+pub struct Restarted {
+    /// The version and commit of the previous daemon.
+    pub previous_version: String,
+    /// Those of the new one.
+    pub version: String,
+    /// The process ID of the new daemon.
+    pub pid: u32,
+    /// How long the requests of applications have waited.
+    pub pause_ms: u64,
+}
+
 /// The reply to `grow`.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(default)]

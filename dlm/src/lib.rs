@@ -23,7 +23,7 @@ mod name;
 pub mod posix;
 mod view;
 
-pub use self::core::{Core, Counters, Dump, Input, Output};
+pub use self::core::{CarriedLock, CarriedLocks, Core, Counters, Dump, Input, Output};
 pub use cache::{
     Answer, CacheCounters, CacheDump, DowngradeError, Handle, Hold, Hooks, Job, LockCache, LockError, NoHooks, Pin, Requester, Threads,
     on_wait,

@@ -48,6 +48,8 @@ pub const FENCED_BY_WATCHDOG: u32 = 2;
 
 /// Bit of [`Beat::flags`]: the host asks to be evicted if it loses the LUN for the path failover timeout while another member keeps it.
 pub const EVICT_WHEN_CUT_OFF: u64 = 1;
+/// Bit of [`Beat::flags`]: the host is replacing its daemon, so a closed connection does not mean that it has failed.
+pub const RESTARTING: u64 = 2;
 
 /// Body of a heartbeat, at byte 64 of its block. Only the owner of the slot writes it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, FromBytes, IntoBytes, Immutable, KnownLayout)]
@@ -103,7 +105,7 @@ pub struct Beat {
     /// 464: bitmap of the slots whose failed hosts this host is powering off with the fence command, or is about to. Earlier releases write
     /// zero.
     pub switches_off: u64,
-    /// 472: [`EVICT_WHEN_CUT_OFF`]. Unknown bits are ignored, and earlier releases write zero. The rest of the 512 bytes is zero.
+    /// 472: [`EVICT_WHEN_CUT_OFF`], [`RESTARTING`]. Unknown bits are ignored, and earlier releases write zero. The rest of the 512 bytes is zero.
     pub flags: u64,
 }
 const _: () = assert!(HEADER_BYTES + size_of::<Beat>() <= ATOMIC_BYTES);
@@ -147,6 +149,8 @@ pub const DECIDE_ENTER: u16 = 8;
 
 /// Decision: all hosts use the next map of the volume (`map::Map`).
 pub const DECIDE_MAP: u16 = 9;
+/// Decision: a member has replaced its daemon, and continues as the next incarnation, which the decision names. It keeps its nonce.
+pub const DECIDE_RESTART: u16 = 10;
 
 /// Event: two hosts write to one image at the same time. `name` is the end of its path, `nonce` both slots (bit = slot).
 pub const EVENT_TWO_WRITERS: u16 = 1;
@@ -416,7 +420,10 @@ pub struct Settings {
 /// | 4 | volumes over several LUNs: `map::Map`, the decision MAP, `Record::map` |
 /// | 5 | undelete: `FLAG_RETAINED` with its entries and notes, `Record::retention_seconds` |
 /// | 6 | POSIX ACLs (`acl`), `FLAG_IMMUTABLE` and `FLAG_APPEND_ONLY` |
-pub const FEATURE_LEVEL: u32 = 6;
+/// | 7 | the decision RESTART |
+pub const FEATURE_LEVEL: u32 = 7;
+/// The first level at which a host may replace its daemon without leaving the cluster.
+pub const RESTART_LEVEL: u32 = 7;
 /// The first level with ACLs and with immutable and append-only files. Earlier releases would not enforce them.
 pub const ACCESS_CONTROL_LEVEL: u32 = 6;
 /// The first level at which a volume may retain deleted images.

@@ -134,12 +134,35 @@ impl Journal {
     /// Opens a clean journal as `incarnation` and marks it dirty on the LUN. Positions and sequence numbers continue
     /// after the last ones. A dirty journal must be replayed first.
     pub fn open(disk: Arc<dyn Disk>, volume: VolumeId, region: (BlockNo, u64), slot: Slot, incarnation: Incarnation) -> Result<Self> {
-        let region = Region::new(volume, slot, region);
+        Self::open_if(disk, Region::new(volume, slot, region), incarnation, |header| header.state == STATE_CLEAN)
+    }
+
+    /// Like [`Self::open`], for the successor of a process that has written nothing since [`Self::empty_at`] returned `position`.
+    pub fn take_over(
+        disk: Arc<dyn Disk>,
+        volume: VolumeId,
+        region: (BlockNo, u64),
+        slot: Slot,
+        incarnation: Incarnation,
+        position: u64,
+    ) -> Result<Self> {
+        Self::open_if(disk, Region::new(volume, slot, region), incarnation, |header| header.tail == position)
+    }
+
+    /// The position of the next record, if the journal is empty both in memory and on the LUN.
+    pub fn empty_at(&self) -> Option<u64> {
+        let s = self.state.lock();
+        let is_idle = !s.is_writing && s.batch.is_empty() && s.poison.is_none();
+        (is_idle && s.on_disk.start == s.head).then_some(s.head)
+    }
+
+    fn open_if(disk: Arc<dyn Disk>, region: Region, incarnation: Incarnation, is_empty: impl Fn(&JournalHeader) -> bool) -> Result<Self> {
+        let slot = region.slot;
         let mut b = Block::zeroed();
         let at = region.start * BLOCK_U64;
         disk.read_at(&mut b.0, at).map_err(|source| JournalError::Lun { slot, what: "reading the header", source })?;
         let (version, h) = region.open_header(&b)?;
-        if h.state != STATE_CLEAN {
+        if !is_empty(&h) {
             return Err(JournalError::Dirty { slot, incarnation: h.incarnation });
         }
         if incarnation < h.incarnation {
@@ -331,7 +354,7 @@ impl Journal {
         }
     }
 
-    /// Test hook: writes the current tail to the header, as a later record would. After this, replay reads no retired record.
+    /// Writes the current tail to the header, as a later record would. After this, replay reads no retired record.
     pub fn persist_tail(&self) -> Result<()> {
         let s = self.wait_until_idle()?;
         if s.on_disk.start == s.tail {

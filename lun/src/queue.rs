@@ -96,4 +96,8 @@ impl DataQueue for InlineQueue {
     fn poll_completions(&self, _more: &dyn Fn() -> bool) {}
 
     fn send_buffered(&self) {}
+
+    fn is_drained(&self) -> bool {
+        self.disk.is_drained()
+    }
 }

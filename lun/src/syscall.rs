@@ -87,3 +87,10 @@ pub fn missed_error(file: &File) -> Option<io::Error> {
     // these mean that the kernel cannot answer
     (!matches!(error.raw_os_error(), Some(libc::EINVAL | libc::ENOSYS | libc::ESPIPE | libc::EINTR))).then_some(error)
 }
+
+/// Makes `target` refer to the same open file as `source`, for a descriptor that a library owns.
+pub fn redirect(target: impl AsFd, source: impl AsFd) -> io::Result<()> {
+    // SAFETY: both descriptors are open for the whole call, and no memory is passed. The replacement is atomic, so `target` stays valid.
+    let answer = unsafe { libc::dup3(source.as_fd().as_raw_fd(), target.as_fd().as_raw_fd(), libc::O_CLOEXEC) };
+    if answer < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
+}

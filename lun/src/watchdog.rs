@@ -51,6 +51,16 @@ impl Watchdog {
         Ok(me)
     }
 
+    /// Continues a watchdog that a predecessor of this process has started.
+    pub fn inherit(device: File) -> Self {
+        Self { device: Mutex::new(Some(device)) }
+    }
+
+    /// A copy of the open device, for [`Self::inherit`].
+    pub fn file(&self) -> io::Result<File> {
+        self.device.lock().as_ref().ok_or(io::ErrorKind::NotFound)?.try_clone()
+    }
+
     /// Restarts the timeout. Has no effect after [`Self::disarm`].
     pub fn feed(&self) -> io::Result<()> {
         self.device.lock().as_mut().map_or(Ok(()), |device| device.write_all(b"1"))

@@ -115,6 +115,22 @@ pub enum NodeError {
 }
 
 impl NodeError {
+    /// Whether the cause may be an outage of the storage, which can end by itself.
+    pub fn may_be_outage(&self) -> bool {
+        use luna_cluster::Refusal::Stopped;
+        matches!(
+            self,
+            Self::Lun(_)
+                | Self::Super(_)
+                | Self::Luns(_)
+                | Self::Log(_)
+                | Self::Reserved(_)
+                | Self::Fence(_)
+                | Self::Join(Stopped(_))
+                | Self::Journal(luna_journal::JournalError::Lun { .. })
+        )
+    }
+
     /// For `map_err`: adds the failed operation.
     pub(crate) fn system(what: &'static str) -> impl FnOnce(std::io::Error) -> Self {
         move |source| Self::System { what, source }

@@ -34,7 +34,9 @@ mod reports;
 mod state;
 pub mod takeover;
 
+pub use devices::descriptors::Descriptors;
 pub use error::NodeError;
+pub use luna_fs::fuse::FuseMount;
 pub use mount::{MountedHost, mount};
 pub use options::MountOptions;
 pub use state::ending::Ending;

@@ -3,19 +3,17 @@
 //! Invariant: scripts and tests rely on these options. Add options, never change or remove them.
 //! [`crate::helper`] translates the conventions of mount(8), fsck(8) and mkfs(8) into the same structs.
 
+use crate::daemon::restart::{check, supervisor};
 use crate::{cmd, demo};
 use clap::{Parser, Subcommand};
 use std::path::PathBuf;
-
-/// What `luna --version` prints after the name.
-const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), " (", env!("LUNA_COMMIT"), ")");
 
 /// Luna is a cluster file system for VM disk images on shared storage.
 ///
 /// Create a volume once with `luna mkfs`, then run `luna mount` on every host. No cluster configuration is needed, because the hosts
 /// discover each other through the LUN.
 #[derive(Debug, Parser)]
-#[command(name = "luna", version = VERSION, max_term_width = 100)]
+#[command(name = "luna", version = crate::version::VERSION, max_term_width = 100)]
 #[command(after_help = "Run 'luna help COMMAND' for the options of a command, with examples.")]
 pub struct Cli {
     #[command(subcommand)]
@@ -35,6 +33,8 @@ pub enum Command {
     /// Unmount a volume and leave its cluster
     #[command(visible_alias = "unmount")]
     Umount(cmd::umount::UmountArgs),
+    /// Replace the daemon of a mount by the installed version while VMs run
+    Restart(cmd::restart::RestartArgs),
     /// Check a volume, or repair an unmounted one
     Fsck(cmd::fsck::FsckArgs),
     /// Show the health of a volume and its hosts, and how to fix any problem
@@ -139,6 +139,15 @@ pub enum Command {
         daemon: u32,
         /// The LUN
         lun: PathBuf,
+    },
+    /// Keep a mount open between two daemons, on behalf of luna restart
+    #[command(hide = true, name = supervisor::COMMAND)]
+    Supervise(supervisor::SupervisorArgs),
+    /// Print whether this version can take over a mount, on behalf of luna restart
+    #[command(hide = true, name = check::COMMAND)]
+    RestartCheck {
+        /// What the mount needs, as JSON
+        requirements: String,
     },
     /// Freeze a guest on behalf of a job, and thaw it even if that job dies
     #[command(hide = true, name = luna_guests::watchdog::COMMAND)]

@@ -12,7 +12,10 @@ struct Group {
 }
 
 const GROUPS: [Group; 6] = [
-    Group { heading: "Volumes", commands: &["mkfs", "mount", "umount", "grow", "trim", "freeze", "volume", "resignature", "tune"] },
+    Group {
+        heading: "Volumes",
+        commands: &["mkfs", "mount", "umount", "restart", "grow", "trim", "freeze", "volume", "resignature", "tune"],
+    },
     Group { heading: "Disk images", commands: &["import", "attach", "detach", "limit", "quota", "undelete"] },
     Group { heading: "Snapshots and clones", commands: &["snapshot", "clone", "rollback", "diff", "du", "split", "defrag"] },
     Group { heading: "Backup and replication", commands: &["protect", "backup", "export", "send", "receive", "restore"] },

@@ -159,7 +159,17 @@ fn parse_mount(args: &[OsString]) -> Result<MountCall> {
         bail!("expected a LUN and a directory, got {} arguments", line.operands.len());
     };
     let lun = text(lun.clone())?;
-    let args = MountArgs { lun, dir: dir.into(), name: None, listen: None, options, foreground: false, log: None, daemon: false };
+    let args = MountArgs {
+        lun,
+        dir: dir.into(),
+        name: None,
+        listen: None,
+        options,
+        foreground: false,
+        log: None,
+        daemon: false,
+        successor: false,
+    };
     Ok(MountCall { args, fake: line.switches.contains(&'f'), sloppy: line.switches.contains(&'s'), namespace: line.values_of('N').last() })
 }
 

@@ -17,6 +17,7 @@ mod help;
 mod helper;
 mod mount_options;
 mod output;
+mod version;
 
 // Cargo unifies the features of all packages in one build, so building the simulator together with this binary would enable them here too.
 const _: () = assert!(
@@ -30,7 +31,7 @@ static ALLOCATOR: luna_lun::heap::LazyZeroing<mimalloc::MiMalloc> = luna_lun::he
 use clap::{CommandFactory, FromArgMatches};
 use cli::{Cli, Command};
 use cmd::replication::exit::exit_status;
-use daemon::{abort, guard, on_evict};
+use daemon::{abort, guard, on_evict, restart};
 use luna_health::replication::reader;
 use output::finish;
 use std::{ffi::OsString, path::Path, process::ExitCode};
@@ -125,6 +126,9 @@ fn run(command: Command) -> anyhow::Result<()> {
         Command::Demo(a) => demo::run(&a),
         Command::Guard { daemon, lun } => guard::run(daemon, &lun),
         Command::GuestWatchdog { order } => luna_guests::watchdog::run(&order, std::io::stdin(), std::io::stdout()),
+        Command::Restart(a) => cmd::restart::run(&a),
+        Command::Supervise(a) => restart::supervisor::run(&a),
+        Command::RestartCheck { requirements } => restart::check::answer(&requirements),
         Command::OnEvict(a) => on_evict::run(&a),
         Command::LoopDevice(a) => {
             cmd::attach::make_loop_device(&a);

@@ -24,6 +24,7 @@ impl Core {
                 d.name = text(&self.cfg.name);
                 Some(d)
             }
+            (Phase::Member, Some((s, i))) if self.awaits_restart => Some(self.restart_decision(s, i)),
             (Phase::Member, Some((s, i))) if self.journal_clean && !self.membership.has_journal_to_replay(s) => {
                 Some(Decision::new(DECIDE_LEAVE, s, i, s))
             }

@@ -140,7 +140,7 @@ impl Core {
         let mut summary = LogSummary::default();
         let mut names = BTreeMap::new();
         for r in ((end + 1).saturating_sub(layout.log_blocks).max(1)..end).filter_map(|index| self.record_in(log, 0, index)) {
-            if r.decision.kind == DECIDE_JOIN {
+            if matches!(r.decision.kind, DECIDE_JOIN | DECIDE_RESTART) {
                 names.insert((r.decision.slot, r.decision.incarnation), untext(&r.decision.name));
             }
             summary.add(&r, layout.log_blocks, &|s, i| names.get(&(s, i)).cloned().unwrap_or_else(|| self.name_of(s, i)));
@@ -194,7 +194,7 @@ impl Core {
         }
         let d = self.membership.record.decision;
         out.push(Output::Log(format!("record {}: {}", self.membership.epoch(), describe(&d))));
-        if d.kind == DECIDE_JOIN {
+        if matches!(d.kind, DECIDE_JOIN | DECIDE_RESTART) {
             self.names.insert(d.slot, HostName { incarnation: d.incarnation, name: untext(&d.name) });
         }
         if self.membership.epoch() == self.summary.newest + 1 {
@@ -242,6 +242,7 @@ impl Core {
 
     /// Ends the membership if the new state no longer lists this host.
     fn still_member(&mut self, out: &mut Vec<Output>) {
+        self.follow_restart();
         let Some((slot, incarnation)) = self.me else { return };
         if self.membership.is_owner(slot, incarnation) {
             return;

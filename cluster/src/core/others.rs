@@ -17,7 +17,7 @@ impl Core {
         let t = &self.cfg.timing;
         let every = match self.phase {
             Phase::Member if self.expects_beat() => t.poll_ms,
-            Phase::Member if self.has_suspect() => t.beat_ms / 8,
+            Phase::Member if self.has_suspect() || self.awaits_successor() => t.beat_ms / 8,
             Phase::Member if self.needs_all_heartbeats() => t.beat_ms,
             Phase::Member => 2 * t.beat_ms,
             _ => (5 * t.poll_ms).min(t.beat_ms / 2),
@@ -56,6 +56,9 @@ impl Core {
         let is_copy = |b: &Beat| b.nonce == self.cfg.nonce && self.own_beats.is_foreign(b);
         if (0..self.cfg.layout.slots).any(|s| self.monitor.beat(s).is_some_and(is_copy)) {
             return self.stop_as_clone(out);
+        }
+        if self.awaits_successor() {
+            self.next_log_read = self.now;
         }
         self.log_silent_members(out);
         self.send_digest(out);

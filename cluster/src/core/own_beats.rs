@@ -71,6 +71,16 @@ impl OwnBeats {
         (self.count, self.sent)
     }
 
+    /// Counts the heartbeats of a predecessor with the same nonce and clock as those of this process.
+    pub(super) fn inherit(&mut self, now: Ms) {
+        self.sent = now;
+    }
+
+    /// Continues the counter of a predecessor.
+    pub(super) fn count_from(&mut self, counter: u64) {
+        self.count = self.count.max(counter);
+    }
+
     /// The write of the newest heartbeat has begun.
     pub(super) fn begin(&mut self, token: Token, is_fua: bool) {
         self.unsettled.insert(token, Sent { time: self.sent, is_fua });

@@ -34,6 +34,9 @@ impl Core {
         let Some((slot, state)) = self.beat_to_write() else { return };
         let at = self.cfg.layout.beat(slot);
         let beat = blocks.first().and_then(|b| read_beat(b, self.cfg.layout.volume, at, slot).ok().flatten());
+        if let Some(inherited) = beat.filter(|b| self.awaits_restart && b.nonce == self.cfg.nonce) {
+            self.own_beats.count_from(inherited.counter);
+        }
         let classify = |b| self.own_beats.classify(&b, durable, self.duplicate_window_ms());
         match beat.filter(|b| b.nonce == self.cfg.nonce).map_or(BeatVerdict::Consistent, classify) {
             BeatVerdict::Consistent => self.write_member_beat(slot, state, out),

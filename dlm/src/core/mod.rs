@@ -28,6 +28,7 @@
 //! failed host may hold. The core reads no clock, draws no random numbers, and iterates over maps in order, so a run
 //! can be repeated exactly.
 
+mod carried;
 mod counters;
 mod holes;
 mod local;
@@ -41,6 +42,7 @@ mod tests;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+pub use self::carried::{CarriedLock, CarriedLocks};
 pub use self::counters::Counters;
 use self::local_state::Local;
 use self::master_state::Master;

@@ -90,6 +90,7 @@ impl Core {
         self.rebuild.ready.clear();
         self.rebuild.received.clear();
         self.rebuild.expected = None;
+        self.rebuild.is_settled = false;
         self.master = Master::default();
         self.view = Some(view);
         self.report_to_masters(out);
@@ -320,6 +321,7 @@ impl Core {
         };
         self.rebuild.recent = Some(BTreeSet::from([view.members.clone()]));
         self.rebuild.drop_obsolete(view, false);
+        self.rebuild.is_settled = true;
         self.master.on_all_members_open();
     }
 

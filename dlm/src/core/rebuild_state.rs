@@ -36,6 +36,8 @@ pub(super) struct Rebuild {
     pub(super) old: BTreeMap<Name, SavedResource>,
     pub(super) recent: Option<BTreeSet<Vec<Member>>>,
     pub(super) holes: LostState,
+    /// All masters of this view are open.
+    pub(super) is_settled: bool,
 }
 
 impl Rebuild {

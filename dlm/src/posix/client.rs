@@ -77,6 +77,11 @@ impl PosixClient {
         Arc::new(Self { slot: 0, requester: None, state: Mutex::default() })
     }
 
+    /// Notes a range that this host has kept through a restart, so that its owner can release it.
+    pub fn inherit(&self, name: &Name, lock: &PosixLock) {
+        self.state.lock().owners.insert((*name, lock.space, lock.owner.id));
+    }
+
     /// The owner with number `id` on this host.
     #[must_use]
     pub const fn owner(&self, id: u64) -> Owner {

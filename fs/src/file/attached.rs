@@ -46,13 +46,18 @@ impl AttachedFile {
         let hold = io.volume.locks.hold(file.inode.handle.name(), Mode::Cr).map_err(|e| FsError::Withdrawn(e.to_string()))?;
         // This loads the QoS limit of the image.
         io.map_from(&file.inode, &InodeAccess::Held(hold), 0)?;
+        Ok(Self::without_limit(io, file))
+    }
+
+    /// Never waits. The first transfer loads the QoS limit.
+    pub(crate) fn without_limit(io: &Arc<FileIo>, file: &OpenFile) -> Self {
         file.inode.bypass.has_old_mtime.store(true, Relaxed);
-        Ok(Self {
+        Self {
             io: Arc::clone(io),
             inode: Arc::clone(&file.inode),
             requests: AtomicU64::new(0),
             _counted: file.inode.bypass.attachments.add(),
-        })
+        }
     }
 
     /// `waker` is woken when somebody starts to wait for the end of a [`Passthrough`]. It must not block.

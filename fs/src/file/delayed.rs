@@ -82,14 +82,14 @@ impl FileIo {
     /// Starts the requests that may start now, then sleeps. Returns `false` when no request waits.
     fn start_delayed(self: &Arc<Self>) -> bool {
         let now = self.now_for_limits();
-        let is_unmounting = self.is_unmounting.load(Ordering::Acquire) || self.volume.check_active().is_err();
+        let ignores_limits = self.has_ended() || self.is_draining.load(Ordering::Acquire) || self.volume.check_active().is_err();
         let mut all = Vec::new();
         let mut sleep = MAX_SLEEP;
         let mut throttled = self.delayed.lock();
         throttled.inodes.retain(|inode| {
             let mut ready = Vec::new();
             let is_invalidating = inode.pages.is_invalidating();
-            let next = inode.limiter.take_ready(now, |request| is_unmounting || request.is_page && is_invalidating, &mut ready);
+            let next = inode.limiter.take_ready(now, |request| ignores_limits || request.is_page && is_invalidating, &mut ready);
             all.push(ready);
             sleep = next.map_or(sleep, |next| sleep.min(Duration::from_nanos(next)));
             next.is_some()

@@ -48,7 +48,7 @@ impl FileIo {
         }
     }
 
-    fn follow_losses(&self) -> KnownLosses {
+    pub(super) fn follow_losses(&self) -> KnownLosses {
         let count = self.volume.disk.cache_losses();
         let mut known = self.cache_losses.0.lock();
         if known.count != count {

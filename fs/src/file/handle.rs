@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 
 /// Access mode and flags of a handle.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Deserialize, serde::Serialize)]
 pub struct OpenMode {
     /// Reading is allowed.
     pub read: bool,
@@ -123,6 +123,19 @@ impl HandleTable {
         let slots = self.slots.read();
         let files = slots.files.iter().flatten().filter(|file| wanted.contains(&file.ino()));
         files.filter_map(|file| Some((file.ino(), file.name.lock().clone()?))).collect()
+    }
+
+    /// All open files, with their handle numbers.
+    pub(super) fn all(&self) -> Vec<(u64, Arc<OpenFile>)> {
+        (1..).zip(&self.slots.read().files).filter_map(|(number, file)| Some((number, file.clone()?))).collect()
+    }
+
+    /// Fills an empty table with handles whose numbers the kernel already has.
+    pub(super) fn restore(&self, mut handles: BTreeMap<u64, Arc<OpenFile>>) {
+        let last = handles.keys().next_back().copied().unwrap_or(0);
+        let files: Vec<_> = (1..=last).map(|number| handles.remove(&number)).collect();
+        let free = (0..files.len()).filter(|at| files[*at].is_none()).collect();
+        *self.slots.write() = Slots { files, free };
     }
 
     pub(crate) fn remove_all(&self) -> Vec<Arc<OpenFile>> {

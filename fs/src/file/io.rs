@@ -75,6 +75,8 @@ pub(crate) struct FileIo {
     pub(super) delayed: Mutex<ThrottledImages>,
     /// The volume is being unmounted.
     pub(super) is_unmounting: AtomicBool,
+    /// A restart waits for the requests that QoS limits have delayed.
+    pub(crate) is_draining: AtomicBool,
     /// Requests that wait for space on a full LUN.
     pub(super) space: Arc<SpaceWaiters>,
     pub(crate) disabled: DisabledRules,
@@ -104,6 +106,7 @@ impl FileIo {
             cache_losses: CacheLosses::default(),
             delayed: Mutex::default(),
             is_unmounting: AtomicBool::new(false),
+            is_draining: AtomicBool::new(false),
             space: Arc::default(),
             disabled: DisabledRules::default(),
         }

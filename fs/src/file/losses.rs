@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-#[derive(Clone, Copy, Default)]
+#[derive(Clone, Copy, Default, serde::Deserialize, serde::Serialize)]
 struct Loss {
     /// The generation of the inode. Another host may delete the file and reuse its number.
     generation: u64,
@@ -22,8 +22,8 @@ struct Loss {
     no_space: bool,
 }
 
-#[derive(Default)]
-struct Files {
+#[derive(Clone, Default, serde::Deserialize, serde::Serialize)]
+pub(super) struct Files {
     /// Number of losses since the mount.
     count: u64,
     lost: BTreeMap<Ino, Loss>,
@@ -31,7 +31,7 @@ struct Files {
 
 /// The files that have lost data since the mount, except for those that are closed and whose loss was reported.
 #[derive(Default)]
-pub(crate) struct Losses(Mutex<Files>);
+pub(crate) struct Losses(pub(super) Mutex<Files>);
 
 impl Losses {
     /// The number of losses since the mount.

@@ -46,6 +46,7 @@ pub(crate) mod relocate;
 pub(crate) mod relocation_plan;
 pub(crate) mod relocation_state;
 mod retain;
+pub(crate) mod saved;
 mod seek;
 mod space;
 mod spare;

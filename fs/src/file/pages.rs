@@ -254,6 +254,14 @@ impl PageCache {
         self.word.load(Ordering::SeqCst) & PAGES != 0
     }
 
+    /// Takes over the pages that a predecessor has filled. If `mode` does not cover them, they were invalidated for a downgrade.
+    pub(super) fn inherit(&self, mappers: u32, is_present: bool, mode: Mode) {
+        let mut s = self.state.lock();
+        s.mappers = mappers;
+        s.present = is_present && mode.covers(s.required_mode());
+        self.update_word(&s);
+    }
+
     /// A handle that can map pages writable was closed.
     pub(crate) fn remove_mapper(&self) {
         self.state.lock().mappers -= 1;

@@ -32,7 +32,7 @@ pub(crate) struct FileUsage {
     reads: Transfers,
     writes: Transfers,
     /// When the first of these writes ended, in milliseconds since 1970; 0: no write yet.
-    first_write_ms: AtomicU64,
+    pub(super) first_write_ms: AtomicU64,
     /// The reads and writes that have bypassed FUSE.
     bypassed: [Transfers; 2],
     times: Arc<TransferTimes>,

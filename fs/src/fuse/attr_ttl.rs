@@ -53,7 +53,7 @@ pub(super) struct AttributeTtls {
     /// Inodes with a reply under a lock that this host still has, and the time of the first one.
     answered: Mutex<HashMap<Ino, Instant>>,
     /// Files that lost one of several names, until the kernel forgets the inode.
-    unlinked: Mutex<BTreeSet<Ino>>,
+    pub(super) unlinked: Mutex<BTreeSet<Ino>>,
 }
 
 impl AttributeTtls {

@@ -34,8 +34,8 @@ pub(super) fn errno(e: &FsError) -> Errno {
 pub(super) fn reply_with<T, R: Reply>(got: Result<T, FsError>, reply: Killable<R>, send: impl FnOnce(T, R)) {
     let Some(reply) = reply.take() else { return };
     match got {
-        Ok(value) => send(value, reply),
-        Err(e) => reply.fail(errno(&e)),
+        Ok(value) => reply.send(|reply| send(value, reply)),
+        Err(e) => reply.error(errno(&e)),
     }
 }
 

@@ -122,7 +122,7 @@ impl Filesystem for FuseHandler {
     }
 
     fn forget(&self, _req: &Request, ino: INodeNo, nlookup: u64) {
-        let _request = self.begin();
+        let _request = self.begin_part_of_batch();
         self.known.forget(to_ino(ino, self.root), nlookup);
         self.ttls.forget(to_ino(ino, self.root));
     }
@@ -285,7 +285,7 @@ impl Filesystem for FuseHandler {
             move |fs, got| match (got, reply.take()) {
                 (Ok(file), Some(reply)) => {
                     let flags = fopen_flags(&file);
-                    reply.opened(FileHandle(fs.files.insert(file)), flags);
+                    reply.send(|reply| reply.opened(FileHandle(fs.files.insert(file)), flags));
                 }
                 (Ok(file), None) => fs.close(file),
                 (Err(e), Some(reply)) => reply.error(errno(&e)),
@@ -370,8 +370,9 @@ impl Filesystem for FuseHandler {
             Some(file) => {
                 self.owners.remove(file.ino(), fh.0, lock_owner.0);
                 let lost = self.fs.io.lost(&file);
+                let reply = self.watcher.count(reply);
                 locks::release_owner(&self.fs, &file.inode, lock_owner.0, move || match lost {
-                    None => reply.ok(),
+                    None => reply.send(ReplyEmpty::ok),
                     Some(e) => reply.error(errno(&e)),
                 });
             }
@@ -515,7 +516,7 @@ impl Filesystem for FuseHandler {
             move |fs, got| {
                 let Some(reply) = reply.take() else { return };
                 match got.ok().or_else(|| fs.space_shown(root)) {
-                    Some(s) => reply.statfs(s.blocks[0], s.blocks[1], s.data, s.files[0], s.files[1], 4096, 255, 4096),
+                    Some(s) => reply.send(|reply| reply.statfs(s.blocks[0], s.blocks[1], s.data, s.files[0], s.files[1], 4096, 255, 4096)),
                     None => reply.error(Errno::EIO),
                 }
             },
@@ -616,7 +617,7 @@ impl Filesystem for FuseHandler {
         reply: ReplyLock,
     ) {
         let request = self.begin();
-        locks::get_lock(&self.fs, &request.lock_request(req, ino, lock_owner, (start, end), typ, pid), reply);
+        locks::get_lock(&self.fs, &request.lock_request(req, ino, lock_owner, (start, end), typ, pid), self.watcher.count(reply));
     }
 
     fn setlk(
@@ -638,7 +639,7 @@ impl Filesystem for FuseHandler {
         if typ != libc::F_UNLCK {
             self.owners.add(file.ino(), fh.0, lock_owner.0);
         }
-        locks::set_lock(&self.fs, &self.waiters, &file.inode, &lock, sleep, reply);
+        locks::set_lock(&self.fs, &self.waiters, &file.inode, &lock, sleep, self.watcher.count(reply));
     }
 
     fn fallocate(&self, req: &Request, _ino: INodeNo, fh: FileHandle, offset: u64, length: u64, mode: i32, reply: ReplyEmpty) {

@@ -43,44 +43,63 @@ macro_rules! replies {
 replies!(ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyEmpty, ReplyEntry);
 replies!(ReplyIoctl, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyWrite, ReplyXattr);
 
+/// A reply that has not been sent. A restart waits until there is none, because the kernel would wait for it forever.
+pub(super) struct Unsent<R> {
+    reply: R,
+    /// Dropped after `reply`, which sends an error if it is dropped unused.
+    _counted: Arc<()>,
+}
+
+impl<R> Unsent<R> {
+    pub(super) fn send(self, send: impl FnOnce(R)) {
+        send(self.reply);
+    }
+}
+
+impl<R: Reply> Unsent<R> {
+    pub(super) fn error(self, errno: Errno) {
+        self.send(|reply| reply.fail(errno));
+    }
+}
+
 /// A reply of any kind, for the watcher.
 trait Interrupt: Send + Sync {
     fn interrupt(&self);
 }
 
-impl<R: Reply> Interrupt for Mutex<Option<R>> {
+impl<R: Reply> Interrupt for Mutex<Option<Unsent<R>>> {
     fn interrupt(&self) {
         let reply = self.lock().take();
         if let Some(reply) = reply {
-            reply.fail(Errno::EINTR);
+            reply.error(Errno::EINTR);
         }
     }
 }
 
 /// A reply that the watcher may send first.
 pub(super) struct Killable<R> {
-    request: Arc<Abandonable<Mutex<Option<R>>>>,
+    request: Arc<Abandonable<Mutex<Option<Unsent<R>>>>>,
     is_watched: bool,
 }
 
 impl<R: Reply> Killable<R> {
     /// For a request that must never be abandoned.
-    pub(super) fn unwatched(reply: R) -> Self {
+    pub(super) fn unwatched(reply: Unsent<R>) -> Self {
         Self { request: Arc::new(Abandonable::new(Mutex::new(Some(reply)))), is_watched: false }
     }
 
     pub(super) fn ticket(&self) -> Ticket {
-        if self.is_watched { Ticket::new(Arc::<Abandonable<Mutex<Option<R>>>>::clone(&self.request)) } else { Ticket::default() }
+        if self.is_watched { Ticket::new(Arc::<Abandonable<Mutex<Option<Unsent<R>>>>>::clone(&self.request)) } else { Ticket::default() }
     }
 
     /// Returns `None` if the request was abandoned.
-    pub(super) fn take(self) -> Option<R> {
+    pub(super) fn take(self) -> Option<Unsent<R>> {
         self.request.reply.lock().take()
     }
 
     pub(super) fn error(self, errno: Errno) {
         if let Some(reply) = self.take() {
-            reply.fail(errno);
+            reply.error(errno);
         }
     }
 }
@@ -111,6 +130,7 @@ struct Shared {
 pub(super) struct Watcher {
     shared: Arc<Shared>,
     is_running: bool,
+    unsent: Arc<()>,
 }
 
 impl Watcher {
@@ -122,17 +142,31 @@ impl Watcher {
         if !is_running {
             tracing::warn!("cannot watch processes through /proc; those that wait for the LUN or for another host cannot be killed");
         }
-        Self { shared, is_running }
+        Self { shared, is_running, unsent: Arc::default() }
+    }
+
+    /// Every reply that may outlive its handler must pass through this function or [`Self::watch`].
+    pub(super) fn count<R>(&self, reply: R) -> Unsent<R> {
+        Unsent { reply, _counted: Arc::clone(&self.unsent) }
+    }
+
+    pub(super) fn has_unsent_replies(&self) -> bool {
+        Arc::strong_count(&self.unsent) > 1
+    }
+
+    /// Takes over the result of [`Self::has_abandoned`] from a predecessor.
+    pub(super) fn inherit(&self, has_abandoned: bool) {
+        self.shared.has_abandoned.store(has_abandoned, Ordering::Release);
     }
 
     /// Watches a request of the thread `tid`, which is 0 for a thread outside of the daemon's PID namespace.
     pub(super) fn watch<R: Reply>(&self, tid: u32, reply: R) -> Killable<R> {
-        let mut reply = Killable::unwatched(reply);
+        let mut reply = Killable::unwatched(self.count(reply));
         if tid == 0 || !self.is_running {
             return reply;
         }
         reply.is_watched = true;
-        let request = Arc::<Abandonable<Mutex<Option<R>>>>::downgrade(&reply.request);
+        let request = Arc::<Abandonable<Mutex<Option<Unsent<R>>>>>::downgrade(&reply.request);
         let watched = Watched { request, sender: Sender::new(tid, boottime_ms()) };
         let mut inbox = self.shared.inbox.lock();
         let requests = &mut inbox.requests;

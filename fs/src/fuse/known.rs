@@ -20,8 +20,8 @@ use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 
 /// An inode that the kernel knows, and the number of lookup replies that it has not forgotten.
-#[derive(Debug)]
-struct KnownInode {
+#[derive(Clone, Debug, serde::Deserialize, serde::Serialize)]
+pub(super) struct KnownInode {
     generation: u64,
     readers: Readers,
     lookups: u64,
@@ -29,7 +29,7 @@ struct KnownInode {
 
 /// The inodes that the kernel knows.
 #[derive(Debug, Default)]
-pub(super) struct KnownInodes(Mutex<HashMap<Ino, KnownInode>>);
+pub(super) struct KnownInodes(pub(super) Mutex<HashMap<Ino, KnownInode>>);
 
 impl KnownInodes {
     /// Call this for each reply that tells the kernel about an inode. If the number was reused, the newer generation counts.

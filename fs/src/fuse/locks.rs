@@ -15,6 +15,7 @@
 //! Invariants: every request gets exactly one reply; a cancelled one gets EINTR. After RELEASE, no lock is left of an owner that used only
 //! that handle.
 
+use super::killable::Unsent;
 use super::signals::has_signal;
 use crate::file::open_inode::OpenInode;
 use crate::metadata::lock_names;
@@ -58,7 +59,7 @@ impl LockRequest {
 /// The owners that have locked through each handle, as (inode, handle, owner).
 #[derive(Default)]
 pub(super) struct LockOwners {
-    all: Mutex<BTreeSet<(Ino, u64, u64)>>,
+    pub(super) all: Mutex<BTreeSet<(Ino, u64, u64)>>,
 }
 
 impl LockOwners {
@@ -97,6 +98,13 @@ pub(super) struct LockWaiters {
     has_watcher: std::sync::atomic::AtomicBool,
 }
 
+impl LockWaiters {
+    /// A thread that waits for a lock.
+    pub(super) fn any(&self) -> Option<u32> {
+        self.list.lock().values().next().map(|(_, tid)| *tid)
+    }
+}
+
 fn errno(e: PosixError) -> Errno {
     match e {
         PosixError::WouldBlock => Errno::EAGAIN,
@@ -109,27 +117,34 @@ fn errno(e: PosixError) -> Errno {
 }
 
 /// F_GETLK.
-pub(super) fn get_lock(fs: &Fs, request: &LockRequest, reply: ReplyLock) {
+pub(super) fn get_lock(fs: &Fs, request: &LockRequest, reply: Unsent<ReplyLock>) {
     let done = move |got: PosixResult| match got {
         Ok(Some(l)) => {
             let end = if l.end == u64::MAX { i64::MAX as u64 } else { l.end };
-            reply.locked(l.start, end, if l.write { libc::F_WRLCK } else { libc::F_RDLCK }, l.pid);
+            reply.send(|reply| reply.locked(l.start, end, if l.write { libc::F_WRLCK } else { libc::F_RDLCK }, l.pid));
         }
-        Ok(None) => reply.locked(0, 0, libc::F_UNLCK, 0),
-        Err(e) => reply.error(errno(e)),
+        Ok(None) => reply.send(|reply| reply.locked(0, 0, libc::F_UNLCK, 0)),
+        Err(e) => reply.send(|reply| reply.error(errno(e))),
     };
     fs.posix.start(&lock_names::posix(request.ino), Op::Get(request.lock(fs)), Box::new(done));
 }
 
-fn send_reply(reply: ReplyEmpty, got: PosixResult) {
+fn send_reply(reply: Unsent<ReplyEmpty>, got: PosixResult) {
     match got {
-        Ok(_) => reply.ok(),
+        Ok(_) => reply.send(ReplyEmpty::ok),
         Err(e) => reply.error(errno(e)),
     }
 }
 
 /// F_SETLK, F_SETLKW and flock(2).
-pub(super) fn set_lock(fs: &Arc<Fs>, waiters: &Arc<LockWaiters>, inode: &OpenInode, request: &LockRequest, sleep: bool, reply: ReplyEmpty) {
+pub(super) fn set_lock(
+    fs: &Arc<Fs>,
+    waiters: &Arc<LockWaiters>,
+    inode: &OpenInode,
+    request: &LockRequest,
+    sleep: bool,
+    reply: Unsent<ReplyEmpty>,
+) {
     let name = lock_names::posix(request.ino);
     let lock = request.lock(fs);
     if request.typ == libc::F_UNLCK {
@@ -158,7 +173,7 @@ pub(super) fn set_lock(fs: &Arc<Fs>, waiters: &Arc<LockWaiters>, inode: &OpenIno
 
 /// A request for the whole file was refused. For flock(2), releases the old lock of the owner. Then waits, if the request is a blocking
 /// one.
-fn retry_refused(fs: &Arc<Fs>, waiters: &Arc<LockWaiters>, request: &LockRequest, sleep: bool, reply: ReplyEmpty) {
+fn retry_refused(fs: &Arc<Fs>, waiters: &Arc<LockWaiters>, request: &LockRequest, sleep: bool, reply: Unsent<ReplyEmpty>) {
     if is_in_flock(request.tid) {
         let op = Op::release_owner(Space::Range, fs.posix.owner(request.owner));
         if let Err(e) = fs.posix.run(&lock_names::posix(request.ino), op) {
@@ -169,7 +184,7 @@ fn retry_refused(fs: &Arc<Fs>, waiters: &Arc<LockWaiters>, request: &LockRequest
 }
 
 /// Replies when the lock is granted or the caller receives a signal.
-fn wait_for_lock(fs: &Fs, waiters: &Arc<LockWaiters>, request: &LockRequest, reply: ReplyEmpty) {
+fn wait_for_lock(fs: &Fs, waiters: &Arc<LockWaiters>, request: &LockRequest, reply: Unsent<ReplyEmpty>) {
     let key = waiters.next.fetch_add(1, Ordering::Relaxed);
     let theirs = Arc::clone(waiters);
     let answered = Arc::new(Mutex::new(false));

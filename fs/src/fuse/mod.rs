@@ -13,20 +13,25 @@ mod creating;
 mod dying;
 mod file_flags;
 mod handler;
+mod handshake;
 mod killable;
 mod known;
 mod locks;
 mod look_ahead;
 mod opening;
+mod readers;
 mod request;
+pub mod restart;
 mod root_attr;
 mod shrink;
 mod signals;
 mod transfers;
 
 use crate::mount::Fs;
-use fuser::{BackgroundSession, Config, INodeNo, Session, SessionACL};
-use parking_lot::Mutex;
+use fuser::{BackgroundSession, INodeNo, Session};
+use handshake::Handshake;
+use parking_lot::{Mutex, RwLock};
+use request::{FuseHandler, SessionState};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{AtFlags, CWD, Mode, OFlags, StatxFlags};
 use rustix::io::Errno;
@@ -35,7 +40,7 @@ use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 /// Mount options.
 #[derive(Clone, Debug)]
@@ -77,7 +82,6 @@ impl Default for FuseOptions {
 }
 
 /// A mounted file system. Dropping it unmounts it.
-#[derive(Debug)]
 pub struct FuseMount {
     dir: PathBuf,
     /// Device number as in `/proc/self/mountinfo`.
@@ -85,6 +89,17 @@ pub struct FuseMount {
     /// `/dev/fuse`.
     connection: OwnedFd,
     session: Mutex<Option<BackgroundSession>>,
+    /// `None` until the kernel has sent INIT.
+    handshake: Option<Handshake>,
+    state: Weak<SessionState>,
+    /// Locked for reading while a thread tells the kernel to invalidate its caches.
+    invalidations: Arc<RwLock<()>>,
+}
+
+impl std::fmt::Debug for FuseMount {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("FuseMount").field("dir", &self.dir).field("device", &self.device).finish_non_exhaustive()
+    }
 }
 
 /// Mounts `fs` on `dir`. Call `fs.shutdown()` after the session has ended.
@@ -92,31 +107,46 @@ pub struct FuseMount {
 /// # Errors
 /// Errors of mount(2) and of the FUSE handshake. `AlreadyExists`: `fs` can be mounted only once.
 pub fn mount(fs: &Arc<Fs>, dir: &Path, opts: &FuseOptions) -> io::Result<FuseMount> {
-    let mut config = Config::default();
-    config.acl = if opts.allow_other { SessionACL::All } else { SessionACL::Owner };
-    // One thread reads requests; the other one takes over when a request blocks the first (`luna_lun::lane`).
-    config.n_threads = Some(2);
-    let ttls = Arc::<attr_ttl::AttributeTtls>::default();
+    let state = Arc::new(SessionState::new()?);
     let connection = mount_kernel(dir, opts)?;
     // This must not send a request, because no thread would answer it yet.
     let root = rustix::fs::statx(CWD, dir, AtFlags::STATX_DONT_SYNC, StatxFlags::empty())?;
     let device = format!("{}:{}", root.stx_dev_major, root.stx_dev_minor);
     // From here on, an error unmounts it.
-    let mount = FuseMount { dir: dir.to_path_buf(), device, connection: connection.try_clone()?, session: Mutex::default() };
-    let session = Session::from_fd(request::FuseHandler::new(fs, &ttls), connection, config.acl, config)?;
+    let mut mount = FuseMount {
+        dir: dir.to_path_buf(),
+        device,
+        connection,
+        session: Mutex::default(),
+        handshake: None,
+        state: Arc::downgrade(&state),
+        invalidations: Arc::default(),
+    };
+    let (session, handshake) = Handshake::perform(FuseHandler::new(fs, &state), opts.allow_other, &mount.connection)?;
+    mount.handshake = Some(handshake);
+    mount.invalidations = connect(fs, &session, &state)?;
+    *mount.session.lock() = Some(session.spawn()?);
+    Ok(mount)
+}
+
+/// Lets the file system poll the connection and invalidate the kernel's caches. Returns [`FuseMount::invalidations`].
+fn connect(fs: &Fs, session: &Session<FuseHandler>, state: &SessionState) -> io::Result<Arc<RwLock<()>>> {
     luna_dlm::on_wait(luna_lun::lane::waits_for_host);
     // A second mount would use the descriptor of the first one, and nothing would invalidate what its kernel caches.
     let again = |_| io::Error::new(io::ErrorKind::AlreadyExists, "this file system was mounted before");
     fs.io.fuse_fd.set(session.as_fd().try_clone_to_owned()?).map_err(again)?;
     let notifier = session.notifier();
     let root = fs.volume.sb().root_ino;
+    let ttls = Arc::clone(&state.ttls);
+    let invalidations = Arc::<RwLock<()>>::default();
+    let running = Arc::clone(&invalidations);
     let invalidate = move |ino, offset, len| {
+        let _running = running.read_recursive();
         ttls.lock_released(ino);
         notifier.inval_inode(INodeNo(convert::to_fuse(ino, root)), offset as i64, len as i64)
     };
     let _ = fs.kernel.invalidate.set(Box::new(invalidate));
-    *mount.session.lock() = Some(session.spawn()?);
-    Ok(mount)
+    Ok(invalidations)
 }
 
 /// Mounts `dir` and returns the connection to the kernel. `fuser` can do this too. But when its session ends, it unmounts whatever is mounted

@@ -11,6 +11,7 @@ use super::known::KnownInodes;
 use super::locks::{LockOwners, LockRequest, LockWaiters};
 use super::look_ahead::LookAhead;
 use super::opening::{Opened, fopen_flags};
+use super::readers::Readers;
 use super::root_attr::RootAttributes;
 use crate::error::{FsError, Step};
 use crate::file::OpenFile;
@@ -66,14 +67,41 @@ fn run_waiting<T>(fs: &Fs, ticket: &Ticket, mut needs: Needs, body: impl FnMut(&
     }
 }
 
-/// Handles the requests of one mount.
-pub(super) struct FuseHandler {
-    pub(super) fs: Arc<Fs>,
+/// What the handlers share with a restart of the daemon.
+pub(super) struct SessionState {
     pub(super) waiters: Arc<LockWaiters>,
     pub(super) watcher: Watcher,
     pub(super) owners: LockOwners,
     pub(super) ttls: Arc<AttributeTtls>,
     pub(super) known: Arc<KnownInodes>,
+    pub(super) readers: Readers,
+}
+
+impl SessionState {
+    pub(super) fn new() -> std::io::Result<Self> {
+        Ok(Self {
+            waiters: Arc::default(),
+            watcher: Watcher::start(),
+            owners: LockOwners::default(),
+            ttls: Arc::default(),
+            known: Arc::default(),
+            readers: Readers::new()?,
+        })
+    }
+}
+
+impl std::ops::Deref for FuseHandler {
+    type Target = SessionState;
+
+    fn deref(&self) -> &SessionState {
+        &self.session
+    }
+}
+
+/// Handles the requests of one mount.
+pub(super) struct FuseHandler {
+    pub(super) fs: Arc<Fs>,
+    session: Arc<SessionState>,
     pub(super) root_attributes: Arc<RootAttributes>,
     pub(super) look_ahead: Arc<LookAhead>,
     pub(super) root: Ino,
@@ -84,6 +112,7 @@ pub(super) struct FuseHandler {
 pub(super) struct FuseRequest<'a> {
     handler: &'a FuseHandler,
     pub(super) ticket: Ticket,
+    may_pause: bool,
 }
 
 impl std::ops::Deref for FuseRequest<'_> {
@@ -99,30 +128,29 @@ impl Drop for FuseRequest<'_> {
         self.ticket = Ticket::default();
         if !std::thread::panicking() {
             self.fs.io.poll_completions();
+            while self.may_pause && self.readers.wait_while_paused(&self.fs) {
+                self.fs.io.poll_completions();
+            }
         }
     }
 }
 
 impl FuseHandler {
-    pub(super) fn new(fs: &Arc<Fs>, ttls: &Arc<AttributeTtls>) -> Self {
-        let ttls = Arc::clone(ttls);
+    pub(super) fn new(fs: &Arc<Fs>, session: &Arc<SessionState>) -> Self {
         let root = fs.volume.sb().root_ino;
-        Self {
-            fs: Arc::clone(fs),
-            waiters: Arc::default(),
-            watcher: Watcher::start(),
-            owners: LockOwners::default(),
-            ttls,
-            known: Arc::default(),
-            root_attributes: Arc::default(),
-            look_ahead: Arc::default(),
-            root,
-        }
+        Self { fs: Arc::clone(fs), session: Arc::clone(session), root_attributes: Arc::default(), look_ahead: Arc::default(), root }
     }
 
     pub(super) fn begin(&self) -> FuseRequest<'_> {
         self.fs.lanes.begin();
-        FuseRequest { handler: self, ticket: Ticket::default() }
+        FuseRequest { handler: self, ticket: Ticket::default(), may_pause: true }
+    }
+
+    /// For a handler that `fuser` may call several times for one request. A restart in between would lose the other calls.
+    pub(super) fn begin_part_of_batch(&self) -> FuseRequest<'_> {
+        let mut request = self.begin();
+        request.may_pause = false;
+        request
     }
 
     /// Begins a request that is abandoned if its process is killed. A single transaction pins the request when it commits. Any other work must
@@ -292,7 +320,7 @@ impl FuseRequest<'_> {
                 *file.name.lock() = name;
                 let flags = fopen_flags(&file);
                 let fh = FileHandle(fs.files.insert(file));
-                reply.created(&NO_TTL, &attr(&a, root), convert::generation(&a), fh, flags);
+                reply.send(|reply| reply.created(&NO_TTL, &attr(&a, root), convert::generation(&a), fh, flags));
             }
             (Ok((_, file)), None) => fs.close(file),
             (Err(e), Some(reply)) => reply.error(errno(&e)),
@@ -353,7 +381,7 @@ impl FuseRequest<'_> {
         move |_, got| match (got, reply.take()) {
             (Ok((a, ttl)), Some(reply)) => {
                 known.add_lookup(&a);
-                reply.entry_with_ttls(&ttl, &NO_TTL, &attr(&a, root), convert::generation(&a));
+                reply.send(|reply| reply.entry_with_ttls(&ttl, &NO_TTL, &attr(&a, root), convert::generation(&a)));
             }
             (Ok((a, _)), None) => ttls.reply_dropped(a.ino),
             (Err(e), Some(reply)) => reply.error(errno(&e)),

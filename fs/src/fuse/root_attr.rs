@@ -40,7 +40,7 @@ impl RootAttributes {
     /// Sends the attributes from memory. Returns the reply if there are none.
     fn reply(&self, fs: &Fs, reply: Killable<ReplyAttr>) -> Option<Killable<ReplyAttr>> {
         let Some(last) = *self.last.lock() else { return Some(reply) };
-        reply.take()?.attr(&Duration::ZERO, &attr(&last, fs.volume.sb().root_ino));
+        reply.take()?.send(|reply| reply.attr(&Duration::ZERO, &attr(&last, fs.volume.sb().root_ino)));
         None
     }
 

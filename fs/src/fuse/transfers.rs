@@ -27,7 +27,7 @@ fn is_misaligned(flags: OpenFlags, offset_or_len: u64) -> bool {
 
 impl FuseRequest<'_> {
     fn watch_transfer<R: Reply>(&self, tid: u32, is_page: bool, reply: R) -> Killable<R> {
-        if is_page { Killable::unwatched(reply) } else { self.watcher.watch(tid, reply) }
+        if is_page { Killable::unwatched(self.watcher.count(reply)) } else { self.watcher.watch(tid, reply) }
     }
 
     /// `is_page`: the kernel fills its page cache.

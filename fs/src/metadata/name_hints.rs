@@ -12,7 +12,7 @@ use std::collections::HashMap;
 const MAX_HINTS: usize = 4096;
 
 /// A directory entry that referred to an inode.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, serde::Deserialize, serde::Serialize)]
 pub(crate) struct Hint {
     pub(crate) parent: Ino,
     pub(crate) name: Vec<u8>,

@@ -6,7 +6,7 @@ use crate::metadata::transaction::Tx;
 use luna_format::Ino;
 
 /// Who can read a file: its read permissions, owner and group.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, serde::Deserialize, serde::Serialize)]
 pub(crate) struct Readers {
     pub(super) mode: u32,
     pub(super) uid: u32,

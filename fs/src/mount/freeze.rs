@@ -121,7 +121,7 @@ impl Fs {
         self.volume.check_active()
     }
 
-    fn write_buffered_appends(&self, inode: &Arc<OpenInode>) -> Result<(), FsError> {
+    pub(super) fn write_buffered_appends(&self, inode: &Arc<OpenInode>) -> Result<(), FsError> {
         if self.io.has_stuck_appends(inode) { Err(FsError::NoSpace) } else { Ok(()) }
     }
 

@@ -18,6 +18,7 @@ mod operation;
 mod quota_tests;
 mod quota_use;
 pub(crate) mod quotas;
+mod restart;
 pub(crate) mod snapshots;
 #[cfg(test)]
 mod tests;
@@ -31,6 +32,7 @@ pub use crate::metadata::retained::MIN_IMAGE_BYTES;
 pub(crate) use defrag::state::DefragPolicy;
 pub use defrag::{DefragCounts, DefragStep, Defragmenter};
 pub use freeze::HeldWrites;
+pub use restart::SavedFs;
 pub use snapshots::Snapshots;
 pub use undelete::{RetainedImage, Undelete, UndeleteError};
 pub use writeback::Rounds;

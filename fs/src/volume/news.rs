@@ -25,6 +25,15 @@ pub fn take_news(vol: &Volume) -> Vec<Vec<u8>> {
     news.chunks(MAX_GROUPS_PER_MESSAGE).map(|some| some.as_bytes().to_vec()).collect()
 }
 
+impl Volume {
+    /// All that this host knows, as one message for [`apply_news`] in its successor. No header may be dirty.
+    pub(crate) fn known_space(&self) -> Vec<u8> {
+        let meta = self.meta.lock();
+        let known: Vec<Counts> = (0..self.sb().ag_count).map(|ag| meta.hints.counts(ag)).filter(|counts| counts.version > 0).collect();
+        known.as_bytes().to_vec()
+    }
+}
+
 /// Applies a message from another host.
 pub fn apply_news(vol: &Volume, message: &[u8]) {
     let mut meta = vol.meta.lock();

@@ -61,7 +61,20 @@ impl Claim {
         open_exclusively(path)?.map(|lun| Self::with(path, lun, Some(lock))).transpose()
     }
 
-    pub(crate) fn with(path: &Path, lun: File, lock: Option<File>) -> io::Result<Self> {
+    /// Copies of the open LUN and of the lock file, for [`Self::with`] in the process that replaces this one.
+    ///
+    /// # Errors
+    /// Device-mapper holds the LUN, or there is no free descriptor.
+    pub fn files(&self) -> io::Result<(File, Option<File>)> {
+        let lun = self.lun.lock().as_ref().ok_or(io::ErrorKind::ResourceBusy)?.try_clone()?;
+        Ok((lun, self.lock.as_ref().map(File::try_clone).transpose()?))
+    }
+
+    /// A claim that consists of these open files.
+    ///
+    /// # Errors
+    /// The LUN cannot be examined.
+    pub fn with(path: &Path, lun: File, lock: Option<File>) -> io::Result<Self> {
         let number = lun.metadata()?.rdev();
         Ok(Self { path: path.to_owned(), number, lun: Mutex::new(Some(lun)), lock })
     }

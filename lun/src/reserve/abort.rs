@@ -11,7 +11,7 @@ const LIO_WWID_PREFIX: &str = "naa.6001405";
 const CTL_VENDORS: [&str; 2] = ["FREEBSD", "FreeNAS"];
 
 /// Why a fence is a PREEMPT without ABORT, followed by a wait for the writes that the target has received.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error, serde::Deserialize, serde::Serialize)]
 pub enum NoAbort {
     /// The administrator has chosen this.
     #[error("the mount option preempt_abort=no is set")]

@@ -8,13 +8,14 @@
 //! longer counts as enforced.
 
 use super::paths::{Report, Survey};
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 /// A path that keeps refusing the key is skipped in at most this many checks in a row, which is about a minute.
 const MAX_SKIPPED_CHECKS: u32 = 11;
 
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 pub(super) enum Sharing {
     /// The path has not replied yet.
     #[default]
@@ -28,13 +29,13 @@ pub(super) enum Sharing {
 }
 
 /// The part of a report that shows whether a path may have lost its key.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Deserialize, Serialize)]
 struct Seen {
     own_keys: usize,
     generation: u32,
 }
 
-#[derive(Default)]
+#[derive(Clone, Default, Deserialize, Serialize)]
 struct PathState {
     /// See [`Report::node`].
     node: u64,
@@ -56,7 +57,7 @@ pub(super) enum Step {
     Register,
 }
 
-#[derive(Default)]
+#[derive(Clone, Default, Deserialize, Serialize)]
 pub(super) struct KnownPaths {
     paths: BTreeMap<PathBuf, PathState>,
     /// This path has the key at a gateway of its own, so no list of keys proves anything from now on.

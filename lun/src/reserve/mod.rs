@@ -20,9 +20,10 @@
 //! | `take`, `watch` | the first registration; noticing that a key is missing, and registering again |
 //! | `fence`, `abort` | removing the key of another host; which targets get PREEMPT AND ABORT |
 //! | `known_paths` | which paths have the key, and whether they share their keys |
+//! | `saved` | passing the registration to the next daemon of a mount |
 //! | `paths`, `order` | the paths to a LUN, and the commands |
 //!
-//! Invariants: a key belongs to one process and is never used again. This process has the only claim on the device on this machine
+//! Invariants: a key belongs to one mount and is never used again. This process has the only claim on the device on this machine
 //! ([`crate::Claim`]; the kernel grants it only when the last request of an earlier process is over).
 
 mod abort;
@@ -31,6 +32,7 @@ mod known_paths;
 mod order;
 mod paths;
 mod probe;
+mod saved;
 mod take;
 mod watch;
 mod writes;
@@ -50,6 +52,7 @@ use std::time::Duration;
 use writes::Writes;
 
 pub use abort::{NoAbort, is_linux_target};
+pub use saved::SavedReservation;
 pub use take::Policy;
 pub(crate) use writes::WriteInFlight;
 

@@ -66,6 +66,24 @@ fn hosts_mount_unmount_fence_and_mount_again() {
 }
 
 #[test]
+fn a_successor_takes_over_the_registration_without_a_command() {
+    for kind in RESERVABLE {
+        let array = Array::new(kind);
+        let (predecessor, _) = member(&array, 0, A);
+        let _peer = member(&array, 1, B);
+        predecessor.abandon();
+        array.take_calls();
+        let successor = predecessor.save().restore_over(&predecessor.device, Arc::clone(&predecessor.paths));
+        assert!(array.take_calls().is_empty() && successor.path_without_key().is_none(), "{kind:?}");
+        assert_eq!((successor.no_abort(), successor.loses_keys()), (predecessor.no_abort(), predecessor.loses_keys()));
+        assert_eq!(successor.fence(B), FenceOutcome::Fenced, "{kind:?}");
+        assert!(array.serves(0) && !array.serves(1), "{kind:?}");
+        drop(successor);
+        assert!(!array.keys().contains(&A), "{kind:?}");
+    }
+}
+
+#[test]
 fn a_lun_stays_reserved_when_a_fenced_host_has_not_returned() {
     for kind in RESERVABLE {
         let array = Array::new(kind);

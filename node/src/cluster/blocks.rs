@@ -3,6 +3,7 @@
 //! Heartbeats have their own connection and threads, so they never wait for file data.
 
 use crate::cluster::host::{DiskJob, Host, RouterInput, now_ms};
+use crate::cluster::write_mark::WriteMark;
 use crossbeam_channel::Receiver;
 use luna_cluster::Input;
 use luna_format::superblock::Superblock;
@@ -39,6 +40,7 @@ pub struct ClusterDisk {
     unnamed_use: RwLock<()>,
     /// Addresses of the Paxos registers.
     registers: std::ops::Range<BlockNo>,
+    pub(crate) write_mark: WriteMark,
 }
 
 struct Connection(Arc<Span>);
@@ -48,7 +50,13 @@ impl ClusterDisk {
     pub fn new(disk: Arc<Span>, sb: &Superblock) -> Arc<Self> {
         let beats = sb.beat_start..sb.px_start;
         let registers = sb.px_start..sb.px_start + u64::from(sb.slots);
-        Arc::new(Self { disk: Mutex::new(Arc::new(Connection(disk))), beats, unnamed_use: RwLock::default(), registers })
+        Arc::new(Self {
+            disk: Mutex::new(Arc::new(Connection(disk))),
+            beats,
+            unnamed_use: RwLock::default(),
+            registers,
+            write_mark: WriteMark::default(),
+        })
     }
 
     /// Replaces the connection. When this returns, no request uses the old one.
@@ -76,6 +84,7 @@ impl ClusterDisk {
 
     /// A replay holds this while it may use the connection without a name.
     pub(crate) fn begin_replay(&self) -> RwLockReadGuard<'_, ()> {
+        self.write_mark.begin();
         self.unnamed_use.read()
     }
 
@@ -117,7 +126,7 @@ pub fn serve_disk(host: &Arc<Host>, cluster_disk: &ClusterDisk, jobs: &Receiver<
                 let durability = if forced { Durability::Fua } else { Durability::Plain };
                 let result = if cluster_disk.registers.contains(&block) {
                     let slot = (block - cluster_disk.registers.start) as Slot;
-                    write_register(host, &**disk, &bytes, (block, slot), durability)
+                    cluster_disk.write_mark.around(|| write_register(host, &**disk, &bytes, (block, slot), durability))
                 } else if cluster_disk.beats.contains(&block) {
                     // a host that does not reach all LUNs of the volume must not look alive: others would wait for what it cannot write
                     disk.write_everywhere(&bytes.0, block * BLOCK_U64, durability).map_err(BlockError::Lun)

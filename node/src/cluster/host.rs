@@ -10,7 +10,7 @@
 use crate::cluster::changes::Changes;
 use crate::cluster::hold_time::{HoldTimes, Request};
 pub use crate::cluster::router::{DiskJob, Notice, RouterInput};
-use crate::cluster::router::{Router, RouterOutput};
+use crate::cluster::router::{Inheritance, Router, RouterOutput};
 use crate::links::peers::{Events, Peers};
 use crate::links::wire;
 use crossbeam_channel::Sender;
@@ -230,6 +230,15 @@ impl Host {
         };
         self.process_inputs();
         value
+    }
+
+    /// If this process may exit now, calls `exit` while the router stands still. To the other hosts, that is like a stopped process.
+    pub(crate) fn hand_over<T>(&self, exit: impl FnOnce(Inheritance) -> T) -> Option<T> {
+        let cores = self.cores.lock();
+        let result = cores.router.inheritance().map(exit);
+        drop(cores);
+        self.process_inputs();
+        result
     }
 
     /// See [`Router::newest_failure`].

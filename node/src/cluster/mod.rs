@@ -9,3 +9,4 @@ pub(crate) mod changes;
 mod hold_time;
 pub mod host;
 pub mod router;
+pub(crate) mod write_mark;

@@ -9,6 +9,7 @@
 //!   exception is the eviction of this host, which the cache gets when it starts.
 //! - The lock manager gets a view only if the members have changed, and none older than this host's JOIN: it would take such a view for its
 //!   own eviction. The connections follow every view.
+//! - A successor neither requests nor releases a lock before [`RouterInput::Commit`], because a rollback would report the carried locks again.
 //! - The connections learn the slot of this host before the first view. Otherwise messages that other hosts send at once would be lost.
 
 use crate::links::wire::{self, Packet};
@@ -30,8 +31,29 @@ pub enum RouterInput {
     DeliverNonMember(Vec<u8>),
     /// The lock cache and the client for byte-range locks exist now.
     Serving,
+    /// Starts this process as the successor of one that has left these locks.
+    Resume(Box<Inheritance>),
+    /// The successor can no longer be rolled back.
+    Commit,
     /// A message from this host's file system to the file systems of all other members.
     Broadcast(Vec<u8>),
+}
+
+/// What the router of a successor takes over.
+#[derive(Clone, Debug, Default, serde::Deserialize, serde::Serialize)]
+pub struct Inheritance {
+    /// The locks of this host.
+    pub locks: dlm::CarriedLocks,
+    /// See [`Router::newest_failure`].
+    pub newest_failure: u64,
+}
+
+/// A restart that is not committed yet.
+#[derive(Default)]
+struct Probation {
+    carried: dlm::CarriedLocks,
+    from_cache: Vec<dlm::Input>,
+    to_cache: Vec<RouterOutput>,
 }
 
 /// A LUN request of the membership core. The first field is its token.
@@ -118,6 +140,7 @@ pub struct Router {
     dlm_epoch: u64,
     serving: bool,
     withdrawn: bool,
+    probation: Option<Probation>,
     /// Time of the last [`Self::waits_long`] check.
     checked_ms: u64,
     /// Empty between two steps; kept to reuse their memory.
@@ -135,6 +158,7 @@ impl Router {
             dlm_epoch: 0,
             serving: false,
             withdrawn: false,
+            probation: None,
             checked_ms: 0,
             spare: (Vec::new(), Vec::new()),
         }
@@ -173,7 +197,16 @@ impl Router {
                 }
             }
             RouterInput::Cluster(i) => self.step_cluster(now_ms, i, out),
-            RouterInput::Dlm(i) => self.step_dlm(now_ms, i, out),
+            RouterInput::Dlm(i) => match &mut self.probation {
+                Some(probation) if i != dlm::Input::Tick => probation.from_cache.push(i),
+                _ => self.step_dlm(now_ms, i, out),
+            },
+            RouterInput::Resume(inheritance) => {
+                self.newest_failure = inheritance.newest_failure;
+                self.probation = Some(Probation { carried: inheritance.locks, ..Probation::default() });
+                self.step_cluster(now_ms, cluster::Input::Resume, out);
+            }
+            RouterInput::Commit => self.commit(now_ms, out),
             RouterInput::Deliver(from, incarnation, bytes) => match wire::decode_packet(&bytes) {
                 Some(Packet::Cluster(msg)) => {
                     self.step_cluster(now_ms, cluster::Input::Message { from: Some((from, incarnation)), msg }, out);
@@ -201,6 +234,21 @@ impl Router {
                 }
             }
         }
+    }
+
+    /// What a successor would inherit, if this process may exit now. It is valid only until the next step.
+    pub fn inheritance(&self) -> Option<Inheritance> {
+        let dlm = self.dlm.as_ref().filter(|dlm| dlm.is_settled() && self.cluster.may_hand_over())?;
+        Some(Inheritance { locks: dlm.carried_locks(), newest_failure: self.newest_failure })
+    }
+
+    fn commit(&mut self, now_ms: u64, out: &mut Vec<RouterOutput>) {
+        let Some(probation) = self.probation.take() else { return };
+        out.extend(probation.to_cache);
+        for input in probation.from_cache {
+            self.step_dlm(now_ms, input, out);
+        }
+        self.step_cluster(now_ms, cluster::Input::AnnounceRestart(false), out);
     }
 
     /// Whether this host has waited too long for a lock while a member cannot reach the LUN. That member cannot write back its data, so it
@@ -283,14 +331,17 @@ impl Router {
             O::Bast { name, wanted, polite } => RouterOutput::LocksBast(name, wanted, polite),
             O::PosixDone { token, result } => RouterOutput::PosixDone(token, result),
         };
-        if self.serving {
+        if let Some(probation) = &mut self.probation {
+            probation.to_cache.push(for_cache);
+        } else if self.serving {
             out.push(for_cache);
         }
     }
 
     fn joined(&mut self, now_ms: u64, slot: Slot, incarnation: Incarnation, out: &mut Vec<RouterOutput>) {
         out.push(RouterOutput::SetMe(slot, incarnation));
-        self.dlm = Some(dlm::Core::new(dlm::Member { slot, incarnation }));
+        let carried = self.probation.as_mut().map(|probation| std::mem::take(&mut probation.carried)).unwrap_or_default();
+        self.dlm = Some(dlm::Core::with_locks(dlm::Member { slot, incarnation }, &carried));
         out.push(RouterOutput::Notice(Notice::Joined(slot, incarnation)));
         if let Some(v) = self.view.clone() {
             self.apply_view(now_ms, v, out);

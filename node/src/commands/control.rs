@@ -5,6 +5,8 @@
 //! leads there. So a command reaches the right daemon also by a bind mount, or after the mount was moved. Two paths can never be mistaken for
 //! each other.
 
+use parking_lot::{Mutex, MutexGuard};
+use rustix::event::{PollFd, PollFlags, poll};
 use std::io::{BufRead, BufReader, Read, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::os::unix::net::{UnixListener, UnixStream};
@@ -32,6 +34,28 @@ pub struct Control {
     /// Number of the socket's inode. The kernel gives the device number to another mount after the unmount.
     ino: u64,
     stop: Arc<AtomicBool>,
+    pub(crate) socket: Arc<Socket>,
+}
+
+/// The listening socket, which a restart passes on together with the connections in its backlog.
+pub(crate) struct Socket {
+    pub(crate) listener: UnixListener,
+    /// Locked while a connection is accepted. Each command in progress has a reference to the value.
+    commands: Mutex<Arc<()>>,
+}
+
+impl Socket {
+    /// If no command is in progress, accepts none until the guard is dropped.
+    pub(crate) fn pause_if_idle(&self) -> Option<MutexGuard<'_, Arc<()>>> {
+        Some(self.commands.lock()).filter(|commands| Arc::strong_count(commands) == 1)
+    }
+
+    fn accept(&self) -> Option<(UnixStream, Arc<()>)> {
+        poll(&mut [PollFd::new(&self.listener, PollFlags::IN)], None).ok()?;
+        let commands = self.commands.lock();
+        let (stream, _) = self.listener.accept().ok()?;
+        Some((stream, Arc::clone(&commands)))
+    }
 }
 
 impl Control {
@@ -42,20 +66,34 @@ impl Control {
         // left by a daemon that was killed
         let _ = std::fs::remove_file(&path);
         let listener = UnixListener::bind(&path)?;
-        let ino = std::fs::symlink_metadata(&path)?.ino();
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o600))?;
+        Self::serve(device, listener, answer)
+    }
+
+    /// Like [`Self::start`], with a socket that is already bound.
+    pub(crate) fn serve(device: &str, listener: UnixListener, answer: Arc<Answer>) -> std::io::Result<Self> {
+        let path = socket_path(device);
+        let ino = std::fs::symlink_metadata(&path).map_or(0, |socket| socket.ino());
+        // Clients take the process that has last called listen(2) for the daemon.
+        rustix::net::listen(&listener, libc::SOMAXCONN)?;
+        listener.set_nonblocking(true)?;
+        let socket = Arc::new(Socket { listener, commands: Mutex::default() });
         let stop = Arc::new(AtomicBool::new(false));
         let stopped = Arc::clone(&stop);
+        let listening = Arc::clone(&socket);
         std::thread::Builder::new().name("luna-control".into()).spawn(move || {
-            for stream in listener.incoming().flatten() {
+            for (stream, in_progress) in std::iter::repeat_with(|| listening.accept()).flatten() {
                 if stopped.load(Ordering::Acquire) {
                     return;
                 }
                 let answer = Arc::clone(&answer);
-                let _ = std::thread::Builder::new().name("luna-control-1".into()).spawn(move || serve_request(stream, &*answer));
+                let _ = std::thread::Builder::new().name("luna-control-1".into()).spawn(move || {
+                    serve_request(stream, &*answer);
+                    drop(in_progress);
+                });
             }
         })?;
-        Ok(Self { path, ino, stop })
+        Ok(Self { path, ino, stop, socket })
     }
 }
 

@@ -142,7 +142,10 @@ pub(crate) fn receive(mount: &Arc<MountState>, from: Slot, bytes: &[u8]) -> bool
 
 fn answer(mount: &Arc<MountState>, to: Slot, number: u64, ino: Ino) {
     let Some(fs) = mount.fs().map(Arc::clone) else {
-        return send(mount, to, &Message::Answer { number, image_use: ImageUse::Closed });
+        if !mount.restarts.is_successor.load(std::sync::atomic::Ordering::SeqCst) {
+            send(mount, to, &Message::Answer { number, image_use: ImageUse::Closed });
+        }
+        return;
     };
     send(mount, to, &Message::Answer { number, image_use: ImageUse::Checking });
     let mount = Arc::clone(mount);

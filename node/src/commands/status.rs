@@ -29,7 +29,9 @@ use luna_fs::metadata::lock_names;
 use luna_lun::latency::Latency;
 use serde_json::json;
 use std::collections::BTreeSet;
+use std::ffi::OsString;
 use std::io::{Read, Write};
+use std::os::unix::ffi::OsStringExt;
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -61,6 +63,9 @@ pub(crate) fn answer(mount: &Arc<MountState>, line: &str, client: &UnixStream) -
         Command::ConfirmDead { slot, accepts_data_loss } => reply::line(confirm_dead(mount, &slot, accepts_data_loss)),
         Command::PauseMetadata { ms } => reply::line(pause_metadata(mount, Duration::from_millis(ms), client)),
         Command::FreezeVolume { ms } => reply::line(crate::commands::freeze::freeze(mount, Duration::from_millis(ms), client)),
+        Command::Restart(program) => {
+            mount.restarts.request(OsString::from_vec(program).into(), client).err().map(reply::failure).unwrap_or_default()
+        }
         Command::Sync => reply::line(crate::commands::freeze::sync(mount, client)),
         Command::Set { key, value } => reply::line(set(mount, &key, value)),
         Command::Label(label) => reply::line(crate::commands::label::set(mount, &label)),

@@ -14,19 +14,21 @@
 
 use crate::cluster::blocks::{self, ClusterDisk};
 use crate::cluster::host::{Host, RouterInput, now_ms};
+use crate::devices::descriptors::Descriptors;
 use crate::error::NodeError;
 use crate::options::{MountOptions, host_id};
 use luna_cluster as cluster;
 use luna_format::cluster::*;
 use luna_format::superblock::Superblock;
 use luna_format::{Block, Slot, VolumeId};
-use luna_lun::reserve::{Keys, NoReservation, Policy};
+use luna_lun::reserve::{Keys, NoReservation, Policy, SavedReservation};
 use luna_lun::{Claim, Disk, LunSpec, Reservation, Watchdog, device};
 use std::path::Path;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-const WATCHDOG: &str = "/dev/watchdog";
+pub(crate) const WATCHDOG: &str = "/dev/watchdog";
 /// Interval for feeding the watchdog.
 const FEED: Duration = Duration::from_secs(1);
 /// Interval for checking that the LUN still has this host's registration.
@@ -44,6 +46,8 @@ pub(crate) struct Attachment {
     /// Set by [`Self::start_watchers`]. From then on only [`Self::stop_watchdog`] stops the watchdog.
     host: OnceLock<Arc<Host>>,
     pub(crate) claim: Option<Arc<Claim>>,
+    /// Another successor may follow this one, so the key and the watchdog must outlive this process.
+    pub(crate) may_roll_back: AtomicBool,
 }
 
 /// Which cluster a mount joins, and under which key.
@@ -60,6 +64,8 @@ pub(crate) struct MembershipScan {
     /// No host has ever mounted the volume.
     pub(crate) is_new: bool,
     keys: Keys,
+    /// The state of all slots; empty on a new volume.
+    pub(crate) slots: Vec<SlotState>,
     /// Slots with an owner, and the nonces of the owners.
     pub(crate) owners: Vec<(Slot, u64)>,
     /// The result of [`check_live_hosts`].
@@ -73,7 +79,7 @@ pub(crate) fn scan_members(disk: &dyn Disk, volume: VolumeId, sb: &Superblock, m
     let Some(record) = cluster::newest_record(&layout, &log) else {
         let settings = Settings::default();
         let keys = Keys::default();
-        return Ok(MembershipScan { settings, is_new: true, keys, owners: Vec::new(), without_key: OnceLock::new() });
+        return Ok(MembershipScan { settings, is_new: true, keys, slots: Vec::new(), owners: Vec::new(), without_key: OnceLock::new() });
     };
     let own = host_id(me);
     let state_of = |slot: Slot| record.slots[usize::from(slot)].state;
@@ -84,7 +90,14 @@ pub(crate) fn scan_members(disk: &dyn Disk, volume: VolumeId, sb: &Superblock, m
     let is_owned = |slot: &Slot| matches!(state_of(*slot), SLOT_MEMBER | SLOT_JOINED);
     let owners = (0..layout.slots).filter(is_owned).map(|slot| (slot, record.slots[usize::from(slot)].nonce)).collect();
     let keys = Keys { others, past, ..Keys::default() };
-    Ok(MembershipScan { settings: record.settings, is_new: false, keys, owners, without_key: OnceLock::new() })
+    Ok(MembershipScan {
+        settings: record.settings,
+        is_new: false,
+        keys,
+        slots: record.slots.to_vec(),
+        owners,
+        without_key: OnceLock::new(),
+    })
 }
 
 /// Returns the names of live members without a reservation key: if this host reserved the LUN, their writes would fail. Call it after the claim
@@ -145,7 +158,7 @@ impl Attachment {
         at: ClusterContext,
         has_watchdog: bool,
     ) -> Result<Self, NodeError> {
-        let mut me = Self { reservation: None, watchdog: None, host: OnceLock::new(), claim: None };
+        let mut me = Self { reservation: None, watchdog: None, host: OnceLock::new(), claim: None, may_roll_back: false.into() };
         let LunSpec::Path(path) = lun else { return Ok(me) };
         let is_shared = device::is_shared_disk(path);
         let in_use = || if is_shared { NodeError::InUse } else { NodeError::Served };
@@ -200,6 +213,29 @@ impl Attachment {
         }
     }
 
+    /// Adds the claim to the descriptors for a successor.
+    pub(crate) fn pass_on(&self, lun: &LunSpec, descriptors: &mut Descriptors) -> std::io::Result<()> {
+        let Some((device, lock)) = self.claim.as_deref().map(Claim::files).transpose()? else { return Ok(()) };
+        descriptors.put(&format!("claim {lun}"), device);
+        if let Some(lock) = lock {
+            descriptors.put(&format!("lock {lun}"), lock);
+        }
+        Ok(())
+    }
+
+    /// Takes over the claim and the fencing method of a predecessor.
+    pub(crate) fn inherit(lun: &LunSpec, reservation: Option<SavedReservation>, descriptors: &mut Descriptors) -> Result<Self, NodeError> {
+        let watchdog = descriptors.take(WATCHDOG).map(Watchdog::inherit).map(Arc::new);
+        let mut me = Self { reservation: None, watchdog, host: OnceLock::new(), claim: None, may_roll_back: true.into() };
+        let LunSpec::Path(path) = lun else { return Ok(me) };
+        let lock = descriptors.take(&format!("lock {lun}"));
+        let claim = descriptors.require(&format!("claim {lun}")).and_then(|device| Claim::with(&path.canonicalize()?, device, lock));
+        let claim = Arc::new(claim.map_err(NodeError::system("cannot take over the LUN"))?);
+        me.claim = Some(Arc::clone(&claim));
+        me.reservation = reservation.map(|saved| saved.restore(path, claim));
+        Ok(me)
+    }
+
     /// Starts the threads that check the registration and feed the watchdog until the host stops. `disk` reads the membership log.
     pub(crate) fn start_watchers(&self, host: &Arc<Host>, disk: &Arc<ClusterDisk>, at: ClusterContext) -> std::io::Result<()> {
         let spawn = |name: &str, work: Box<dyn FnOnce() + Send>| std::thread::Builder::new().name(name.into()).spawn(work).map(drop);
@@ -250,6 +286,9 @@ impl Attachment {
 
 impl Drop for Attachment {
     fn drop(&mut self) {
+        if *self.may_roll_back.get_mut() {
+            return self.reservation.iter().for_each(|reservation| reservation.abandon());
+        }
         let host = self.host.get();
         if host.is_none() {
             self.stop_watchdog();
@@ -347,6 +386,7 @@ mod tests {
             settings: Settings::default(),
             is_new: false,
             keys: Keys::default(),
+            slots: Vec::new(),
             owners: vec![(1, 7)],
             without_key: OnceLock::new(),
         };

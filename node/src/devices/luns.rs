@@ -5,7 +5,8 @@
 
 use crate::cluster::blocks::ClusterDisk;
 use crate::cluster::host::Host;
-use crate::devices::claim::{Attachment, ClusterContext, MembershipScan};
+use crate::devices::claim::{Attachment, ClusterContext, MembershipScan, WATCHDOG};
+use crate::devices::descriptors::Descriptors;
 use crate::devices::loan::Lender;
 use crate::error::NodeError;
 use crate::fencing::error::TargetError;
@@ -16,9 +17,10 @@ use luna_cluster::FenceMethod;
 use luna_format::map::{MAX_LUNS, Map};
 use luna_format::{Incarnation, Slot, VolumeId};
 use luna_label::luns::VolumeLuns;
+use luna_lun::reserve::SavedReservation;
 use luna_lun::span::{Span, all_fenced};
 use luna_lun::{Disk, FenceOutcome, LeaseGate, Lun, LunSpec, OpenOptions, Watchdog};
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -42,9 +44,23 @@ pub(crate) struct HeldLun {
     /// What an NBD server must have on it at each new connection: set when it has a label.
     identity: luna_lun::LunIdentity,
     /// Address and client name since this host is a member.
-    entered: OnceLock<(LunSpec, Option<String>)>,
+    entered: Mutex<Option<Entered>>,
     /// The volume has left it, so it may be gone.
     is_left: AtomicBool,
+}
+
+#[derive(Clone)]
+struct Entered {
+    incarnation: Incarnation,
+    spec: LunSpec,
+    client_name: Option<String>,
+}
+
+/// A LUN that a daemon passes to its successor.
+#[derive(serde::Deserialize, serde::Serialize)]
+pub(crate) struct SavedLun {
+    pub(crate) address: String,
+    reservation: Option<SavedReservation>,
 }
 
 impl HeldLun {
@@ -57,17 +73,21 @@ impl HeldLun {
         has_watchdog: bool,
     ) -> Result<Arc<Self>, NodeError> {
         let attachment = Attachment::new((options, spec), volume_disk, scan, at, has_watchdog)?;
+        Ok(Self::new(options, (spec, id), at, attachment))
+    }
+
+    fn new(options: &MountOptions, (spec, id): (&LunSpec, [u8; 16]), at: ClusterContext, attachment: Attachment) -> Arc<Self> {
         let target = fencer::target(options, spec, at.layout.volume, attachment.reservation.clone());
-        Ok(Arc::new(Self {
+        Arc::new(Self {
             spec: spec.clone(),
             id,
             lender: attachment.claim.clone().filter(|claim| claim.is_of_san_disk()).map(Lender::new),
             attachment,
             target,
             identity: Arc::default(),
-            entered: OnceLock::new(),
+            entered: Mutex::default(),
             is_left: AtomicBool::new(false),
-        }))
+        })
     }
 
     /// The LUN has its label now, or it is the only one of the volume and needs none.
@@ -121,11 +141,13 @@ impl HeldLun {
         gate: Option<Arc<LeaseGate>>,
         fails_when_full: bool,
     ) -> Result<Lun, NodeError> {
-        if self.entered.get().is_none() {
-            let _ = self.entered.set(self.target.enter(slot, incarnation).map_err(|error| NodeError::Fence(error.to_string()))?);
+        let is_entered = self.entered.lock().as_ref().is_some_and(|entered| entered.incarnation == incarnation);
+        if !is_entered {
+            let (spec, client_name) = self.target.enter(slot, incarnation).map_err(|error| NodeError::Fence(error.to_string()))?;
+            *self.entered.lock() = Some(Entered { incarnation, spec, client_name });
         }
         let (spec, how) = self.named();
-        open(options, spec, OpenOptions { gate, fails_when_full, ..how })
+        open(options, &spec, OpenOptions { gate, fails_when_full, ..how })
     }
 
     /// The volume has left the LUN. Nothing waits until failed hosts are fenced there.
@@ -139,7 +161,7 @@ impl HeldLun {
         let end = LeaseGate::new();
         end.open_until(luna_lun::boottime_ms() + limit.as_millis() as u64);
         let (spec, how) = self.named();
-        let lun = luna_lun::open(spec, &OpenOptions { reconnect: BRIEF, request_timeout: BRIEF, ..how })?;
+        let lun = luna_lun::open(&spec, &OpenOptions { reconnect: BRIEF, request_timeout: BRIEF, ..how })?;
         Ok(gate.guard(end.guard_at_once(lun.disk)))
     }
 
@@ -150,9 +172,10 @@ impl HeldLun {
     }
 
     /// Address and options with the client name of this host, if it is a member.
-    fn named(&self) -> (&LunSpec, OpenOptions) {
-        let (spec, name) = self.entered.get().map_or((&self.spec, None), |(spec, name)| (spec, name.clone()));
-        (spec, OpenOptions { client_name: name, has_own_export: *spec != self.spec, ..self.unnamed() })
+    fn named(&self) -> (LunSpec, OpenOptions) {
+        let Some(Entered { spec, client_name, .. }) = self.entered.lock().clone() else { return (self.spec.clone(), self.unnamed()) };
+        let has_own_export = spec != self.spec;
+        (spec, OpenOptions { client_name, has_own_export, ..self.unnamed() })
     }
 }
 
@@ -176,21 +199,48 @@ pub(crate) struct HeldLuns {
 }
 
 impl HeldLuns {
-    /// Claims all LUNs of a volume. `first_id`: identity of the LUN on which it was made.
+    /// Claims all LUNs of a volume. `first_id`: identity of the LUN on which it was made. A successor takes over those in `saved`.
     pub(crate) fn take(
         options: &MountOptions,
         (found, first_id): (&VolumeLuns, [u8; 16]),
         (volume_disk, scan): (&dyn Disk, &MembershipScan),
         at: ClusterContext,
+        (saved, descriptors): (&[SavedLun], &mut Descriptors),
     ) -> Result<Arc<Self>, NodeError> {
         let me = Arc::new(Self::default());
         for (number, spec) in found.specs.iter().enumerate().filter_map(|(n, spec)| Some((n, spec.as_ref()?))) {
             let id = found.map.as_ref().map_or(first_id, |map| map.luns[number].id);
-            let lun = HeldLun::take(options, (spec, id), (volume_disk, scan), at, me.has_watchdog())?;
+            let lun = match saved.iter().find(|saved| saved.address == spec.to_string()) {
+                Some(saved) => HeldLun::new(options, (spec, id), at, Attachment::inherit(spec, saved.reservation.clone(), descriptors)?),
+                None => HeldLun::take(options, (spec, id), (volume_disk, scan), at, me.has_watchdog())?,
+            };
             lun.set_found(at.layout.volume)?;
             me.insert(number, lun);
         }
         Ok(me)
+    }
+
+    /// What a successor needs for [`Self::take`].
+    pub(crate) fn pass_on(&self, descriptors: &mut Descriptors) -> std::io::Result<Vec<SavedLun>> {
+        for watchdog in self.all().iter().filter_map(|lun| lun.attachment.watchdog.as_ref()).chain(self.watchdog.get()) {
+            descriptors.put(WATCHDOG, watchdog.file()?);
+        }
+        let save = |lun: &Arc<HeldLun>| {
+            lun.attachment.pass_on(&lun.spec, descriptors)?;
+            Ok(SavedLun { address: lun.spec.to_string(), reservation: lun.attachment.reservation.as_ref().map(|held| held.save()) })
+        };
+        self.in_use().iter().map(save).collect()
+    }
+
+    /// No rollback will follow, so this process releases the LUNs when it ends.
+    pub(crate) fn commit_restart(&self) {
+        self.all().iter().for_each(|lun| lun.attachment.may_roll_back.store(false, Ordering::Release));
+    }
+
+    /// Fails if a successor could not connect as this member.
+    pub(crate) fn check_targets(&self, (slot, incarnation): (Slot, Incarnation)) -> Result<(), NodeError> {
+        let entered = self.in_use().iter().try_for_each(|lun| lun.target.enter(slot, incarnation).map(drop));
+        entered.map_err(|error| NodeError::Fence(error.to_string()))
     }
 
     pub(crate) fn insert(&self, number: usize, lun: Arc<HeldLun>) {

@@ -4,5 +4,6 @@
 //! `loan` lets device-mapper claim a LUN for attached images.
 
 pub(crate) mod claim;
+pub(crate) mod descriptors;
 pub(crate) mod loan;
 pub(crate) mod luns;

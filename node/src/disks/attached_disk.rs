@@ -11,6 +11,8 @@
 //!
 //! Invariant: [`AttachedDisk::uses_lun`] becomes true before any table refers to the LUN, and stays true until none does.
 
+pub(crate) mod saved;
+
 use crate::devices::luns::HeldLuns;
 use crate::disks::error::AttachError;
 use crate::disks::guest_device::{self, BaseDevice};
@@ -101,20 +103,34 @@ impl AttachedDisk {
         let loop_segment = base.segment(loop_path.segment.sectors);
         let wanted = if bypass_writes { Bypass::ReadsAndWrites } else { Bypass::Reads };
         let (device, bypass) = guest_device::create(&name, &id, loop_segment, wanted).inspect_err(|_| base.device.remove_when_closed())?;
+        Ok(Self::with_devices(path, (device, bypass), base, loop_path, file.take(), attached))
+    }
+
+    fn with_devices(
+        path: &str,
+        (device, bypass): (Arc<MappedDevice>, Bypass),
+        base: BaseDevice,
+        loop_path: LoopPath,
+        file: Option<Arc<OpenFile>>,
+        attached: AttachedFile,
+    ) -> Self {
+        let name = device.name().to_owned();
+        let id = device.id().unwrap_or_default().to_owned();
+        let loop_segment = base.segment(loop_path.segment.sectors);
         // Names are never reused, because another process may still have a device of an older mapping open.
         let serial = AtomicU64::new(luna_lun::boottime_ms() << 10);
         let create = move |role: &str, table: &Table| {
             let suffix = format!("{:x}-{role}", serial.fetch_add(1, SeqCst));
             MappedDevice::create(&format!("{name}.{suffix}"), &format!("{id}-{suffix}"), table).map(|new| Arc::new(new) as Arc<dyn Device>)
         };
-        Ok(Self {
+        Self {
             path: path.to_owned(),
             route: Route::new(attached, bypass, Arc::clone(&device) as _, loop_segment, Box::new(create), None),
             device,
-            bypass_writes,
+            bypass_writes: !base.has_discard,
             sector_bytes: mapper::property(loop_segment.device, "queue/logical_block_size").unwrap_or(512) as u32,
             base,
-            resources: Mutex::new(Resources { file: file.take(), loop_path: Some(loop_path) }),
+            resources: Mutex::new(Resources { file, loop_path: Some(loop_path) }),
             pacer: Mutex::default(),
             attached_at: Instant::now(),
             sectors: loop_segment.sectors.into(),
@@ -123,7 +139,7 @@ impl AttachedDisk {
             wanted_since: Mutex::default(),
             is_revoking: false.into(),
             write_lock: LockSlot::default(),
-        })
+        }
     }
 
     pub(crate) fn bytes(&self) -> u64 {

@@ -10,7 +10,7 @@ use std::sync::Arc;
 /// The device through which all I/O on the loop path passes.
 pub(super) struct BaseDevice {
     pub(super) device: MappedDevice,
-    has_discard: bool,
+    pub(super) has_discard: bool,
 }
 
 impl BaseDevice {

@@ -41,7 +41,8 @@ pub struct BackingFile<'a> {
 
 /// An open loop device. The kernel frees it once this value is dropped and no table refers to it, and may then reuse its number.
 pub(crate) struct LoopPath {
-    _device: File,
+    /// `None` in a successor, where the base device alone keeps it open.
+    _device: Option<File>,
     /// The whole device.
     pub(crate) segment: Segment,
 }
@@ -62,13 +63,18 @@ impl LoopPath {
         loop_path
     }
 
+    /// The loop device that a predecessor has set up. It is not opened, because that could wait for its I/O.
+    pub(super) fn inherit(segment: Segment) -> Self {
+        Self { _device: None, segment }
+    }
+
     fn from_reply(reply: &str) -> Result<Self, AttachError> {
         let path = reply.strip_prefix(SUCCESS_PREFIX).ok_or_else(|| AttachError::Helper(reply.to_owned()))?;
         let open_error = |cause| AttachError::Io { action: "open", path: path.into(), cause };
         let file = File::open(path).map_err(open_error)?;
         let device = split_number(file.metadata().map_err(open_error)?.rdev());
         let sectors = mapper::property(device, "size").filter(|sectors| *sectors > 0).ok_or(AttachError::LoopSize)?;
-        Ok(Self { _device: file, segment: Segment { sectors, device, offset: 0 } })
+        Ok(Self { _device: Some(file), segment: Segment { sectors, device, offset: 0 } })
     }
 }
 

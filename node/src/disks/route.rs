@@ -30,7 +30,7 @@ use std::time::Duration;
 pub const MAX_STALL: Duration = Duration::from_secs(1);
 
 /// The I/O that a direct mapping may serve. This is fixed for the life of the guest's device.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Deserialize, serde::Serialize)]
 pub enum Bypass {
     /// None, because the kernel lacks `dm-delay`.
     Nothing,

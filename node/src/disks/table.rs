@@ -3,7 +3,7 @@
 use crate::disks::attached_disk::AttachedDisk;
 use crate::disks::doorbell::Doorbell;
 use luna_format::{Ino, VolumeId};
-use luna_lun::mapper::stale;
+use luna_lun::mapper::{Number, stale};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
@@ -39,9 +39,16 @@ pub(crate) struct AttachedDisks {
     pub(crate) doorbell: OnceLock<Arc<Doorbell>>,
     /// The `major:minor` of the FUSE mount.
     pub(crate) file_system: OnceLock<String>,
+    /// Set in a successor, whose devices belong to the process that has mounted the volume.
+    pub(crate) inherited_owner: OnceLock<Number>,
 }
 
 impl AttachedDisks {
+    /// The owner in the IDs of the devices; see [`stale`].
+    pub(crate) fn owner(&self) -> Number {
+        self.inherited_owner.get().copied().unwrap_or_else(|| stale::owner_of_process(std::process::id()))
+    }
+
     /// Makes the watcher thread look at all images now.
     pub(crate) fn wake_watcher(&self) {
         self.doorbell.get().into_iter().for_each(|doorbell| doorbell.ring());

@@ -65,6 +65,12 @@ impl WriteLock {
         }
     }
 
+    /// The lock that a predecessor has acquired for this owner.
+    pub(super) fn inherit(client: &Arc<PosixClient>, ino: Ino, owner: u64) -> Self {
+        NEXT_OWNER.fetch_max(owner + 1, Ordering::Relaxed);
+        Self { client: Arc::clone(client), name: lock_names::posix(ino), owner }
+    }
+
     fn try_acquire(client: &Arc<PosixClient>, ino: Ino, mode: LockMode) -> Result<Self, PosixError> {
         let lock = Self { client: Arc::clone(client), name: lock_names::posix(ino), owner: NEXT_OWNER.fetch_add(1, Ordering::Relaxed) };
         if mode == LockMode::Read {
@@ -99,7 +105,7 @@ enum SlotState {
     #[default]
     Unlocked,
     Locked {
-        _lock: WriteLock,
+        lock: WriteLock,
         since: Instant,
     },
     Closed,
@@ -119,8 +125,12 @@ impl LockSlot {
         if matches!(*state, SlotState::Closed) {
             return Err(AttachError::Detaching);
         }
-        *state = SlotState::Locked { _lock: lock, since: Instant::now() };
+        *state = SlotState::Locked { lock, since: Instant::now() };
         Ok(())
+    }
+
+    pub(crate) fn owner(&self) -> Option<u64> {
+        if let SlotState::Locked { lock, .. } = &*self.state.lock() { Some(lock.owner) } else { None }
     }
 
     pub(crate) fn is_locked(&self) -> bool {

@@ -50,6 +50,10 @@ impl Exports {
         let all = c.exports()?;
         let node = find_node(&all, lun).ok_or_else(|| ExportError::AmbiguousNode(lun.into()))?;
         let name = self.name(slot, incarnation);
+        // During a restart, the successor first uses the export of its predecessor.
+        if all.iter().any(|export| export.id == name && !export.shutting_down) {
+            return Ok(());
+        }
         c.execute("block-export-add", &json!({ "type": "nbd", "id": name, "name": name, "node-name": node, "writable": true })).map(drop)
     }
 

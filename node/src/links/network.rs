@@ -24,6 +24,7 @@ pub fn start(peers: &Arc<Peers>, listener: TcpListener) -> io::Result<()> {
     conn::limit_segments(&listener)?;
     peers.set_own_addresses(options::announced(&listener)?);
     listener.set_nonblocking(true)?;
+    *peers.listener.lock() = Some(listener.try_clone()?);
     let listener = {
         let _context = runtime.enter();
         tokio::net::TcpListener::from_std(listener)?

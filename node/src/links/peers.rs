@@ -124,6 +124,8 @@ pub struct Peers {
     /// Counters since the mount.
     pub counters: Counters,
     own_addresses: OnceLock<Vec<String>>,
+    /// A copy of the listening socket, which keeps the port open during a restart.
+    pub(crate) listener: Mutex<Option<std::net::TcpListener>>,
 }
 
 impl Peers {
@@ -142,6 +144,7 @@ impl Peers {
             stopping: AtomicBool::new(false),
             counters: Counters::default(),
             own_addresses: OnceLock::new(),
+            listener: Mutex::default(),
         })
     }
 
@@ -311,6 +314,7 @@ impl Peers {
     /// Closes all connections and ends the network thread.
     pub fn stop(&self) {
         self.stopping.store(true, Ordering::Release);
+        *self.listener.lock() = None;
         self.retain(&|_, _| false);
         self.key_known.notify_waiters();
         self.ticked.notify_one();

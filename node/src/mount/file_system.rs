@@ -3,23 +3,23 @@
 use super::membership::Membership;
 use super::threads::spawn;
 use crate::cluster::host::now_ms;
-use crate::commands::control::Control;
+use crate::commands::control::{Answer, Control};
 use crate::error::NodeError;
 use crate::links::mail::Mail;
 use crate::options::MountOptions;
 use crate::state::{MountState, RunningFs};
-use crossbeam_channel::unbounded;
-use luna_dlm::{LockCache, PosixClient};
+use crossbeam_channel::{Receiver, unbounded};
+use luna_dlm::{CarriedLocks, LockCache, PosixClient};
 use luna_format::{BlockNo, Incarnation, Slot, VolumeId};
 use luna_fs::fuse::{FuseMount, FuseOptions};
-use luna_fs::mount::Fs;
+use luna_fs::mount::{Fs, SavedFs};
 use luna_fs::volume::reaper::Reaper;
 use luna_fs::{Volume, VolumeConfig};
 use luna_journal::Journal;
 use luna_lun::span::Span;
 use std::os::unix::net::UnixStream;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 /// How long a mount waits until all group headers are read, so that statfs is right from the first call. Not longer, because the lock of a
@@ -34,6 +34,30 @@ pub(super) fn start_fs(
     slot: Slot,
     incarnation: Incarnation,
 ) -> Result<(FuseMount, Control), NodeError> {
+    let fs = create_fs(mount, data, beats, (slot, incarnation), None)?;
+    start_mail(mount, beats, (slot, incarnation))?;
+    let _ = start_background(mount)?.recv_timeout(FIRST_READ);
+    let o = &mount.options;
+    let fuse = luna_fs::fuse::mount(&fs, &o.dir, &fuse_options(o)).map_err(NodeError::system("cannot mount through FUSE"))?;
+    let _ = mount.disks.file_system.set(fuse.device().to_owned());
+    let control =
+        Control::start(fuse.device(), commands(mount)).map_err(NodeError::system("cannot open the control socket in /run/luna"))?;
+    Ok((fuse, control))
+}
+
+pub(super) fn commands(mount: &Arc<MountState>) -> Arc<Answer> {
+    let mount = Arc::clone(mount);
+    Arc::new(move |line: &str, client: &UnixStream| crate::commands::status::answer(&mount, line, client))
+}
+
+/// Creates the journal, the lock cache, the file system and its reaper. A successor passes what it has `inherited`.
+pub(super) fn create_fs(
+    mount: &Arc<MountState>,
+    data: &Arc<Span>,
+    beats: &Arc<Span>,
+    (slot, incarnation): (Slot, Incarnation),
+    inherited: Option<(&SavedFs, &CarriedLocks)>,
+) -> Result<Arc<Fs>, NodeError> {
     let lun = data.as_lun();
     let locks = LockCache::new(Arc::clone(&mount.host) as _);
     let posix = PosixClient::new(slot, Arc::clone(&mount.host) as _);
@@ -41,8 +65,14 @@ pub(super) fn start_fs(
     // read the superblock after joining: from now on a growing volume waits for this host, so this version is not outdated
     let (id, version, sb) = luna_label::superblock::newest_superblock_to_write(&*lun.disk)?;
     mount.superblock_version.store(u32::try_from(version).unwrap_or(u32::MAX), Ordering::Release);
-    provide_space(mount, beats, (id, sb.journal_region(slot), slot));
-    let journal = Journal::open(Arc::clone(&lun.disk), id, sb.journal_region(slot), slot, incarnation)?;
+    let region = sb.journal_region(slot);
+    let disk = Arc::clone(&lun.disk);
+    let journal = if let Some((saved, _)) = inherited {
+        mount.cluster_disk.write_mark.around(|| Journal::take_over(disk, id, region, slot, incarnation, saved.journal_position))?
+    } else {
+        provide_space(mount, beats, (id, region, slot));
+        Journal::open(disk, id, region, slot, incarnation)?
+    };
     let epoch = mount.host.inspect(|c, _, _| c.epoch());
     let discard = mount.options.discards(&sb);
     let cluster = Arc::new(Membership::new(mount, slot));
@@ -62,9 +92,11 @@ pub(super) fn start_fs(
     if let Some(map) = data.map() {
         crate::luns::map::count_unmapped(&volume, &map);
     }
-    let reaper = Reaper::start(Arc::clone(&volume)).map_err(NodeError::system("cannot start a thread"))?;
-    let wake = Arc::clone(&reaper);
-    let fs = Fs::new(Arc::clone(&volume), Arc::clone(&posix), Arc::new(move |ino| wake.wake(ino)));
+    // The first sweep of the reaper finds the orphans from before its start.
+    let started_reaper = Arc::<OnceLock<Arc<Reaper>>>::default();
+    let wake = Arc::clone(&started_reaper);
+    let fs =
+        Fs::new(Arc::clone(&volume), Arc::clone(&posix), Arc::new(move |ino| wake.get().into_iter().for_each(|reaper| reaper.wake(ino))));
     fs.follow_level();
     if mount.options.write_through {
         fs.write_through();
@@ -77,33 +109,40 @@ pub(super) fn start_fs(
     }
     fs.set_cache_budget(mount.options.cache);
     locks.set_hooks(fs.hooks());
+    if let Some((saved, carried)) = inherited {
+        fs.restore(saved, carried)?;
+    }
+    let reaper = Reaper::start(Arc::clone(&volume)).map_err(NodeError::system("cannot start a thread"))?;
+    let _ = started_reaper.set(Arc::clone(&reaper));
     let running = RunningFs { volume: Arc::clone(&volume), fs: Arc::clone(&fs), reaper: Arc::clone(&reaper), posix };
     let _ = mount.running.set(running);
     crate::reports::deletions::follow_retention(mount);
+    mount.takeovers.use_reaper(move |slot| reaper.sweep(slot));
+    Ok(fs)
+}
+
+/// Starts the mailboxes, which replace a missing connection to another host.
+pub(super) fn start_mail(mount: &Arc<MountState>, beats: &Arc<Span>, member_id: (Slot, Incarnation)) -> Result<(), NodeError> {
+    let mail =
+        Mail::new(Arc::clone(beats) as _, mount.sb, mount.volume_id, member_id, Arc::clone(&mount.peers), Arc::clone(mount.host.gate()));
+    let s = Arc::clone(mount);
+    spawn("luna-mail", move || mail.run(&s.stop, |interval| s.host.changes.pause(interval)))
+}
+
+/// Starts the other threads. The channel reports when all group headers have been read.
+pub(super) fn start_background(mount: &Arc<MountState>) -> Result<Receiver<()>, NodeError> {
     let s = Arc::clone(mount);
     spawn("luna-size", move || crate::luns::grow::follow_size(&s))?;
     let s = Arc::clone(mount);
     spawn("luna-map", move || crate::luns::map::follow(&s))?;
     let s = Arc::clone(mount);
     spawn("luna-mover", move || crate::luns::background::run(&s))?;
-    mount.takeovers.use_reaper(move |slot| reaper.sweep(slot));
-    let mail = Mail::new(Arc::clone(beats) as _, sb, id, (slot, incarnation), Arc::clone(&mount.peers), Arc::clone(mount.host.gate()));
-    let s = Arc::clone(mount);
-    spawn("luna-mail", move || mail.run(&s.stop, |interval| s.host.changes.pause(interval)))?;
     let s = Arc::clone(mount);
     spawn("luna-activity", move || crate::reports::exchange::run(&s))?;
     let s = Arc::clone(mount);
     let (read_tx, read_rx) = unbounded();
     spawn("luna-space", move || crate::reports::space::run(&s, &read_tx))?;
-    let _ = read_rx.recv_timeout(FIRST_READ);
-    let o = &mount.options;
-    let fuse = luna_fs::fuse::mount(&fs, &o.dir, &fuse_options(o)).map_err(NodeError::system("cannot mount through FUSE"))?;
-    let _ = mount.disks.file_system.set(fuse.device().to_owned());
-    let s = Arc::clone(mount);
-    let control =
-        Control::start(fuse.device(), Arc::new(move |line: &str, client: &UnixStream| crate::commands::status::answer(&s, line, client)));
-    let control = control.map_err(NodeError::system("cannot open the control socket in /run/luna"))?;
-    Ok((fuse, control))
+    Ok(read_rx)
 }
 
 pub(super) fn fuse_options(o: &MountOptions) -> FuseOptions {

@@ -21,6 +21,7 @@ use crate::state::freeze::Freezes;
 use crate::state::inquiries::Inquiries;
 use crate::state::known_label::KnownLabel;
 use crate::state::lun_migration::LunMigration;
+use crate::state::restarts::Restarts;
 use crate::takeover::Takeovers;
 use crossbeam_channel::{Receiver, unbounded};
 use luna_cluster as cluster;
@@ -41,16 +42,15 @@ const JOIN_SLACK: Duration = Duration::from_secs(60);
 /// If joining takes longer, the user is told why.
 const REPORT_AFTER: Duration = Duration::from_secs(2);
 
-type Started = (Arc<MountState>, Receiver<JoinResult>, Receiver<()>);
+pub(super) type Started = (Arc<MountState>, Receiver<JoinResult>, Receiver<()>);
 
-/// Starts the membership core, the router and their threads, and requests to join.
+/// Starts the membership core, the router and their threads.
 pub(super) fn start_cluster(
     options: MountOptions,
     (volume_id, sb, nonce): (VolumeId, Superblock, u64),
     unnamed: Arc<Span>,
     listener: TcpListener,
     luns: &Arc<HeldLuns>,
-    doubts: cluster::Doubts,
 ) -> Result<Started, NodeError> {
     let addresses = options::announced(&listener).map_err(NodeError::system("cannot find the addresses of this host"))?;
     let keys = Keys::new(volume_id, &sb.link_secret).map_err(NodeError::system("cannot generate encryption keys"))?;
@@ -100,14 +100,13 @@ pub(super) fn start_cluster(
         activity: Activity::default(),
         running: OnceLock::new(),
         stop: AtomicBool::new(false),
+        restarts: Restarts::default(),
         departure: Departure::default(),
         ending: Arc::default(),
         options,
     });
     let (joined, left) = start_threads(&mount, disk_rx, notice_rx)?;
     host.post(RouterInput::Cluster(cluster::Input::TimeOfDay(crate::state::activity::unix_ms())));
-    host.post(RouterInput::Cluster(cluster::Input::Doubts(doubts)));
-    host.post(RouterInput::Cluster(cluster::Input::Start));
     Ok((mount, joined, left))
 }
 

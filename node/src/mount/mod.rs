@@ -20,6 +20,7 @@ mod membership;
 mod notices;
 mod origin;
 mod overwritten;
+pub mod restart;
 pub mod standalone;
 mod threads;
 pub mod writable;
@@ -28,6 +29,7 @@ use crate::cluster::host::{RouterInput, now_ms};
 use crate::commands::attach;
 use crate::commands::control::Control;
 use crate::devices::claim::{self, ClusterContext};
+use crate::devices::descriptors::Descriptors;
 use crate::devices::luns::{self, HeldLuns, ReleaseOnDrop};
 use crate::error::NodeError;
 use crate::options::{self, MountOptions};
@@ -93,7 +95,7 @@ fn mount_once(mut options: MountOptions) -> Result<MountedHost, NodeError> {
     let provenance = provenance?;
     let nonce = fastrand::u64(1..);
     let at = ClusterContext { layout: cluster::ClusterLayout::of(volume_id, &sb), nonce };
-    let held = ReleaseOnDrop(HeldLuns::take(&options, (&volume, sb.lun_id), (&*first, &found), at)?);
+    let held = ReleaseOnDrop(HeldLuns::take(&options, (&volume, sb.lun_id), (&*first, &found), at, (&[], &mut Descriptors::default()))?);
     provenance.require_fencing(&options, &held.0)?;
     crate::disks::table::remove_stale_devices(volume_id);
     if held.0.has_reservation() {
@@ -107,8 +109,9 @@ fn mount_once(mut options: MountOptions) -> Result<MountedHost, NodeError> {
         return Err(NodeError::TooSmall { want, have });
     }
     let listener = options::listen(options.listen).map_err(NodeError::system("cannot listen for other hosts (--listen)"))?;
-    let (mount, joined, left) =
-        start_cluster(options, (volume_id, sb, nonce), Arc::clone(&unnamed), listener, &held.0, provenance.doubts())?;
+    let (mount, joined, left) = start_cluster(options, (volume_id, sb, nonce), Arc::clone(&unnamed), listener, &held.0)?;
+    mount.host.post(RouterInput::Cluster(cluster::Input::Doubts(provenance.doubts())));
+    mount.host.post(RouterInput::Cluster(cluster::Input::Start));
     let (slot, incarnation) = match join(&mount, &joined, &found.settings) {
         Ok(member_id) => member_id,
         Err(e) => {
@@ -213,7 +216,7 @@ impl MountedHost {
 
     /// The owner in the IDs of this mount's attached devices; see [`luna_lun::mapper::stale`].
     pub fn device_owner(&self) -> luna_lun::mapper::Number {
-        luna_lun::mapper::stale::owner_of_process(std::process::id())
+        self.mount.disks.owner()
     }
 
     /// The file system, to unmount it.

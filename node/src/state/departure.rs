@@ -32,6 +32,11 @@ impl Departure {
         self.begun.store(true, Ordering::Release);
     }
 
+    /// Whether `luna umount` is waiting.
+    pub(crate) fn is_awaited(&self) -> bool {
+        self.waiting.lock().clients.iter().any(is_open)
+    }
+
     pub(crate) fn has_begun(&self) -> bool {
         self.begun.load(Ordering::Acquire)
     }

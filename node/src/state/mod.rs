@@ -11,6 +11,7 @@ pub(crate) mod health;
 pub(crate) mod inquiries;
 pub(crate) mod known_label;
 pub(crate) mod lun_migration;
+pub(crate) mod restarts;
 
 use crate::cluster::blocks::ClusterDisk;
 use crate::cluster::host::{Host, RouterInput};
@@ -27,6 +28,7 @@ use crate::state::freeze::Freezes;
 use crate::state::inquiries::Inquiries;
 use crate::state::known_label::KnownLabel;
 use crate::state::lun_migration::LunMigration;
+use crate::state::restarts::Restarts;
 use crate::takeover::Takeovers;
 use luna_cluster::{Input, KnownSize};
 use luna_dlm::PosixClient;
@@ -86,6 +88,7 @@ pub(crate) struct MountState {
     pub(crate) activity: Activity,
     pub(crate) running: OnceLock<RunningFs>,
     pub(crate) stop: AtomicBool,
+    pub(crate) restarts: Restarts,
     pub(crate) departure: Departure,
     pub(crate) ending: Arc<FirstEnding>,
 }

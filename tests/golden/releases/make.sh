@@ -140,6 +140,10 @@ populate() {
     create_images
     create_other_files
     restrict_access
+    # Early releases lack the command.
+    if "$luna" restart --help >/dev/null 2>&1; then
+        "$luna" restart "$b" >/dev/null
+    fi
     # Luna finishes deleting a snapshot in the background, and the usage of a quota can be two seconds old.
     sleep 5
 }
@@ -227,6 +231,7 @@ change_and_crash() {
     echo "only in the journal" >"$a/late/journal-only"
     sync "$a/late/journal-only" "$a/late"
     # Stop both first, or the survivor could start to recover the other host.
+    pkill -STOP --parent "${daemons[1]}" --full -- --successor || true
     kill -STOP "${daemons[@]}"
     kill -KILL "${daemons[@]}"
     wait 2>/dev/null

@@ -1,7 +1,5 @@
 //! Model of a planned restart: host 0 replaces its daemon while its applications keep their locks.
 //!
-//! This models a design. The daemon does not implement it yet.
-//!
 //! 1. The daemon writes back its journal, waits for its writes, saves the locks that applications still need, and exits.
 //! 2. Its successor proposes RESTART, which is an atomic LEAVE and JOIN: the slot gets its next incarnation, and a new view begins.
 //! 3. In the rebuild of the lock tables, the successor reports the saved locks as its own. No master grants anything before all members

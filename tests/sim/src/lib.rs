@@ -154,11 +154,19 @@ pub enum Broken {
     PowersOffFromACopy,
     /// Copies only: any member that answers without writing to the LUN proves a copy.
     TakesLostPathsForACopy,
+    /// Restarts only: a successor does not report the locks that it uses.
+    CarriesNoLocks,
+    /// Restarts only: a process hands over while its writes are in flight.
+    RestartsWithWritesInFlight,
+    /// Restarts only: a successor serves before the masters know its locks.
+    ResumesBeforeSettled,
+    /// Restarts only: the saved state is used again after a successor has served.
+    RollsBackAfterCommit,
 }
 
 impl Broken {
     /// All rules.
-    pub const ALL: [Self; 55] = [
+    pub const ALL: [Self; 59] = [
         Self::DropsEarlyLockMessages,
         Self::DeliversTwice,
         Self::WritesThroughAShutGate,
@@ -214,6 +222,10 @@ impl Broken {
         Self::TakesBusyForDead,
         Self::PowersOffFromACopy,
         Self::TakesLostPathsForACopy,
+        Self::CarriesNoLocks,
+        Self::RestartsWithWritesInFlight,
+        Self::ResumesBeforeSettled,
+        Self::RollsBackAfterCommit,
     ];
 }
 
@@ -245,6 +257,8 @@ pub struct Setup {
     /// Guests attach disks, use their devices and make snapshots of them. Files with overlapping requests only. This is an option because it
     /// changes the run of every seed.
     pub attach: bool,
+    /// Hosts replace their processes and keep their locks. Locks only. This is an option because it changes the run of every seed.
+    pub restarts: bool,
     /// Maximum number of requests that a host has in flight. Files only. With 1, nothing else runs on the host meanwhile; seeds from
     /// before this option existed need that.
     pub at_once: u64,
@@ -271,6 +285,7 @@ impl Setup {
             freezes,
             versions,
             maintenance: false,
+            restarts: false,
             luns,
             target,
             attach,

@@ -52,6 +52,9 @@ struct Args {
     /// Files: guests use attached disks, and make snapshots of them
     #[arg(long)]
     attach: bool,
+    /// Locks: hosts restart their daemons and keep their locks
+    #[arg(long)]
+    restarts: bool,
     /// Files: maximum requests of a host in flight. With 1, nothing else runs on the host meanwhile
     #[arg(long, default_value_t = Setup::AT_ONCE)]
     at_once: u64,
@@ -125,6 +128,7 @@ fn options(args: &Args) -> String {
         (luns, " --luns"),
         (target, " --target"),
         (attach, " --attach"),
+        (args.restarts, " --restarts"),
     ];
     let set: String = all.into_iter().filter_map(|(is_set, option)| is_set.then_some(option)).collect();
     if at_once == Setup::AT_ONCE { set } else { format!("{set} --at-once {at_once}") }
@@ -152,6 +156,7 @@ fn world(args: &Args, first: u64, files: bool, name: &str) -> anyhow::Result<()>
             luns: args.luns,
             target: args.target,
             attach: args.attach,
+            restarts: args.restarts,
             hosts: usize::from(hosts),
             faults_ms,
             talk: args.talk,

@@ -17,6 +17,10 @@ pub struct Report {
     pub grants: u64,
     /// Number of evicted hosts.
     pub evictions: u64,
+    /// Successors that have resumed.
+    pub restarts: u64,
+    /// Successors that were killed and replaced.
+    pub rollbacks: u64,
     /// Data writes that reached the disk.
     pub writes: u64,
     /// Reads of changed data by hosts that were evicted and did not know it yet.

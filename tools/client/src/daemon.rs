@@ -20,7 +20,7 @@ use rustix::{
     event::{PollFd, PollFlags, poll},
     fd::OwnedFd,
     net::sockopt::socket_peercred,
-    process::{PidfdFlags, Signal, geteuid, pidfd_open, pidfd_send_signal},
+    process::{Pid, PidfdFlags, Signal, geteuid, pidfd_open, pidfd_send_signal},
 };
 use serde::de::DeserializeOwned;
 use std::{
@@ -66,6 +66,10 @@ pub fn ask_with_timeout<T: DeserializeOwned + Default>(dir: &Path, command: &Com
             format!("the daemon of {} (process {pid}) does not reply; if it was stopped, continue it with 'kill -CONT {pid}'", escaped(dir))
         }),
         Err(AskError::Failed(error)) => Err(reported_error(dir, &error)),
+        // A dying successor may still hold the socket.
+        Err(AskError::Empty) if matches!(command, Command::Restart(_)) => {
+            bail!("the daemon of {} has exited during the restart; see 'luna status'", escaped(dir))
+        }
         Err(e @ (AskError::Empty | AskError::NotJson(_))) => {
             if matches!(e, AskError::Empty) {
                 // fails if the daemon has exited
@@ -195,14 +199,27 @@ fn next_line(stream: &mut BufReader<UnixStream>) -> Option<Leaving> {
 pub struct Daemon {
     pid: i32,
     fd: OwnedFd,
+    /// Its parent after `luna restart`, which exits last.
+    supervisor: Option<OwnedFd>,
 }
+
+/// The hidden `luna` subcommand of a supervisor.
+pub const SUPERVISOR_COMMAND: &str = "supervise";
 
 /// The daemon of the mount on `dir`; `None` if it accepts no connection.
 pub fn daemon(dir: &Path) -> Option<Daemon> {
     let stream = connect(dir).ok()?;
     let pid = socket_peercred(&stream).ok()?.pid;
     let fd = pidfd_open(pid, PidfdFlags::empty()).ok()?;
-    Some(Daemon { pid: pid.as_raw_nonzero().get(), fd })
+    Some(Daemon { pid: pid.as_raw_nonzero().get(), fd, supervisor: supervisor_of(pid) })
+}
+
+fn supervisor_of(daemon: Pid) -> Option<OwnedFd> {
+    let status = std::fs::read_to_string(format!("/proc/{}/status", daemon.as_raw_nonzero())).ok()?;
+    let parent: i32 = status.lines().find_map(|line| line.strip_prefix("PPid:"))?.trim().parse().ok()?;
+    let line = std::fs::read(format!("/proc/{parent}/cmdline")).ok()?;
+    let is_supervisor = line.starts_with(format!("luna\0{SUPERVISOR_COMMAND}\0").as_bytes());
+    pidfd_open(Pid::from_raw(parent).filter(|_| is_supervisor)?, PidfdFlags::empty()).ok()
 }
 
 /// A daemon that listens on its control socket.
@@ -243,8 +260,8 @@ impl Daemon {
     /// Waits until the process has exited. `false` if it still runs after `limit`.
     pub fn wait(&self, limit: Duration) -> Result<bool> {
         let time = limit.try_into().context("the time limit is too large")?;
-        let mut fds = [PollFd::new(&self.fd, PollFlags::IN)];
-        Ok(poll(&mut fds, Some(&time))? > 0)
+        let has_exited = |process: &OwnedFd| poll(&mut [PollFd::new(process, PollFlags::IN)], Some(&time)).map(|ready| ready > 0);
+        Ok(has_exited(&self.fd)? && self.supervisor.as_ref().map_or(Ok(true), has_exited)?)
     }
 }
 

@@ -110,6 +110,11 @@ fn events_of(r: &Record, story: &mut Story) -> Vec<Event> {
             story.names.insert((d.slot, d.incarnation), host.clone());
             vec![event("joined", host.clone(), format!("{host} mounted the volume (slot {})", d.slot))]
         }
+        DECIDE_RESTART => {
+            let host = untext(&d.name);
+            story.names.insert((d.slot, d.incarnation), host.clone());
+            vec![event("restarted", host.clone(), format!("{host} restarted its daemon"))]
+        }
         DECIDE_LEAVE => each(story, "left", &|host, _| format!("{host} unmounted the volume")),
         DECIDE_EVICT => {
             let found = each(story, "evicted", &|host, _| {

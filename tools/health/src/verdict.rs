@@ -253,7 +253,7 @@ fn standalone(r: &Status, target: &str) -> Vec<Problem> {
     all
 }
 
-/// Installing a package leaves the daemons running, so a fix has no effect until the volume is remounted.
+/// Installing a package leaves the daemons running, so a fix has no effect until they are restarted.
 fn pending_upgrade(status: &Status, target: &str, installed: &str) -> Vec<Problem> {
     let numbers = |version: &str| version.split(['.', '-', '+']).take(3).map(|number| number.parse().ok()).collect::<Option<Vec<u64>>>();
     let is_older = numbers(&status.version).is_some_and(|running| Some(running) < numbers(installed));
@@ -261,7 +261,8 @@ fn pending_upgrade(status: &Status, target: &str, installed: &str) -> Vec<Proble
         return Vec::new();
     }
     let why = format!("Luna {installed} is installed, but this mount still runs {}", status.version);
-    let action = format!("when it suits you, migrate the VMs of this host, then unmount {} and mount it again", word(target));
+    let action =
+        format!("run 'luna restart {}', or migrate the VMs of this host, then unmount the volume and mount it again", word(target));
     problem(Kind::UpgradePending, Health::Ok, why, action)
 }
 

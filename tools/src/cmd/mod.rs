@@ -34,6 +34,7 @@ pub mod quota;
 mod remount;
 pub mod replication;
 pub mod resignature;
+pub mod restart;
 pub mod rollback;
 pub mod serve;
 pub mod serve_metrics;

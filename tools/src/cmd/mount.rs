@@ -10,6 +10,8 @@
 use super::{mount_args::MountArgs, predecessor, remount};
 use crate::daemon::guard::Guard;
 use crate::daemon::log::LogFile;
+use crate::daemon::restart::predecessor::{Process, Restartable};
+use crate::daemon::restart::successor;
 use crate::daemon::signals::act_as_daemon;
 use crate::daemon::{journald, log, on_evict, systemd};
 use crate::mount_options::{Settings, supported_security_options};
@@ -17,13 +19,14 @@ use anyhow::{Context, Result, bail, ensure};
 use luna_client::paste::path;
 use luna_client::{earlier_sockets, hidden_files, mount_copies, mounts, runtime_dir, signals};
 use luna_node::mount::{standalone, writable::require_writable};
-use luna_node::{MountOptions, NodeError};
+use luna_node::{FuseMount, MountOptions, MountedHost, NodeError};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use std::{
     io::{BufRead, BufReader, ErrorKind, Write},
     os::unix::fs::FileTypeExt,
     path::Path,
     process::{Command, Stdio},
+    sync::Arc,
 };
 
 /// Prefix of a line in which the daemon reports why mounting takes long.
@@ -32,6 +35,9 @@ const WAITS: &str = "waits: ";
 /// Runs the command.
 pub fn run(mut args: MountArgs) -> Result<()> {
     let settings = args.settings()?;
+    if args.successor {
+        return run_successor(&args, settings);
+    }
     if settings.remount {
         return remount::run(&args);
     }
@@ -121,20 +127,7 @@ fn start_daemon(args: &MountArgs, settings: &Settings) -> Result<()> {
     let program = std::env::current_exe().context("cannot find the luna executable")?;
     let mut command = systemd::daemon_command(&program, &args.dir);
     let log = log_to(&mut command, args, settings)?;
-    command.args(["mount", "--daemon"]).arg(&args.lun).arg(&args.dir);
-    if let Some(name) = &settings.name {
-        command.args(["--name", name]);
-    }
-    if let Some(listen) = &settings.listen {
-        command.args(["--listen", listen]);
-    }
-    if let Some(log) = &args.log {
-        // A remount compares its options with the command line of the daemon.
-        command.arg("--log").arg(mounts::absolute(log)?);
-    }
-    if !args.options.is_empty() {
-        command.args(["-o", &args.options.join(",")]);
-    }
+    command.args(args.for_daemon(settings)?);
     let mut child = command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn().context("cannot start the daemon")?;
     let mut line = String::new();
     let mut out = child.stdout.take().map(BufReader::new);
@@ -201,6 +194,30 @@ fn run_daemon(args: &MountArgs, settings: &Settings) -> Result<()> {
     wait_for_unmount(args, host)
 }
 
+/// Runs as the daemon that a restart has started. Nothing here may access the mount before it is served again.
+fn run_successor(args: &MountArgs, mut settings: Settings) -> Result<()> {
+    std::env::set_current_dir("/").context("cannot change to /")?;
+    let _log = log::start(None, ("LUNA_MOUNT", &args.dir));
+    act_as_daemon(LogFile::of_stderr())?;
+    raise_priority();
+    crate::daemon::oom::protect();
+    // The saved state has these LUNs as they were resolved at the time.
+    settings.more_luns.clear();
+    let options = mount_options(args, &settings, |why| tracing::info!(why, "the restart takes longer"))?;
+    let mut process = Process { arguments: args.for_daemon(&settings)?, dir: args.dir.clone(), ..Process::default() };
+    let host = successor::take_over(options, &mut process)?;
+    if let Some(pipe) = &process.on_evict {
+        on_evict::report_ending(&host, pipe.try_clone()?, None);
+    }
+    wait_for_unmount(args, unmount_on_signal(serve_member(host, process, None)?, &args.dir)?)
+}
+
+fn raise_priority() {
+    if let Err(error) = luna_lun::priority::raise() {
+        tracing::info!(%error, "cannot raise the CPU priority of this daemon; I/O will be slower while all cores are busy");
+    }
+}
+
 fn run_in_foreground(args: &MountArgs, settings: &Settings, on_mounted: impl FnOnce()) -> Result<()> {
     let file = settings.log.as_deref().map(LogFile::open).transpose()?;
     let _log = log::start(file.clone(), ("LUNA_MOUNT", &args.dir));
@@ -223,12 +240,13 @@ fn run_in_foreground(args: &MountArgs, settings: &Settings, on_mounted: impl FnO
 /// A mounted volume and its guard process.
 struct Mounted {
     kind: MountKind,
+    file_system: Arc<FuseMount>,
     guard: Option<Guard>,
 }
 
 enum MountKind {
     /// With the link by which commands of an earlier version find the control socket.
-    Member(luna_node::MountedHost, Option<earlier_sockets::Link>),
+    Member(Box<Restartable>, Option<earlier_sockets::Link>),
     Standalone(standalone::StandaloneMount),
 }
 
@@ -243,9 +261,7 @@ fn fallback_cause(error: &NodeError) -> Option<&'static str> {
 
 /// Mounts the volume in this process. `report` gets the reason while mounting takes long.
 fn mount(args: &MountArgs, settings: &Settings, report: fn(&str)) -> Result<Mounted> {
-    if let Err(error) = luna_lun::priority::raise() {
-        tracing::info!(%error, "cannot raise the CPU priority of this daemon; I/O will be slower while all cores are busy");
-    }
+    raise_priority();
     let options = mount_options(args, settings, report)?;
     if !settings.standalone {
         let predecessors = predecessor::wait(&args.lun, report);
@@ -259,7 +275,7 @@ fn mount(args: &MountArgs, settings: &Settings, report: fn(&str)) -> Result<Moun
     let mounted = standalone::mount(&options).with_context(|| cannot_mount(args))?;
     let guard = crate::daemon::guard::start(&args.dir, &options.lun);
     systemd::mark_as_network(&args.dir);
-    Ok(Mounted { kind: MountKind::Standalone(mounted), guard })
+    Ok(Mounted { file_system: mounted.file_system(), kind: MountKind::Standalone(mounted), guard })
 }
 
 fn cannot_mount(args: &MountArgs) -> String {
@@ -306,9 +322,20 @@ fn mount_as_member(args: &MountArgs, settings: &Settings, options: MountOptions)
     // The stderr of a background daemon is already its log.
     let log = settings.log.as_deref().filter(|_| !args.daemon);
     let runner = settings.on_evict.as_deref().map(|program| on_evict::Runner::start(program, &args.dir, log)).transpose()?;
+    let process = Process {
+        dir: args.dir.clone(),
+        arguments: args.for_daemon(settings)?,
+        is_in_foreground: !args.daemon,
+        log: log.map(Path::to_owned),
+        metrics,
+        on_evict: runner.as_ref().map(on_evict::Runner::pipe).transpose()?,
+        ..Process::default()
+    };
     let host = match luna_node::mount(options) {
         Ok(host) => host,
         Err(error) => {
+            // The runner waits until all copies of its pipe are closed.
+            drop(process);
             runner.into_iter().for_each(on_evict::Runner::dismiss);
             return Err(error).context(cannot_mount(args));
         }
@@ -317,19 +344,22 @@ fn mount_as_member(args: &MountArgs, settings: &Settings, options: MountOptions)
     if let Some(runner) = runner {
         runner.arm(&host);
     }
-    if let Some(Err(error)) = metrics.map(|listener| super::serve_metrics::start(listener, &args.dir)) {
-        tracing::warn!(%error, "cannot serve metrics");
-    }
     systemd::mark_as_network(&args.dir);
-    Ok(Mounted { kind: MountKind::Member(host, earlier_sockets::Link::new(&args.dir)), guard })
+    serve_member(host, process, guard)
+}
+
+fn serve_member(host: MountedHost, mut process: Process, guard: Option<Guard>) -> Result<Mounted> {
+    let started = process.metrics.as_ref().map(|listener| super::serve_metrics::start(listener, &process.dir));
+    process.metrics_pid = started.and_then(|started| started.inspect_err(|error| tracing::warn!(%error, "cannot serve metrics")).ok());
+    process.guard_pid = guard.as_ref().map(Guard::pid);
+    let link = earlier_sockets::Link::new(&process.dir);
+    let file_system = host.file_system();
+    Ok(Mounted { kind: MountKind::Member(Box::new(Restartable::new(host, process)?), link), file_system, guard })
 }
 
 /// From now on, a signal that stops the daemon unmounts `dir`. The daemon exits when the volume has no other mount and no user.
 fn unmount_on_signal(mounted: Mounted, dir: &Path) -> Result<Mounted> {
-    let file_system = match &mounted.kind {
-        MountKind::Member(host, _) => host.file_system(),
-        MountKind::Standalone(mounted) => mounted.file_system(),
-    };
+    let file_system = Arc::clone(&mounted.file_system);
     let mount = mounts::at(dir)?;
     signals::on_signal(signals::STOP, move |signal| {
         tracing::info!(signal, "unmounting after a signal");
@@ -344,11 +374,11 @@ fn unmount_on_signal(mounted: Mounted, dir: &Path) -> Result<Mounted> {
 }
 
 /// Serves the mount until it is unmounted: by umount(8), `luna umount` or a signal.
-fn wait_for_unmount(args: &MountArgs, Mounted { kind, guard }: Mounted) -> Result<()> {
+fn wait_for_unmount(args: &MountArgs, Mounted { kind, guard, .. }: Mounted) -> Result<()> {
     crate::daemon::oom::start_trimming();
     let ended = match kind {
         MountKind::Member(host, _link) => host.wait(),
-        MountKind::Standalone(mounted) => mounted.wait(),
+        MountKind::Standalone(mounted) => mounted.wait().map_err(Into::into),
     };
     ended.with_context(|| format!("unmounting {}", args.dir.display()))?;
     guard.into_iter().for_each(Guard::dismiss);

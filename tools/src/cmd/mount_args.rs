@@ -3,7 +3,7 @@
 use crate::mount_options::{self, Settings};
 use anyhow::Result;
 use clap::Parser;
-use std::ffi::OsStr;
+use std::ffi::{OsStr, OsString};
 use std::os::unix::{ffi::OsStrExt, fs::MetadataExt};
 use std::path::PathBuf;
 
@@ -95,6 +95,9 @@ pub struct MountArgs {
     /// Run as the daemon that `luna mount` starts: report readiness on stdout
     #[arg(long, hide = true)]
     pub daemon: bool,
+    /// Take over the mount from the supervisor of a restart
+    #[arg(long, hide = true, requires = "daemon")]
+    pub successor: bool,
 }
 
 #[derive(Parser)]
@@ -114,6 +117,20 @@ impl MountArgs {
         let mut words = line.strip_suffix(b"\0")?.split(|byte| *byte == 0).map(OsStr::from_bytes).skip(1).peekable();
         words.peek().filter(|command| **command == "mount")?;
         DaemonCommand::try_parse_from(words).ok().map(|command| command.args).filter(|args| args.daemon || args.foreground)
+    }
+
+    /// The command line of a daemon with these arguments and their settings.
+    pub fn for_daemon(&self, settings: &Settings) -> Result<Vec<OsString>> {
+        let mut words: Vec<OsString> = vec!["mount".into(), "--daemon".into(), (&self.lun).into(), (&self.dir).into()];
+        let flags = [
+            ("--name", settings.name.as_ref().map(OsString::from)),
+            ("--listen", settings.listen.as_ref().map(OsString::from)),
+            // A remount compares its options with the command line of the daemon.
+            ("--log", self.log.as_deref().map(luna_client::mounts::absolute).transpose()?.map(OsString::from)),
+            ("-o", (!self.options.is_empty()).then(|| self.options.join(",").into())),
+        ];
+        words.extend(flags.into_iter().filter_map(|(flag, value)| Some([flag.into(), value?])).flatten());
+        Ok(words)
     }
 
     /// The single options of `-o`, followed by those that the flags stand for.

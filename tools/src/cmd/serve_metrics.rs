@@ -6,6 +6,7 @@ use hyper::StatusCode;
 use hyper::http::request::Parts;
 use luna_client::{daemon, mounts};
 use luna_web::http;
+use rustix::process::{Pid, WaitId, WaitIdOptions, waitid};
 use std::net::{SocketAddr, TcpListener};
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::Path;
@@ -17,13 +18,26 @@ pub fn listen(address: SocketAddr) -> anyhow::Result<TcpListener> {
 }
 
 /// Starts the process that replies to the requests. It is not a thread of the daemon: an error in it must not end the mount. Call this from the
-/// main thread, because the process ends together with the thread that started it.
-pub fn start(listener: TcpListener, dir: &Path) -> anyhow::Result<()> {
-    let mut command = Command::new(std::env::current_exe().context("cannot find the luna executable")?);
-    command.arg("serve-metrics").arg(dir).stdin(OwnedFd::from(listener)).stdout(Stdio::null());
-    luna_lun::priority::ordinary(|| command.spawn())
-        .map(|child| share_log_with(&child))
-        .context("cannot start the process that serves metrics")
+/// main thread, because the process ends together with the thread that started it. Returns its ID.
+pub fn start(listener: &TcpListener, dir: &Path) -> anyhow::Result<u32> {
+    rustix::net::listen(listener, libc::SOMAXCONN)?;
+    // After a rollback, the executable may have no name any more.
+    let program = std::env::current_exe().ok().filter(|path| path.exists()).unwrap_or_else(|| "/proc/self/exe".into());
+    let mut command = Command::new(program);
+    command.arg("serve-metrics").arg(dir).stdin(OwnedFd::from(listener.try_clone()?)).stdout(Stdio::null());
+    let child = luna_lun::priority::ordinary(|| command.spawn()).context("cannot start the process that serves metrics")?;
+    share_log_with(&child);
+    refuse_after_exit(Pid::from_child(&child), listener.try_clone()?)?;
+    Ok(child.id())
+}
+
+/// The daemon keeps the socket for its successor, so a scrape would hang once nobody accepts it. The process is not reaped, and keeps its ID.
+fn refuse_after_exit(server: Pid, listener: TcpListener) -> std::io::Result<()> {
+    let watch = move || {
+        rustix::io::retry_on_intr(|| waitid(WaitId::Pid(server), WaitIdOptions::EXITED | WaitIdOptions::NOWAIT))?;
+        rustix::net::shutdown(listener, rustix::net::Shutdown::Read)
+    };
+    std::thread::Builder::new().name("luna-metrics".into()).spawn(watch).map(drop)
 }
 
 /// Runs as that process; stdin is the listening socket.

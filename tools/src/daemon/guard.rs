@@ -35,6 +35,10 @@ pub struct Guard {
 }
 
 impl Guard {
+    pub fn pid(&self) -> u32 {
+        self.process.id()
+    }
+
     /// Ends the guard, so that no process of this mount is left when the daemon ends. Call it when the daemon serves nothing any more. The
     /// guard stays while attached images could not be stopped.
     pub fn dismiss(mut self) {

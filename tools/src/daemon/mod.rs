@@ -7,5 +7,6 @@ pub mod log;
 pub mod log_rate;
 pub mod on_evict;
 pub mod oom;
+pub mod restart;
 pub mod signals;
 pub mod systemd;

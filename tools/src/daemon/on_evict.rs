@@ -15,10 +15,12 @@ use rustix::fs::Access;
 use rustix::process::Signal;
 use serde::{Deserialize, Serialize};
 use std::{
+    fs::File,
     io::{BufRead, BufReader, Write},
+    os::fd::OwnedFd,
     os::unix::process::CommandExt,
     path::{Path, PathBuf},
-    process::{Child, ChildStdin, Command, Stdio},
+    process::{Child, Command, Stdio},
     sync::mpsc::{Sender, channel},
     time::Duration,
 };
@@ -75,7 +77,7 @@ pub fn check(program: &Path, dir: &Path) -> Result<()> {
 #[derive(Debug)]
 pub struct Runner {
     process: Child,
-    messages: ChildStdin,
+    messages: File,
 }
 
 impl Runner {
@@ -107,14 +109,14 @@ impl Runner {
     fn wait_until_ready(mut process: Child) -> Result<Self> {
         let reply = process.stdout.take().and_then(|stdout| BufReader::new(stdout).lines().next()?.ok());
         match process.stdin.take().filter(|_| reply.as_deref() == Some(READY)) {
-            Some(messages) => Ok(Self { process, messages }),
+            Some(messages) => Ok(Self { process, messages: OwnedFd::from(messages).into() }),
             None => anyhow::bail!("it has exited ({})", process.wait()?),
         }
     }
 
     /// Tells the runner that the volume is mounted, and later how the mount ends.
     pub fn arm(self, host: &MountedHost) {
-        let Self { mut process, mut messages } = self;
+        let Self { process, mut messages } = self;
         share_log_with(&process);
         tracing::info!("the on_evict program will run if this host loses the volume");
         let (start_time, pid) = host.device_owner();
@@ -122,19 +124,31 @@ impl Runner {
             &mut messages,
             &Message::Mounted { mount_device: host.file_system().device().into(), device_owner: format!("{start_time}:{pid}") },
         );
-        host.on_ending(move |ending| match ending {
-            Ending::Lost(reason) => send(&mut messages, &Message::Lost(reason.chars().take(MAX_REASON_CHARS).collect())),
-            Ending::Unmounted => {
-                send(&mut messages, &Message::Unmounted);
-                // No process of this mount may be left when `luna umount` returns.
-                let _ = process.kill();
-                let _ = process.wait();
-            }
-        });
+        report_ending(host, messages, Some(process));
+    }
+
+    /// A copy of the pipe to the runner, for a successor of this daemon.
+    pub fn pipe(&self) -> std::io::Result<File> {
+        self.messages.try_clone()
     }
 }
 
-fn send(runner: &mut ChildStdin, message: &Message) {
+/// Tells an armed runner how the mount ends. `process` is that runner, if it is a child of this daemon.
+pub fn report_ending(host: &MountedHost, mut messages: File, process: Option<Child>) {
+    host.on_ending(move |ending| match ending {
+        Ending::Lost(reason) => send(&mut messages, &Message::Lost(reason.chars().take(MAX_REASON_CHARS).collect())),
+        Ending::Unmounted => {
+            send(&mut messages, &Message::Unmounted);
+            // No process of this mount may be left when `luna umount` returns.
+            if let Some(mut process) = process {
+                let _ = process.kill();
+                let _ = process.wait();
+            }
+        }
+    });
+}
+
+fn send(runner: &mut File, message: &Message) {
     let line = serde_json::to_string(message).unwrap_or_default() + "\n";
     if let Err(error) = runner.write_all(line.as_bytes()) {
         tracing::error!(%error, "the on_evict program will not run, because the process 'luna on-evict' was killed");

@@ -44,7 +44,17 @@ pub fn act_as_daemon_helper() -> io::Result<()> {
 
 /// Passes SIGHUP on to `child` from now on, so that it reopens the log too.
 pub fn share_log_with(child: &Child) {
-    if let Ok(pidfd) = pidfd_open(Pid::from_child(child), PidfdFlags::empty()) {
-        LOG_WRITERS.lock().push(LogWriter { pid: child.id(), pidfd });
+    share_log_with_pid(child.id());
+}
+
+/// Like [`share_log_with`], for a child that was started before this process called exec.
+pub fn share_log_with_pid(pid: u32) {
+    if let Some(Ok(pidfd)) = Pid::from_raw(pid.cast_signed()).map(|pid| pidfd_open(pid, PidfdFlags::empty())) {
+        LOG_WRITERS.lock().push(LogWriter { pid, pidfd });
     }
+}
+
+/// The children that share the log.
+pub fn log_writers() -> Vec<u32> {
+    LOG_WRITERS.lock().iter().map(|writer| writer.pid).collect()
 }

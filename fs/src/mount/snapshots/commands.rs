@@ -105,6 +105,12 @@ impl Snapshots<'_> {
         Ok(())
     }
 
+    /// Whether a command has announced only some images of a group snapshot so far.
+    pub fn has_incomplete_group(&self) -> bool {
+        let now = self.fs.volume.monotonic();
+        self.state.announced.lock().values().any(|pending| now.saturating_sub(pending.since) < GROUP_TIMEOUT)
+    }
+
     fn snapshot_announced(&self, group: (u32, u64), count: usize) -> Result<Sequence, FsError> {
         let pairs = self.state.announced.lock().remove(&group).map(|pending| pending.pairs).unwrap_or_default();
         if pairs.len() != count {

@@ -44,7 +44,7 @@ impl Snapshots<'_> {
     /// Whenever an inode inherits new content, its birth generation increases and its deadlist becomes empty. Older releases lower the
     /// generation in a rollback, so the proof also covers the end of the deadlist.
     fn independence_proof(&self, ino: Ino, i: &Inode) -> String {
-        format!("{:x}", self.state.token_key.hash_one(("nothing lent", ino, i.generation, i.birth, i.origin, i.dropped_last)))
+        format!("{:x}", self.state.token_key.lock().hash_one(("nothing lent", ino, i.generation, i.birth, i.origin, i.dropped_last)))
     }
 
     /// Copies the inherited data in the next [`BLOCKS_PER_STEP`] blocks.

@@ -4,8 +4,9 @@ use crate::file::open_inode::OpenInodeRef;
 use crate::mount::file_identity::File;
 use luna_format::Ino;
 use parking_lot::Mutex;
+use siphasher::sip::SipHasher13;
 use std::collections::{BTreeSet, HashMap};
-use std::hash::RandomState;
+use std::hash::{BuildHasher, RandomState};
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
@@ -21,7 +22,7 @@ pub(crate) struct SnapshotState {
     /// Rollbacks that are not in the event log yet, as pairs of image and snapshot.
     pub(super) rolled_back: Mutex<Vec<(Ino, Ino)>>,
     /// The secret key that authenticates tokens.
-    pub(super) token_key: RandomState,
+    pub(super) token_key: Mutex<TokenKey>,
 }
 
 impl Default for SnapshotState {
@@ -32,8 +33,31 @@ impl Default for SnapshotState {
             hand_overs: Mutex::default(),
             announced: Mutex::default(),
             rolled_back: Mutex::default(),
-            token_key: RandomState::new(),
+            token_key: Mutex::new(TokenKey::random()),
         }
+    }
+}
+
+/// What keeps tokens valid, even across a restart of the daemon.
+#[derive(Clone, Copy, serde::Deserialize, serde::Serialize)]
+pub(crate) struct TokenKey {
+    secret: [u64; 2],
+    /// How long the predecessors of this process have run.
+    pub(super) clock_offset: Duration,
+}
+
+impl TokenKey {
+    fn random() -> Self {
+        let source = RandomState::new();
+        Self { secret: [0, 1].map(|index| source.hash_one(index)), clock_offset: Duration::ZERO }
+    }
+}
+
+impl BuildHasher for TokenKey {
+    type Hasher = SipHasher13;
+
+    fn build_hasher(&self) -> SipHasher13 {
+        SipHasher13::new_with_keys(self.secret[0], self.secret[1])
     }
 }
 

@@ -3,6 +3,7 @@
 //! A command sets an extended attribute on its target, so the kernel checks only the permissions of that file.
 
 use super::Snapshots;
+use super::state::TokenKey;
 use crate::error::{FsError, Step};
 use crate::metadata::inode;
 use crate::metadata::transaction::Tx;
@@ -24,14 +25,28 @@ impl Snapshots<'_> {
         Ok(self.token_of((ino, i.generation), Readers::of(i.mode, i.uid, i.gid), caller))
     }
 
+    fn token_clock(&self) -> Duration {
+        self.fs.volume.monotonic() + self.state.token_key.lock().clock_offset
+    }
+
+    pub(crate) fn save_token_key(&self) -> TokenKey {
+        let mut key = *self.state.token_key.lock();
+        key.clock_offset = self.token_clock();
+        key
+    }
+
+    pub(crate) fn restore_token_key(&self, key: TokenKey) {
+        *self.state.token_key.lock() = key;
+    }
+
     pub(crate) fn token_of(&self, (ino, generation): (Ino, u64), readers: Readers, caller: u32) -> Vec<u8> {
-        self.write_token((ino, generation), readers, self.fs.volume.monotonic() + TOKEN_TTL, caller).into_bytes()
+        self.write_token((ino, generation), readers, self.token_clock() + TOKEN_TTL, caller).into_bytes()
     }
 
     pub(crate) fn write_token(&self, (ino, generation): (Ino, u64), readers: Readers, end: Duration, caller: u32) -> String {
         let Readers { mode, uid, gid } = readers;
         let end = end.as_secs();
-        let seal = self.state.token_key.hash_one((ino, generation, readers, end, caller));
+        let seal = self.state.token_key.lock().hash_one((ino, generation, readers, end, caller));
         format!("{ino}:{generation}:{mode}:{uid}:{gid}:{end}:{seal:x}")
     }
 
@@ -52,6 +67,6 @@ impl Snapshots<'_> {
     /// closed to the caller, or the caller may leave a group.
     pub(super) fn source_of(&self, token: &str, caller: u32) -> Result<File, FsError> {
         let (file, end) = self.verify_token(token, caller)?;
-        if self.fs.volume.monotonic() < end { Ok(file) } else { Err(FsError::Stale) }
+        if self.token_clock() < end { Ok(file) } else { Err(FsError::Stale) }
     }
 }

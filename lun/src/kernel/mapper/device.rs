@@ -123,6 +123,16 @@ impl MappedDevice {
         Ok(device)
     }
 
+    /// A handle to a device that a predecessor of this process has created.
+    pub fn inherit(name: &str, id: &str, number: Number) -> Self {
+        Self { name: name.to_owned(), uuid: format!("{UUID_PREFIX}{id}"), number, stat: OnceLock::new() }
+    }
+
+    /// The name that the device was created with.
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
     /// Looks up a device by name.
     ///
     /// # Errors

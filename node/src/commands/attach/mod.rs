@@ -126,7 +126,7 @@ fn attach_open(
     }
     let doorbell = doorbell(mount)?;
     let volume = table::id_prefix(mount.volume_id);
-    let owner = stale::owner_of_process(std::process::id());
+    let owner = mount.disks.owner();
     let (start_time, pid) = owner;
     // Each attachment gets a new UUID, so that a late operation cannot hit the device of a later attachment.
     let id = format!("{volume}-{ino}-{start_time}-{pid}-{:x}", luna_lun::boottime_ms());
@@ -146,6 +146,19 @@ fn attach_open(
     tracing::info!(path, device = %disk.device.path().display(), "attached an image");
     table.disks.insert(ino, Arc::clone(&disk));
     Ok(Attached { disk, image_bytes })
+}
+
+/// Starts to watch the images that a successor has inherited.
+pub(crate) fn watch_inherited(mount: &Arc<MountState>) -> Result<(), AttachError> {
+    let mut table = mount.disks.table.lock();
+    if table.disks.is_empty() {
+        return Ok(());
+    }
+    let doorbell = doorbell(mount)?;
+    table.disks.values().for_each(|disk| doorbell.watch_node(&disk.device.path()));
+    let watched_mount = Arc::clone(mount);
+    table.is_watched = threads::spawn("luna-disks", move || watcher::watch(&watched_mount, &doorbell));
+    if table.is_watched { Ok(()) } else { Err(AttachError::NoWatcher) }
 }
 
 fn doorbell(mount: &MountState) -> Result<Arc<Doorbell>, MapperError> {

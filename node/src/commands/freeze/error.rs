@@ -52,6 +52,8 @@ pub(crate) enum FreezeError {
     Mounting { host: String },
     #[error("{host} is unmounting the volume; try again")]
     Unmounting { host: String },
+    #[error("{host} is restarting its daemon; try again")]
+    Restarting { host: String },
     #[error("{host} has stopped using the volume; see 'luna status' there")]
     Withdrawn { host: String },
     #[error("{host} has thawed early")]

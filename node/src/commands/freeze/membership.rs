@@ -52,7 +52,11 @@ impl Membership {
         }
         let is_in =
             |list: &[Member], host: &Member| list.iter().any(|other| (other.slot, other.incarnation) == (host.slot, host.incarnation));
-        let gone = self.members.iter().find(|host| !is_in(&now.members, host)).map(|host| FreezeError::Left { host: host.name.clone() });
+        let explain = |host: &Member| match now.members.iter().any(|other| other.slot == host.slot && other.name == host.name) {
+            true => FreezeError::Restarting { host: host.name.clone() },
+            false => FreezeError::Left { host: host.name.clone() },
+        };
+        let gone = self.members.iter().find(|host| !is_in(&now.members, host)).map(explain);
         let new = now.members.iter().find(|host| !is_in(&self.members, host)).map(|host| FreezeError::Joined { host: host.name.clone() });
         Err(gone.or(new).unwrap_or(FreezeError::MembershipChanged))
     }

@@ -140,6 +140,9 @@ fn reserve(mount: &Arc<MountState>, initiator: Slot, terms: Terms) -> Result<(),
     let had_link = mount.peers.is_up(initiator);
     let mut current = mount.freezes.current.lock();
     usable_fs(mount)?;
+    if mount.restarts.is_running() {
+        return Err(FreezeError::Restarting { host: mount.options.name.clone() });
+    }
     if let Some(other) = &*current {
         return Err(FreezeError::AlreadyFrozen { initiator: other.initiator_name.clone() });
     }

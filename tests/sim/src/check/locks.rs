@@ -6,12 +6,14 @@
 
 use super::{HostId, membership::Membership};
 use luna_dlm::{Mode, Name};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The locks of all hosts, as reported by their lock caches.
 #[derive(Default)]
 pub(crate) struct Locks {
     held: BTreeMap<Name, BTreeMap<HostId, Mode>>,
+    /// Incarnations that began with RESTART and have not used their locks yet.
+    pub(crate) on_probation: BTreeSet<HostId>,
     pub(crate) grants: u64,
 }
 
@@ -51,8 +53,20 @@ impl Locks {
         }
     }
 
+    /// The RESTART record of `who` is on the LUN.
+    pub(crate) fn restarted(&mut self, who @ (slot, incarnation): HostId) {
+        self.on_probation.insert(who);
+        for holders in self.held.values_mut() {
+            let carried = holders.remove(&(slot, incarnation - 1));
+            holders.extend(carried.map(|mode| (who, mode)));
+        }
+    }
+
     /// The EVICT record of `who` is on the LUN.
     pub(crate) fn evicted(&mut self, who: HostId) {
+        if self.on_probation.contains(&who) {
+            return self.host_removed(who);
+        }
         self.held.values_mut().for_each(|all| all.retain(|w, m| *w != who || m.writes()));
     }
 

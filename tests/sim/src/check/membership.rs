@@ -1,7 +1,7 @@
 //! Order of the membership records, checked when they reach the LUN.
 //!
 //! - One record per index, in one hash chain (I1).
-//! - For each (slot, incarnation): JOIN < EVICT < FENCED < RECOVERED, or JOIN < LEAVE.
+//! - For each (slot, incarnation): JOIN < EVICT < FENCED < RECOVERED, or JOIN < LEAVE. RESTART is a LEAVE and a JOIN.
 //! - A replay is ordered only after FENCED, and RECOVERED follows only a successful replay (I3).
 //! - No two processes have the same incarnation (I4).
 //! - A host gets only views that contain it, with growing epochs (I8).
@@ -38,7 +38,7 @@ impl Membership {
         self.records.insert(r.index, (chain(b), b.clone()));
         self.newest = Some(*r);
         let d = r.decision;
-        if !matches!(d.kind, DECIDE_JOIN | DECIDE_EVICT | DECIDE_LEAVE | DECIDE_FENCED | DECIDE_RECOVERED) {
+        if !matches!(d.kind, DECIDE_JOIN | DECIDE_RESTART | DECIDE_EVICT | DECIDE_LEAVE | DECIDE_FENCED | DECIDE_RECOVERED) {
             return Ok(Vec::new());
         }
         let of = |s: u16| (s, if s == d.slot { d.incarnation } else { r.slots[usize::from(s)].incarnation });
@@ -47,6 +47,11 @@ impl Membership {
     }
 
     fn add_decision(&mut self, index: u64, kind: u16, who: HostId) -> Result<(), String> {
+        if kind == DECIDE_RESTART {
+            let (slot, incarnation) = who;
+            self.add_decision(index, DECIDE_LEAVE, (slot, incarnation - 1))?;
+            return self.add_decision(index, DECIDE_JOIN, who);
+        }
         let was = self.state.get(&who).copied();
         let fits = match kind {
             DECIDE_JOIN => was.is_none(),

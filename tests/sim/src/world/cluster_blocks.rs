@@ -96,6 +96,7 @@ impl World {
                 self.log_event(format!("record {}: {kind} {who:?}", r.index));
                 self.measure_record(kind, who);
                 match kind {
+                    luna_format::cluster::DECIDE_RESTART => self.check.locks.restarted(who),
                     DECIDE_EVICT => self.check.locks.evicted(who),
                     DECIDE_RECOVERED | DECIDE_LEAVE => self.check.locks.host_removed(who),
                     _ => {}

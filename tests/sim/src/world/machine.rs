@@ -5,7 +5,7 @@ use super::event::HostEvent;
 use crate::files::host_fs::HostFs;
 use crate::locks::cache::Entry;
 use luna_dlm as dlm;
-use luna_node::cluster::router::{Router, RouterInput};
+use luna_node::cluster::router::{Inheritance, Router, RouterInput};
 use std::collections::{BTreeMap, VecDeque};
 
 /// A machine that may run a process.
@@ -19,6 +19,16 @@ pub(crate) struct Host {
     /// The host has no path to the LUN until this time.
     pub(crate) away_until: u64,
     pub(crate) backlog: VecDeque<HostEvent>,
+    /// What the supervisor keeps until a successor has resumed.
+    pub(super) saved: Option<Saved>,
+}
+
+/// The state that a process has handed over.
+pub(super) struct Saved {
+    pub(super) nonce: u64,
+    pub(super) inheritance: Inheritance,
+    /// When the writes of the last process have ended.
+    pub(super) not_before: u64,
 }
 
 pub(crate) struct Process {
@@ -31,6 +41,7 @@ pub(crate) struct Process {
     pub(crate) withdrawn: bool,
     /// The target knows the identity of the host, so requests carry it.
     pub(super) named: bool,
+    pub(super) wants_restart: bool,
     pub(crate) leaving: bool,
     pub(super) evicted: bool,
     pub(super) drained: bool,
@@ -43,7 +54,7 @@ pub(crate) struct Process {
 impl Host {
     pub(crate) fn new(i: usize) -> Self {
         let name = format!("host-{i}");
-        Self { name, life: 0, process: None, stopped_until: 0, is_off: false, away_until: 0, backlog: VecDeque::new() }
+        Self { name, life: 0, process: None, stopped_until: 0, is_off: false, away_until: 0, backlog: VecDeque::new(), saved: None }
     }
 
     pub(crate) fn identity(&self) -> Option<(u16, u64)> {

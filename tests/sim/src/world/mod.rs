@@ -7,7 +7,7 @@
 //!
 //! | part | state | actions |
 //! |---|---|---|
-//! | a process on a host | `machine` | `process`, `takeover` |
+//! | a process on a host | `machine` | `process`, `restart`, `takeover` |
 //! | TCP and mailboxes | `connections` | `net` |
 //! | cluster blocks of the LUN | [`Lun`] | `cluster_blocks` |
 //! | faults | | `faults` |
@@ -19,6 +19,7 @@ mod faults;
 pub(crate) mod machine;
 mod net;
 mod process;
+mod restart;
 mod takeover;
 
 use crate::check::Checks;

@@ -135,7 +135,7 @@ impl World {
         let known = self.hosts[i].process.as_ref().is_some_and(|p| p.peers.get(&slot).is_some_and(|q| q.incarnation == incarnation));
         if !reachable || !known {
             // The machine of a process that has ended refuses the connection. Some firewalls do that for running processes.
-            let has_ended = self.hosts[j].process.is_none() && !self.hosts[j].is_off;
+            let has_ended = self.hosts[j].process.is_none() && !self.hosts[j].is_off && self.hosts[j].saved.is_none();
             let says_no = if self.net.is_cut(i, j) { (i + j) % 2 == 1 } else { has_ended };
             return if says_no && known {
                 self.input(i, RouterInput::Cluster(Input::PeerLink { slot, now: LinkState::Refused }))

@@ -26,7 +26,7 @@ fn is_alarm(why: &str) -> bool {
 
 impl World {
     pub(crate) fn start(&mut self, i: usize) -> Fallible {
-        if self.hosts[i].process.is_some() {
+        if self.hosts[i].process.is_some() || self.hosts[i].saved.as_ref().is_some_and(|saved| self.now < saved.not_before) {
             return Ok(());
         }
         if std::mem::take(&mut self.hosts[i].is_off) {
@@ -38,7 +38,7 @@ impl World {
             timing: self.timing,
             name: self.hosts[i].name.clone(),
             host_id: [i as u8 + 1; 16],
-            nonce: self.rng.u64(1..),
+            nonce: self.hosts[i].saved.as_ref().map_or_else(|| self.rng.u64(1..), |saved| saved.nonce),
             addresses: vec![i.to_string()],
             link_key: [0; 32],
             wire: wire::WIRE,
@@ -59,6 +59,7 @@ impl World {
             serving: false,
             withdrawn: false,
             named: false,
+            wants_restart: false,
             leaving: false,
             evicted: false,
             drained: false,
@@ -69,7 +70,7 @@ impl World {
         self.log_event(format!("host {i} starts"));
         let phase = self.rng.u64(0..TICK);
         self.later(phase, i, HostEvent::Tick);
-        self.input(i, RouterInput::Cluster(Input::Start))
+        self.input(i, self.first_input(i))
     }
 
     /// The process ends at once. Its writes in flight still reach the disk. The kernel of its machine resets its connections.
@@ -88,6 +89,7 @@ impl World {
         let life = h.life;
         h.life += 1;
         h.is_off = is_off;
+        h.saved = None;
         h.backlog.clear();
         if let (Some(who), Some(f)) = (p.identity, &mut self.fs) {
             f.oracle.close_handles(who);
@@ -118,6 +120,7 @@ impl World {
         self.input(i, RouterInput::Dlm(dlm::Input::Tick))?;
         self.maintain_connections(i);
         self.fs_pump(i, true)?;
+        self.advance_restart(i)?;
         self.report_drained(i)
     }
 
@@ -228,6 +231,10 @@ impl World {
     fn joined(&mut self, i: usize, (slot, incarnation): (u16, u64)) -> Fallible {
         self.log_event(format!("host {i} is slot {slot} incarnation {incarnation}"));
         self.check.members.joined((slot, incarnation))?;
+        if self.hosts[i].saved.is_some() {
+            self.later(5, i, HostEvent::MailRound);
+            return Ok(());
+        }
         let late = if self.scale.is_some() { 20 } else { self.rng.u64(5..300) };
         self.later(late, i, HostEvent::Serve);
         let named = || HostEvent::Input(Box::new(RouterInput::Cluster(Input::NamedAtTarget)));

@@ -90,7 +90,10 @@ const PREFIXES: &[(Part, &[&str])] = &[
     (Part::Replication, &["exit replication:", "json restore", "json send:", "value restore "]),
     (Part::Resignature, &["exit resignature:", "json resignature:"]),
     (Part::Status, &["exit general:", "json status DIR:", "json status LUN:", "json tune:", "tune "]),
-    (Part::Volume, &["exit freeze:", "json events:", "json freeze", "json grow:", "json trim:", "json volume ", "value events kind:"]),
+    (
+        Part::Volume,
+        &["exit freeze:", "json events:", "json freeze", "json grow:", "json restart:", "json trim:", "json volume ", "value events kind:"],
+    ),
 ];
 
 impl Part {

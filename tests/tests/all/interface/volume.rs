@@ -52,6 +52,7 @@ fn volume_commands_and_events_are_as_listed() -> Result {
     for (source, line) in [
         ("grow", "luna grow DIR"),
         ("trim", "luna trim DIR"),
+        ("restart", "luna restart DIR"),
         ("volume add", "luna volume add DIR SECOND"),
         ("volume status", "luna volume status DIR"),
         ("volume replace", "luna volume replace DIR SECOND THIRD"),

@@ -1,0 +1,39 @@
+//! Why a daemon refuses a restart. It keeps running in all these cases.
+
+use crate::disks::error::AttachError;
+use crate::error::NodeError;
+use luna_format::cluster::RESTART_LEVEL;
+use luna_fs::FsError;
+
+/// The cause of a refusal, and what to do.
+#[derive(Debug, thiserror::Error)]
+#[allow(missing_docs, reason = "the messages explain the variants")]
+pub enum RestartError {
+    #[error("the volume has feature level {level}; once all hosts run this version, raise it with 'luna tune {dir} level={RESTART_LEVEL}'")]
+    Level { level: u32, dir: std::path::PathBuf },
+    #[error("the new version {0}; migrate the VMs, unmount the volume, and mount it with that version")]
+    Incompatible(&'static str),
+    #[error("the volume is being unmounted, or is no longer on its mount point")]
+    Unmounted,
+    #[error("the LUN is unreachable or full; see 'luna status'")]
+    Lun,
+    #[error("{0} has failed or does not respond; try again when 'luna status' no longer shows that")]
+    OtherHost(String),
+    #[error("the volume is frozen; try again after the thaw")]
+    Frozen,
+    #[error("data is moving between LUNs; try again when 'luna volume status' shows that it has finished")]
+    Moving,
+    #[error("process {0} is waiting for a file lock; try again when it has the lock, or stop it")]
+    LockWaiter(u32),
+    /// The next attempt may succeed.
+    #[error("{0} did not finish in time; try again later")]
+    Busy(&'static str),
+    #[error("a new daemon could not open the volume: {0}")]
+    Reopen(#[from] NodeError),
+    #[error(transparent)]
+    Attached(#[from] AttachError),
+    #[error(transparent)]
+    Fs(#[from] FsError),
+    #[error(transparent)]
+    System(#[from] std::io::Error),
+}

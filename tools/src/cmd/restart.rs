@@ -1,0 +1,51 @@
+//! `luna restart`: replaces the daemon of a mount by this executable. The daemon does the work ([`crate::daemon::restart`]).
+
+use anyhow::{Context, Result};
+use luna_client::escape::escaped;
+use luna_client::{daemon, mounts};
+use luna_control::{Command, reply::Restarted};
+use std::os::unix::ffi::OsStringExt;
+use std::path::PathBuf;
+use std::time::Duration;
+
+/// Longer than a rollback waits for an unreachable LUN.
+const TIMEOUT: Duration = Duration::from_secs(1800);
+
+/// Arguments of `luna restart`.
+#[derive(Debug, clap::Args)]
+#[command(
+    after_help = "Install the new package first, then run this on one host after the other. The I/O of this host's VMs pauses briefly. \
+Open files, their locks and attached images stay, and so do the mount options. If the new daemon cannot take over, the previous version \
+resumes, and the exit status is 1. The volume needs feature level 7.
+
+Examples:
+  luna restart /srv/vms
+  luna restart /srv/vms --program /opt/luna-previous/bin/luna"
+)]
+pub struct RestartArgs {
+    /// Mount point of the volume [default: the only Luna mount on this host]
+    pub dir: Option<PathBuf>,
+    /// The executable of the new daemon [default: this one]
+    #[arg(long, value_name = "FILE")]
+    pub program: Option<PathBuf>,
+    /// Print JSON
+    #[arg(long)]
+    pub json: bool,
+}
+
+/// Runs the command.
+pub fn run(args: &RestartArgs) -> Result<()> {
+    let dir = mounts::chosen(args.dir.as_deref())?.dir;
+    let program = match &args.program {
+        Some(path) => path.canonicalize().with_context(|| format!("cannot find {}", escaped(path)))?,
+        None => std::env::current_exe().context("cannot find the luna executable")?,
+    };
+    let _reminder = luna_lun::Reminder::new(|| eprintln!("luna: waiting for the restart; it continues even if you interrupt this command"));
+    let reply = daemon::ask_recent::<Restarted>(&dir, &Command::Restart(program.into_os_string().into_vec()), TIMEOUT)?;
+    if args.json {
+        println!("{}", reply.json);
+    } else {
+        println!("{} now runs Luna {}; I/O paused for {} ms", escaped(&dir), reply.version, reply.pause_ms);
+    }
+    Ok(())
+}

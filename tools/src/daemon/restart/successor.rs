@@ -1,0 +1,68 @@
+//! The new daemon's side of a restart.
+
+use super::channel::{Channel, METRICS, Message, ON_EVICT, STATE};
+use super::predecessor::Process;
+use anyhow::{Context, Result};
+use luna_node::mount::restart::{SavedMount, resume};
+use luna_node::{MountOptions, MountedHost, NodeError};
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::FileExt;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
+use std::time::{Duration, Instant};
+
+const ALIVE_INTERVAL: Duration = Duration::from_millis(250);
+const MAX_TIME_WITHOUT_LEASE: Duration = Duration::from_secs(2);
+
+static HAS_RENEWED_LEASE: AtomicBool = AtomicBool::new(false);
+
+/// Takes over the mount from the supervisor, whose channel is stdin. Adds the inherited descriptors to `process`.
+pub fn take_over(options: MountOptions, process: &mut Process) -> Result<MountedHost> {
+    // If the supervisor has died before this, the commit fails.
+    rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::KILL))?;
+    rustix::thread::set_name(c"luna")?;
+    let channel = Channel::from_stdin()?;
+    let (working, finished) = mpsc::channel::<()>();
+    let copy = Channel(channel.0.try_clone()?);
+    std::thread::Builder::new().name("luna-restart".into()).spawn(move || report_progress(&copy, &finished))?;
+    let resumed = resume_from(&channel, options, process);
+    drop(working);
+    if let Err(error) = &resumed {
+        let may_be_outage = error.downcast_ref().is_some_and(NodeError::may_be_outage);
+        channel.send(&Message::Failed { reason: luna_client::failure::one_line(error), may_be_outage })?;
+    }
+    process.supervisor = Some(channel);
+    resumed
+}
+
+/// Falls silent if the lease is not renewed in time, so that the rollback comes before the eviction.
+fn report_progress(supervisor: &Channel, finished: &Receiver<()>) {
+    let begun = Instant::now();
+    loop {
+        if HAS_RENEWED_LEASE.load(Ordering::Relaxed) || begun.elapsed() < MAX_TIME_WITHOUT_LEASE {
+            let _ = supervisor.send(&Message::Alive);
+        }
+        if finished.recv_timeout(ALIVE_INTERVAL) != Err(RecvTimeoutError::Timeout) {
+            return;
+        }
+    }
+}
+
+fn resume_from(channel: &Channel, options: MountOptions, process: &mut Process) -> Result<MountedHost> {
+    let (_, mut descriptors) = channel.receive().context("there is no supervisor")?;
+    let state: File = descriptors.require(STATE)?;
+    let mut bytes = vec![0; usize::try_from(state.metadata()?.len())?];
+    state.read_exact_at(&mut bytes, 0)?;
+    let saved = SavedMount::decode(&bytes).context("cannot read the saved state")?;
+    process.metrics = descriptors.take(METRICS);
+    process.on_evict = descriptors.take(ON_EVICT);
+    let commit = || {
+        channel.send(&Message::Ready)?;
+        match channel.receive()? {
+            (Message::Committed, _) => Ok(()),
+            (other, _) => Err(io::Error::other(format!("the supervisor has sent {other:?}"))),
+        }
+    };
+    Ok(resume(options, saved, &mut descriptors, || HAS_RENEWED_LEASE.store(true, Ordering::Relaxed), commit)?)
+}
