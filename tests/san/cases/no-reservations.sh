@@ -18,6 +18,7 @@ modprobe softdog soft_noboot=1 nowayout=0
 is "with a watchdog" "\[0\]" luna mount /dev/san/h1 /mnt/h1 --name h1 -o fence=watchdog
 for ((i = 0; i < 20; i++)); do luna tune /mnt/h1 | grep -q fence=watchdog && break; sleep 0.2; done
 is "the volume has this setting now" "fence=watchdog" luna tune /mnt/h1
+is "a new daemon takes it over" "\[0\]" luna restart /mnt/h1
 put /mnt/h1/f one; sleep 12
 is "the watchdog does not fire" "^one" get /mnt/h1/f
 ! dmesg | grep -q "softdog: .*Triggered" || { echo "FAILED  it fired"; failed=1; }

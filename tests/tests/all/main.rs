@@ -77,6 +77,7 @@ mod reformat;
 mod repair;
 mod replication;
 mod replication_ssh;
+mod restart;
 mod rollback_users;
 mod san;
 mod scheduling;

@@ -225,6 +225,11 @@ fn a_path_without_a_key_returns_below_an_attached_image() -> Result {
 }
 
 #[test]
+fn attached_images_survive_a_restart_of_their_daemon() -> Result {
+    case(2, "restart", &[("SAN_size", "2G")])
+}
+
+#[test]
 fn no_write_of_an_attached_image_lands_after_its_daemon_is_killed() -> Result {
     case(2, "attach-killed", &[("SAN_size", "2G"), ("SAN_rounds", "2")])
 }

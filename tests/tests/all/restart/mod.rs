@@ -1,0 +1,8 @@
+//! `luna restart`: the daemon is replaced while applications keep their files and locks.
+
+mod failures;
+mod guests;
+mod kit;
+mod processes;
+mod refusals;
+mod state;

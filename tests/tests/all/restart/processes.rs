@@ -1,0 +1,83 @@
+//! Signals, helper processes and crashes work after a restart as they did before.
+
+use super::kit::{HeldRestart, Image, LIMIT, log_of, restart, script, signal, two_hosts};
+use anyhow::ensure;
+use luna_tests::{Cluster, Result, Setup, wait_until};
+use rustix::process::Signal;
+use std::fs;
+use std::io::{Read, Write};
+use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::process::Stdio;
+
+#[test]
+fn a_crash_is_never_resumed_and_runs_the_on_evict_program() -> Result {
+    for kills_supervisor in [false, true] {
+        let cluster = Cluster::with("rs-crash", two_hosts())?;
+        let program = script(&cluster, "on-evict", "echo called >>calls")?;
+        cluster.umount(0)?;
+        cluster.command(cluster.mount_command(0, "host-a").arg("-o").arg(format!("on_evict={}", program.display())))?.ok("mount")?;
+        let supervisor = cluster.daemon_pid(0)?;
+        let mut image = Image::create(&cluster)?;
+        restart(&cluster, 0)?;
+        restart(&cluster, 0)?;
+        ensure!(!log_of(&cluster, 0).contains("running the on_evict program"));
+        signal(if kills_supervisor { supervisor } else { cluster.daemon_pid(0)? }, Signal::KILL)?;
+        wait_until("the program has run", LIMIT, || cluster.dir.join("calls").exists())?;
+        wait_until("the host is recovered", LIMIT, || cluster.members(1) == Some(1))?;
+        ensure!(image.check_data().is_err() && cluster.daemon_pid(0).is_err(), "the mount has survived");
+        drop(image);
+        cluster.remount(0)?;
+        cluster.finish()?;
+    }
+    Ok(())
+}
+
+#[test]
+fn an_unmount_between_two_daemons_leaves_the_cluster() -> Result {
+    let cluster = Cluster::with("rs-gap", two_hosts())?;
+    restart(&cluster, 0)?;
+    let held = HeldRestart::begin(&cluster)?;
+    std::thread::scope(|scope| {
+        let unmount = scope.spawn(|| cluster.luna(&["umount".as_ref(), cluster.hosts[0].dir.as_os_str()]));
+        std::thread::sleep(std::time::Duration::from_secs(1));
+        held.finish()?;
+        unmount.join().expect("no panic")?.ok("umount")
+    })?;
+    ensure!(log_of(&cluster, 0).contains("left the volume"));
+    cluster.finish()
+}
+
+fn scrape(address: SocketAddr) -> Result<String> {
+    let mut stream = TcpStream::connect(address)?;
+    stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n")?;
+    let mut reply = String::new();
+    stream.read_to_string(&mut reply)?;
+    Ok(reply)
+}
+
+#[test]
+fn a_service_keeps_its_process_its_log_and_its_metrics() -> Result {
+    let mut cluster = Cluster::with("rs-service", Setup { hosts: 0, ..two_hosts() })?;
+    cluster.add_host()?;
+    let program = script(&cluster, "on-evict", "echo called >>calls")?;
+    let address = TcpListener::bind("127.76.85.69:0")?.local_addr()?;
+    let options = format!("metrics={address},on_evict={}", program.display());
+    let mut service = cluster.mount_command(0, "host-a").args(["--foreground", "-o", &options]).stderr(Stdio::null()).spawn()?;
+    let has_metrics = || scrape(address).is_ok_and(|reply| reply.contains("luna_"));
+    wait_until("the volume is mounted", LIMIT, has_metrics)?;
+    restart(&cluster, 0)?;
+    luna_tests::tool("pkill", &["-KILL", "--parent", &cluster.daemon_pid(0)?.to_string()])?;
+    wait_until("scrapes are refused", LIMIT, || TcpStream::connect(address).is_err())?;
+    restart(&cluster, 0)?;
+    wait_until("metrics are served", LIMIT, has_metrics)?;
+    let log = cluster.dir.join("host-a.log");
+    fs::remove_file(&log)?;
+    signal(service.id().cast_signed(), Signal::HUP)?;
+    let stderr = format!("/proc/{}/fd/2", cluster.daemon_pid(0)?);
+    wait_until("the daemon has reopened its log", LIMIT, || fs::read_link(&stderr).is_ok_and(|file| file == log))?;
+    ensure!(service.try_wait()?.is_none());
+    signal(service.id().cast_signed(), Signal::TERM)?;
+    ensure!(service.wait()?.success() && !cluster.is_mounted(0));
+    ensure!(log_of(&cluster, 0).contains("left the volume") && !cluster.dir.join("calls").exists());
+    cluster.finish()
+}
