@@ -13,6 +13,7 @@ use super::{
 };
 use anyhow::{Context, Result, bail, ensure};
 use luna_client::size::human;
+use luna_control::reply::Restarted;
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
 use std::{
     fs::{self, File, OpenOptions},
@@ -30,6 +31,8 @@ const THICK_BYTES: u64 = 16 << 20;
 
 /// Enough new records to show that the VM is running.
 const FEW_RECORDS: u64 = 20;
+
+const MAX_REFUSED_RESTARTS: usize = 3;
 
 /// Time limit for moving everything to another LUN.
 const MOVE: std::time::Duration = std::time::Duration::from_secs(540);
@@ -52,6 +55,7 @@ pub const STEPS: &[Step] = &[
     Step { title: "boot a VM on the first host", run: boot },
     Step { title: "save the VM and restore it on the second host", run: save_and_resume },
     Step { title: "live-migrate the VM to the third host", run: live_migrate },
+    Step { title: "restart the daemon under the running VM", run: restart_daemon },
     Step { title: "snapshot the image while the VM is writing", run: snapshot },
     Step { title: "check that all acknowledged records exist, without a gap", run: check_records },
     Step { title: "corrupt the image and roll it back to the snapshot", run: break_and_roll_back },
@@ -335,6 +339,23 @@ fn live_migrate(s: &mut DemoState) -> Result<String> {
         report += "\nthe second device has a different name because the demo hosts share a kernel; real hosts use the same name";
     }
     Ok(report)
+}
+
+fn restart_daemon(s: &mut DemoState) -> Result<String> {
+    if s.world.plain {
+        return Ok("skipped: plain directories".into());
+    }
+    let restart = || s.world.luna(&["restart", "--json", &s.world.hosts[2].dir.display().to_string()]);
+    // An overloaded host refuses, rather than pause its VMs for long.
+    let is_refusal = |result: &Result<String>| result.as_ref().is_err_and(|error| error.to_string().contains("try again"));
+    let reply = std::iter::repeat_with(restart).take(MAX_REFUSED_RESTARTS).find(|result| !is_refusal(result)).unwrap_or_else(restart)?;
+    let Restarted { pause_ms, .. } = serde_json::from_str(&reply).context("cannot parse the output of luna restart")?;
+    let before = s.machine()?.announced()?;
+    s.announced = spin("writing", || s.machine()?.wait_for(before + FEW_RECORDS))?;
+    Ok(format!(
+        "{} has a new daemon, as after an upgrade; I/O paused for {pause_ms} ms, and the VM is at record {}",
+        s.world.hosts[2].name, s.announced
+    ))
 }
 
 fn check_records(s: &mut DemoState) -> Result<String> {
