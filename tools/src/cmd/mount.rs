@@ -18,6 +18,7 @@ use crate::mount_options::{Settings, supported_security_options};
 use anyhow::{Context, Result, bail, ensure};
 use luna_client::paste::path;
 use luna_client::{earlier_sockets, hidden_files, mount_copies, mounts, runtime_dir, signals};
+use luna_lun::LunSpec;
 use luna_node::mount::{standalone, writable::require_writable};
 use luna_node::{FuseMount, MountOptions, MountedHost, NodeError};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -68,6 +69,11 @@ pub fn run(mut args: MountArgs) -> Result<()> {
     // absolute, because the daemon changes its working directory
     if !args.lun.contains("://") {
         args.lun = mounts::absolute(Path::new(&args.lun))?.display().to_string();
+    } else if let Ok(LunSpec::NbdUnix { socket, export }) = args.lun.parse()
+        && socket.is_relative()
+        && !args.foreground
+    {
+        args.lun = LunSpec::NbdUnix { socket: mounts::absolute(&socket)?, export }.to_string();
     }
     // before any other access to the directory: without a daemon they all fail with a less helpful error
     let is_mounted = mounts::at(&args.dir)?.is_some_and(|m| m.is_luna());
@@ -195,8 +201,9 @@ fn run_daemon(args: &MountArgs, settings: &Settings) -> Result<()> {
 }
 
 /// Runs as the daemon that a restart has started. Nothing here may access the mount before it is served again.
+///
+/// It keeps the working directory, because a daemon in the foreground may have relative paths.
 fn run_successor(args: &MountArgs, mut settings: Settings) -> Result<()> {
-    std::env::set_current_dir("/").context("cannot change to /")?;
     let _log = log::start(None, ("LUNA_MOUNT", &args.dir));
     act_as_daemon(LogFile::of_stderr())?;
     raise_priority();

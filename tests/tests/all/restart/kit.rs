@@ -21,7 +21,10 @@ pub(super) fn two_hosts() -> Setup {
 fn restart_when_healthy(dir: &Path, program: &Path) -> Result<Output> {
     let mut output = try_restart(dir, program)?;
     for _ in 0..20 {
-        if ["has failed or does not respond", "the LUN is unreachable or full"].iter().any(|cause| output.err.contains(cause)) {
+        if ["has failed or does not respond", "the LUN is unreachable or full", "still starting"]
+            .iter()
+            .any(|cause| output.err.contains(cause))
+        {
             std::thread::sleep(Duration::from_secs(1));
             output = try_restart(dir, program)?;
         }

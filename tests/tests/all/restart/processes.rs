@@ -2,12 +2,12 @@
 
 use super::kit::{HeldRestart, Image, LIMIT, log_of, restart, script, signal, two_hosts};
 use anyhow::ensure;
-use luna_tests::{Cluster, Result, Setup, wait_until};
+use luna_tests::{Cluster, Result, Setup, luna_bin, wait_until};
 use rustix::process::Signal;
 use std::fs;
-use std::io::{Read, Write};
+use std::io::{ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
-use std::process::Stdio;
+use std::process::{Command, Stdio};
 
 #[test]
 fn a_crash_is_never_resumed_and_runs_the_on_evict_program() -> Result {
@@ -47,6 +47,24 @@ fn an_unmount_between_two_daemons_leaves_the_cluster() -> Result {
     cluster.finish()
 }
 
+#[test]
+fn a_relative_socket_path_stays_valid() -> Result {
+    let mut cluster = Cluster::with("rs-relative", Setup { hosts: 0, ..two_hosts() })?;
+    cluster.add_host()?;
+    let lun = cluster.lun().replace(&format!("{}/", cluster.dir.display()), "");
+    ensure!(lun != cluster.lun());
+    for flags in [&["--foreground"][..], &[]] {
+        let mut command = Command::new(luna_bin());
+        command.current_dir(&cluster.dir).args(["mount", &lun]).arg(&cluster.hosts[0].dir);
+        let mut mount = command.args(["--listen", "127.0.0.1:0", "--log", "host-a.log"]).args(flags).spawn()?;
+        wait_until("the volume is mounted", LIMIT, || cluster.ask_status(0).is_ok())?;
+        restart(&cluster, 0)?;
+        cluster.umount(0)?;
+        ensure!(mount.wait()?.success());
+    }
+    cluster.finish()
+}
+
 fn scrape(address: SocketAddr) -> Result<String> {
     let mut stream = TcpStream::connect(address)?;
     stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n")?;
@@ -67,7 +85,10 @@ fn a_service_keeps_its_process_its_log_and_its_metrics() -> Result {
     wait_until("the volume is mounted", LIMIT, has_metrics)?;
     restart(&cluster, 0)?;
     luna_tests::tool("pkill", &["-KILL", "--parent", &cluster.daemon_pid(0)?.to_string()])?;
-    wait_until("scrapes are refused", LIMIT, || TcpStream::connect(address).is_err())?;
+    wait_until("scrapes are refused", LIMIT, || {
+        TcpStream::connect_timeout(&address, std::time::Duration::from_secs(1))
+            .is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused)
+    })?;
     restart(&cluster, 0)?;
     wait_until("metrics are served", LIMIT, has_metrics)?;
     let log = cluster.dir.join("host-a.log");
