@@ -282,6 +282,8 @@ impl Router {
         match o {
             O::Read { token, start, count } => out.push(RouterOutput::Disk(DiskJob::Read(token, start, count))),
             O::Write { token, block, bytes, forced } => out.push(RouterOutput::Disk(DiskJob::Write(token, block, bytes, forced))),
+            // Until it has joined, a successor would call as a host without a slot, which may only ask to join.
+            O::Send { .. } if self.dlm.is_none() && self.probation.is_some() => {}
             O::Send { to, msg } => {
                 if self.dlm.is_none() {
                     self.find_peer(to, out);
