@@ -52,7 +52,12 @@ impl Core {
     }
 
     pub(super) fn restart_decision(&self, slot: Slot, incarnation: Incarnation) -> Decision {
-        Decision { nonce: self.cfg.nonce, name: text(&self.cfg.name), ..Decision::new(DECIDE_RESTART, slot, incarnation + 1, slot) }
+        Decision {
+            nonce: self.cfg.nonce,
+            name: text(&self.cfg.name),
+            text: text(env!("CARGO_PKG_VERSION")),
+            ..Decision::new(DECIDE_RESTART, slot, incarnation + 1, slot)
+        }
     }
 
     /// Becomes the next incarnation if RESTART was chosen. Another host may have completed the proposal.

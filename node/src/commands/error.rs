@@ -31,7 +31,7 @@ pub(crate) enum CommandError {
     NotMissing { host: String, missing: Vec<String> },
     #[error("this could not be stored in time; it may still take effect: see 'luna status'")]
     ForgetTimeout,
-    #[error("these hosts are too old for level {value}: {hosts}; install a newer Luna there first")]
+    #[error("these hosts are too old for level {value}: {hosts}; install a newer Luna there first, and restart the daemon or remount")]
     HostsTooOld { value: u32, hosts: String },
     #[error("invalid setting '{key} {value}'")]
     InvalidSetting { key: String, value: u32 },

@@ -113,7 +113,9 @@ fn events_of(r: &Record, story: &mut Story) -> Vec<Event> {
         DECIDE_RESTART => {
             let host = untext(&d.name);
             story.names.insert((d.slot, d.incarnation), host.clone());
-            vec![event("restarted", host.clone(), format!("{host} restarted its daemon"))]
+            let version = untext(&d.text);
+            let with_version = if version.is_empty() { version } else { format!(" with Luna {version}") };
+            vec![event("restarted", host.clone(), format!("{host} restarted its daemon{with_version}"))]
         }
         DECIDE_LEAVE => each(story, "left", &|host, _| format!("{host} unmounted the volume")),
         DECIDE_EVICT => {

@@ -1,6 +1,7 @@
 //! `luna restart`: replaces the daemon of a mount by this executable. The daemon does the work ([`crate::daemon::restart`]).
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, bail};
+use luna_client::earlier_daemons::UnknownCommand;
 use luna_client::escape::escaped;
 use luna_client::{daemon, mounts};
 use luna_control::{Command, reply::Restarted};
@@ -41,7 +42,14 @@ pub fn run(args: &RestartArgs) -> Result<()> {
         None => std::env::current_exe().context("cannot find the luna executable")?,
     };
     let _reminder = luna_lun::Reminder::new(|| eprintln!("luna: waiting for the restart; it continues even if you interrupt this command"));
-    let reply = daemon::ask_recent::<Restarted>(&dir, &Command::Restart(program.into_os_string().into_vec()), TIMEOUT)?;
+    let reply = daemon::ask_with_timeout::<Restarted>(&dir, &Command::Restart(program.into_os_string().into_vec()), TIMEOUT);
+    if reply.as_ref().is_err_and(|error| error.is::<UnknownCommand>()) {
+        bail!(
+            "the daemon of {} is too old for a restart; migrate this host's VMs, then unmount the volume and mount it again",
+            escaped(&dir)
+        );
+    }
+    let reply = reply?;
     if args.json {
         println!("{}", reply.json);
     } else {

@@ -1,6 +1,6 @@
 //! What applications and the kernel have is still valid after a restart.
 
-use super::kit::{Image, LIMIT, restart, rival_gets_lock, two_hosts};
+use super::kit::{Image, LIMIT, log_of, restart, rival_gets_lock, two_hosts};
 use anyhow::ensure;
 use luna_tests::io::buffered;
 use luna_tests::{Cluster, Kind, Result, Setup, wait_until};
@@ -23,7 +23,8 @@ fn locks_stay_until_their_file_is_closed_with_every_kind_of_server() -> Result {
         drop(image);
         wait_until("the lock is free", LIMIT, || rival_gets_lock(&cluster.path(1, "image")).unwrap_or(false))?;
         let events = cluster.luna(&["events".as_ref(), cluster.hosts[1].dir.as_os_str()])?.out;
-        ensure!(events.matches("host-a restarted its daemon").count() == 2 && !events.contains("evicted"), "{events}");
+        ensure!(events.matches("host-a restarted its daemon with Luna ").count() == 2 && !events.contains("evicted"), "{events}");
+        ensure!(!(log_of(&cluster, 0) + &log_of(&cluster, 1)).contains("malformed"), "a host has taken a successor for a stranger");
         cluster.finish()?;
     }
     Ok(())

@@ -156,7 +156,7 @@ fn upgrade_or_roll_back(order: &Order, mut descriptors: Descriptors) -> Result<(
     tracing::info!(version, pause_ms, "a new daemon serves the mount");
     let line = match failure {
         None => reply::success(Restarted { previous_version: order.previous_version.clone(), version, pid: daemon.process.id(), pause_ms }),
-        Some(reason) => reply::failure(format!("the new daemon has failed, so Luna {version} has resumed and VMs keep running: {reason}")),
+        Some(reason) => reply::failure(format!("the new daemon has failed: {reason}; Luna {version} has resumed and VMs keep running")),
     };
     Ok((daemon, line))
 }
