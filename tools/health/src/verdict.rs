@@ -586,7 +586,7 @@ mod tests {
         let member = |state: &str, link: &str| json!({ "members": [{ "slot": 1, "name": "b", "state": state, "link": link }] });
         for (report, health, action) in [
             (json!({}), Health::Ok, ""),
-            (json!({ "version": "0.2.0" }), Health::Ok, "unmount /srv/vms and mount it again"),
+            (json!({ "version": "0.2.0" }), Health::Ok, "luna restart /srv/vms"),
             (json!({ "reason": "no lease" }), Health::Stopped, "luna umount /srv/vms; luna mount /dev/mapper/a /srv/vms"),
             (json!({ "state": "paused" }), Health::Degraded, "multipath -ll"),
             (
