@@ -12,9 +12,10 @@ device[reads]=$(luna attach --lock exclusive /mnt/h1/reads.raw)
 device[writes]=$(luna attach --lock exclusive --bypass-writes /mnt/h1/writes.raw)
 # A guest keeps its device open, and verifies what it has written.
 guest() {
+    exec 3<"${device[$1]}"
     while [ ! -e /run/stop ]; do
         hammer run "${device[$1]}" "/run/$1.state" $BLOCKS 4 3 20 || echo "guest failed"
-    done 3<"${device[$1]}" >"/run/$1.log"
+    done >"/run/$1.log"
 }
 guests=()
 for image in reads writes; do
