@@ -33,6 +33,25 @@ struct JoinRequest {
     absent_ms: Ms,
 }
 
+/// The process whose heartbeat has announced a fencing method.
+#[derive(Clone, Copy, Debug)]
+struct Announcer {
+    incarnation: Incarnation,
+    /// The nonce that its successors inherit, if it was restarting.
+    successor_nonce: Option<u64>,
+}
+
+impl Announcer {
+    fn of(beat: &Beat) -> Self {
+        Self { incarnation: beat.incarnation, successor_nonce: (beat.flags & RESTARTING != 0).then_some(beat.nonce) }
+    }
+
+    /// A successor inherits the fencing method, and may die between its RESTART record and the first heartbeat of its new incarnation.
+    fn speaks_for(self, incarnation: Incarnation, nonce: u64) -> bool {
+        incarnation == self.incarnation || incarnation > self.incarnation && self.successor_nonce == Some(nonce)
+    }
+}
+
 /// The time limits in a member's heartbeat.
 #[derive(Clone, Copy, Debug)]
 struct AnnouncedTiming {
@@ -59,9 +78,9 @@ pub(crate) struct HeartbeatMonitor {
     max_latency_ms: Ms,
     /// Per slot, the newest incarnation whose heartbeat said that the storage target can fence it. A later claim on the
     /// slot does not change this.
-    fenceable: BTreeMap<Slot, Incarnation>,
+    fenceable: BTreeMap<Slot, Announcer>,
     /// Per slot, the newest incarnation whose heartbeat said that it has a watchdog.
-    with_watchdog: BTreeMap<Slot, Incarnation>,
+    with_watchdog: BTreeMap<Slot, Announcer>,
     /// Per slot, the last process that asked to join there or claimed it.
     join_requests: BTreeMap<Slot, JoinRequest>,
     /// When this host last reported that it waits for a lock.
@@ -104,10 +123,10 @@ impl HeartbeatMonitor {
             // A wrong checksum counts as unchanged: the owner will write the block again.
             let Ok(beat) = read_beat(b, layout.volume, layout.beat(s), s) else { continue };
             if let Some(b) = beat.filter(|b| b.target_fence & FENCED_AT_TARGET > 0) {
-                self.fenceable.insert(s, b.incarnation);
+                self.fenceable.insert(s, Announcer::of(&b));
             }
             if let Some(b) = beat.filter(|b| b.target_fence & FENCED_BY_WATCHDOG > 0) {
-                self.with_watchdog.insert(s, b.incarnation);
+                self.with_watchdog.insert(s, Announcer::of(&b));
             }
             if let Some(b) =
                 beat.filter(|b| b.state == BEAT_JOINING && self.join_requests.get(&s).is_none_or(|known| known.nonce != b.nonce))
@@ -266,13 +285,13 @@ impl HeartbeatMonitor {
     }
 
     /// Whether the storage target can fence this incarnation, according to its heartbeat.
-    pub(crate) fn named_at_target(&self, s: Slot, i: Incarnation) -> bool {
-        self.fenceable.get(&s) == Some(&i)
+    pub(crate) fn named_at_target(&self, s: Slot, i: Incarnation, nonce: u64) -> bool {
+        self.fenceable.get(&s).is_some_and(|announcer| announcer.speaks_for(i, nonce))
     }
 
     /// Whether the host of this incarnation has a watchdog, according to its heartbeat.
-    pub(crate) fn has_watchdog(&self, s: Slot, i: Incarnation) -> bool {
-        self.with_watchdog.get(&s) == Some(&i)
+    pub(crate) fn has_watchdog(&self, s: Slot, i: Incarnation, nonce: u64) -> bool {
+        self.with_watchdog.get(&s).is_some_and(|announcer| announcer.speaks_for(i, nonce))
     }
 
     /// Slots whose host answers this one on a TCP connection, as a bitmap.
@@ -408,6 +427,21 @@ mod tests {
         assert_eq!(w.connectivity(), u64::MAX);
         w.update_link(luna_format::MAX_SLOTS - 1, LinkState::Reset, 2);
         assert_eq!(w.connectivity(), u64::MAX >> 1);
+    }
+
+    #[test]
+    fn a_successor_without_a_heartbeat_is_fenced_like_its_predecessor() {
+        let layout = ClusterLayout { volume: [7; 16], slots: 1, beat_start: 8, px_start: 0, log_start: 0, log_blocks: 0 };
+        let target_fence = FENCED_AT_TARGET | FENCED_BY_WATCHDOG;
+        for (flags, incarnation, nonce, expected) in
+            [(0, 5, 9, true), (0, 6, 9, false), (RESTARTING, 6, 9, true), (RESTARTING, 6, 8, false), (RESTARTING, 4, 9, false)]
+        {
+            let beat = Beat { incarnation: 5, nonce: 9, state: BEAT_MEMBER, target_fence, flags, ..Beat::new_zeroed() };
+            let mut monitor = HeartbeatMonitor::default();
+            monitor.update(&layout, &[seal_beat(&beat, layout.volume, layout.beat(0), 0)], 1, 1, 500);
+            let found = [monitor.named_at_target(0, incarnation, nonce), monitor.has_watchdog(0, incarnation, nonce)];
+            assert_eq!(found, [expected; 2], "flags {flags}, incarnation {incarnation}, nonce {nonce}");
+        }
     }
 
     /// A SAN can take up to a minute to replace a failed path.

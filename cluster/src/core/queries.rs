@@ -113,7 +113,7 @@ impl Core {
 
     /// Whether a watchdog resets the host of this incarnation when its lease ends.
     pub fn has_watchdog(&self, slot: Slot, incarnation: Incarnation) -> bool {
-        self.monitor.has_watchdog(slot, incarnation)
+        self.monitor.has_watchdog(slot, incarnation, self.membership.slot(slot).nonce)
     }
 
     /// What each member reports in its heartbeat: name, size of the volume, newest supported feature level.

@@ -161,7 +161,7 @@ impl Core {
     /// Whether fencing is so overdue that every member must attempt it. The acting member may have a broken socket, fence command or path
     /// to the target.
     fn is_fence_late(&self, host @ (slot, incarnation): (Slot, Incarnation)) -> bool {
-        let has_storage_fencing = self.monitor.named_at_target(slot, incarnation);
+        let has_storage_fencing = self.monitor.named_at_target(slot, incarnation, self.membership.slot(slot).nonce);
         let limit = if has_storage_fencing { 2 * self.cfg.timing.lease_ms } else { MAX_FENCE_COMMAND_MS };
         self.recovery.evicted_ms(host).is_some_and(|at| self.now >= at + limit)
     }
@@ -170,7 +170,7 @@ impl Core {
     pub(super) fn fence(&mut self, slot: Slot, incarnation: Incarnation, out: &mut Vec<Output>) -> bool {
         let is_new = self.recovery.request_fence((slot, incarnation), self.now);
         if is_new {
-            let step = TakeoverStep::Fence { at_target: self.monitor.named_at_target(slot, incarnation) };
+            let step = TakeoverStep::Fence { at_target: self.monitor.named_at_target(slot, incarnation, self.membership.slot(slot).nonce) };
             out.push(Output::Takeover(Takeover { slot, incarnation, step }));
         }
         is_new
