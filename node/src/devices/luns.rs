@@ -211,7 +211,11 @@ impl HeldLuns {
         for (number, spec) in found.specs.iter().enumerate().filter_map(|(n, spec)| Some((n, spec.as_ref()?))) {
             let id = found.map.as_ref().map_or(first_id, |map| map.luns[number].id);
             let lun = match saved.iter().find(|saved| saved.address == spec.to_string()) {
-                Some(saved) => HeldLun::new(options, (spec, id), at, Attachment::inherit(spec, saved.reservation.clone(), descriptors)?),
+                Some(saved) => {
+                    let lun = HeldLun::new(options, (spec, id), at, Attachment::inherit(spec, saved.reservation.clone(), descriptors)?);
+                    lun.target.inherit();
+                    lun
+                }
                 None => HeldLun::take(options, (spec, id), (volume_disk, scan), at, me.has_watchdog())?,
             };
             lun.set_found(at.layout.volume)?;
@@ -225,9 +229,15 @@ impl HeldLuns {
         for watchdog in self.all().iter().filter_map(|lun| lun.attachment.watchdog.as_ref()).chain(self.watchdog.get()) {
             descriptors.put(WATCHDOG, watchdog.file()?);
         }
-        let save = |lun: &Arc<HeldLun>| {
-            lun.attachment.pass_on(&lun.spec, descriptors)?;
-            Ok(SavedLun { address: lun.spec.to_string(), reservation: lun.attachment.reservation.as_ref().map(|held| held.save()) })
+        self.in_use().iter().try_for_each(|lun| lun.attachment.pass_on(&lun.spec, descriptors))?;
+        Ok(self.save())
+    }
+
+    /// The address and the reservation of each LUN in use.
+    pub(crate) fn save(&self) -> Vec<SavedLun> {
+        let save = |lun: &Arc<HeldLun>| SavedLun {
+            address: lun.spec.to_string(),
+            reservation: lun.attachment.reservation.as_ref().map(|held| held.save()),
         };
         self.in_use().iter().map(save).collect()
     }

@@ -35,6 +35,12 @@ pub enum ExportError {
     /// The block node of the LUN with this export name is unknown.
     #[error("no export has the id '{0}', and several nodes are exported; use the name of the LUN's export also as its id")]
     AmbiguousNode(String),
+    /// The export of this mount no longer exists.
+    #[error("the export of this host was deleted: the host was fenced, or the storage daemon has restarted")]
+    Fenced,
+    /// Another LUN of the volume, or a copy of the volume, has an export of this name.
+    #[error("the export {0} already exists for another LUN; fence_qmp supports only one LUN per volume, and no copy of it")]
+    NameInUse(String),
     /// The exports are unknown.
     #[error("the reply to query-block-exports is not a list")]
     NotAList,

@@ -17,13 +17,14 @@ use serde_json::{Value, json};
 use std::io;
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 /// Time limit for one command, and for the last request of a deleted export.
 const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The exports of one volume at a `qemu-storage-daemon`.
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 pub struct Exports {
     socket: PathBuf,
     /// The LUN given to `luna mount`.
@@ -31,12 +32,14 @@ pub struct Exports {
     /// Part of the names of the exports, which tells volumes apart.
     volume: String,
     timeout: Duration,
+    /// This mount has had an export. If none is left, it was fenced, and adding one would undo that.
+    has_entered: AtomicBool,
 }
 
 impl Exports {
     /// `socket`: the QMP socket. `lun`: the LUN given to `luna mount`. `volume`: part of the names of the exports.
     pub fn new(socket: PathBuf, lun: LunSpec, volume: String) -> Self {
-        Self { socket, lun, volume, timeout: TIMEOUT }
+        Self { socket, lun, volume, timeout: TIMEOUT, has_entered: AtomicBool::new(false) }
     }
 
     /// Name and id of the export of an incarnation.
@@ -50,9 +53,15 @@ impl Exports {
         let all = c.exports()?;
         let node = find_node(&all, lun).ok_or_else(|| ExportError::AmbiguousNode(lun.into()))?;
         let name = self.name(slot, incarnation);
-        // During a restart, the successor first uses the export of its predecessor.
+        let has_entered = self.has_entered.load(Ordering::SeqCst);
+        // During a restart, the successor first uses the export of its predecessor. Any other export of this name leads to another LUN.
         if all.iter().any(|export| export.id == name && !export.shutting_down) {
-            return Ok(());
+            return if has_entered { Ok(()) } else { Err(ExportError::NameInUse(name)) };
+        }
+        // A QMP socket serves one client at a time, so no host can fence between this check and the next command.
+        let is_predecessor = |id: &str| self.incarnation_of(slot, id).is_some_and(|earlier| earlier < incarnation);
+        if has_entered && !all.iter().any(|export| is_predecessor(&export.id) && !export.shutting_down) {
+            return Err(ExportError::Fenced);
         }
         c.execute("block-export-add", &json!({ "type": "nbd", "id": name, "name": name, "node-name": node, "writable": true })).map(drop)
     }
@@ -104,8 +113,13 @@ impl FenceTarget for Exports {
             return Err(TargetError::NotNbd);
         };
         self.add(export, slot, incarnation).map_err(|source| self.error(source))?;
+        self.has_entered.store(true, Ordering::SeqCst);
         *export = self.name(slot, incarnation);
         Ok((spec, None))
+    }
+
+    fn inherit(&self) {
+        self.has_entered.store(true, Ordering::SeqCst);
     }
 
     /// The daemon can fence, because each host has added its export there. It replies to no command while it waits for a request that hangs.
@@ -200,7 +214,6 @@ mod tests {
     use std::os::unix::net::UnixListener;
     use std::path::Path;
     use std::sync::Arc;
-    use std::sync::atomic::{AtomicBool, Ordering};
 
     fn exports(socket: &Path) -> Exports {
         let lun = LunSpec::NbdUnix { socket: "/n".into(), export: "lun".into() };

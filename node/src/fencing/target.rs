@@ -15,6 +15,9 @@ pub trait FenceTarget: Send + Sync {
     /// Called before this host opens the connections of its incarnation. Returns the address of the LUN and the client name to use.
     fn enter(&self, slot: Slot, incarnation: Incarnation) -> Result<(LunSpec, Option<String>), TargetError>;
 
+    /// Called before [`Self::enter`] if this process continues the membership of a predecessor, whose fence must also stop this process.
+    fn inherit(&self) {}
+
     /// Fences this incarnation of the slot and all earlier ones. `key` is its reservation key. Calling it again is harmless.
     fn fence(&self, slot: Slot, incarnation: Incarnation, key: u64) -> FenceOutcome;
 

@@ -1,6 +1,7 @@
 //! `luna restart`: the daemon is replaced while applications keep their files and locks.
 
 mod failures;
+mod fencing;
 mod guests;
 mod kit;
 mod processes;
