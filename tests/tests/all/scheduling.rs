@@ -64,6 +64,16 @@ fn the_priority_stays_if_it_was_chosen_or_cannot_be_raised() -> Result {
     cluster.finish()
 }
 
+#[test]
+fn the_daemon_raises_its_limit_of_open_files() -> Result {
+    let mut cluster = Cluster::with("open-files", Setup { hosts: 1, ..Setup::default() })?;
+    let host = cluster.add_host()?;
+    mount(&cluster, host, 0, &["prlimit", "--nofile=1024:4096"], "rw")?;
+    let limits = std::fs::read_to_string(format!("/proc/{}/limits", cluster.daemon_pid(host)?))?;
+    ensure!(limits.lines().any(|line| line.split_whitespace().take(4).eq(["Max", "open", "files", "4096"])), "{limits}");
+    cluster.finish()
+}
+
 /// The threads that mostly wait for a timer. How often the others sleep depends on the load of the machine.
 fn timed_threads(daemon: i32) -> Result<Vec<Thread>> {
     let mut all = threads::of(daemon)?;

@@ -2,7 +2,7 @@
 //!
 //! | subject | modules |
 //! |---|---|
-//! | this host | [`mounts`], [`mount_copies`], [`hidden_files`], [`fstab`], [`processes`] |
+//! | this host | [`mounts`], [`mount_copies`], [`hidden_files`], [`fstab`], [`processes`], [`open_files`] |
 //! | the daemon of a mount | [`daemon`], [`lun_check`], [`earlier_daemons`] |
 //! | files on a volume | [`images`], [`disks`], [`snapshots`], [`fragmentation`], [`quota`], [`qos`], [`temporary`], [`file_flags`] |
 //! | recurring jobs | [`jobs`] |
@@ -36,6 +36,7 @@ pub mod luns;
 pub mod manual;
 pub mod mount_copies;
 pub mod mounts;
+pub mod open_files;
 pub mod processes;
 pub mod progress;
 pub mod qos;

@@ -1,7 +1,6 @@
 //! Runs qemu-img and curl, and condenses their error output.
 
 use anyhow::Result;
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::{
     io::ErrorKind,
     path::Path,
@@ -11,21 +10,7 @@ use std::{
 /// This program exists only on Proxmox VE.
 const PROXMOX: &str = "/usr/bin/pveversion";
 
-/// The default of `fs.nr_open`. With a much higher limit, programs that close every descriptor take minutes to start.
-const MAX_OPEN_FILES: u64 = 1 << 20;
-
 pub(super) const OPEN_FILES_ADVICE: &str = "raise the limit of open files with 'ulimit -n 65536' as root (systemd: LimitNOFILE=)";
-
-/// Raises the soft limit of open files, for this process and its children. qemu-img opens all extents of a disk and of its parents together,
-/// and the import of a package keeps each new image open.
-pub(super) fn raise_open_file_limit() {
-    let limit = getrlimit(Resource::Nofile);
-    let wanted = limit.maximum.unwrap_or(u64::MAX).min(MAX_OPEN_FILES);
-    if limit.current.is_some_and(|current| current < wanted) {
-        // Most imports also work with the lower limit.
-        let _ = setrlimit(Resource::Nofile, Rlimit { current: Some(wanted), ..limit });
-    }
-}
 
 /// Builds a command that is killed when this process exits for any reason. Pass the output file as its stdin, so that the file stays locked
 /// for as long as the child runs.

@@ -204,9 +204,11 @@ fn run_daemon(args: &MountArgs, settings: &Settings) -> Result<()> {
 ///
 /// It keeps the working directory, because a daemon in the foreground may have relative paths.
 fn run_successor(args: &MountArgs, mut settings: Settings) -> Result<()> {
+    // systemd and Ctrl-C signal this process too. The supervisor forwards its own copy once the mount can be unmounted in order.
+    signals::disarm(signals::STOP)?;
     let _log = log::start(None, ("LUNA_MOUNT", &args.dir));
     act_as_daemon(LogFile::of_stderr())?;
-    raise_priority();
+    raise_limits();
     crate::daemon::oom::protect();
     // The saved state has these LUNs as they were resolved at the time.
     settings.more_luns.clear();
@@ -219,7 +221,9 @@ fn run_successor(args: &MountArgs, mut settings: Settings) -> Result<()> {
     wait_for_unmount(args, unmount_on_signal(serve_member(host, process, None)?, &args.dir)?)
 }
 
-fn raise_priority() {
+fn raise_limits() {
+    // Each attached image needs a descriptor.
+    luna_client::open_files::raise_limit();
     if let Err(error) = luna_lun::priority::raise() {
         tracing::info!(%error, "cannot raise the CPU priority of this daemon; I/O will be slower while all cores are busy");
     }
@@ -268,7 +272,7 @@ fn fallback_cause(error: &NodeError) -> Option<&'static str> {
 
 /// Mounts the volume in this process. `report` gets the reason while mounting takes long.
 fn mount(args: &MountArgs, settings: &Settings, report: fn(&str)) -> Result<Mounted> {
-    raise_priority();
+    raise_limits();
     let options = mount_options(args, settings, report)?;
     if !settings.standalone {
         let predecessors = predecessor::wait(&args.lun, report);

@@ -25,7 +25,7 @@ use super::{
     vmdk,
 };
 use crate::event::Report;
-use crate::program::{OPEN_FILES_ADVICE, raise_open_file_limit};
+use crate::program::OPEN_FILES_ADVICE;
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use convert::NewImage;
 use destination::Destination;
@@ -49,7 +49,8 @@ enum Place<'a> {
 ///
 /// Raises the soft limit of open files of this process.
 pub fn import(options: &ImageOptions, disk: &Path, report: Report<'_>) -> Result<()> {
-    raise_open_file_limit();
+    // qemu-img opens all extents of a disk and of its parents together, and the import of a package keeps each new image open.
+    luna_client::open_files::raise_limit();
     let is_url = options.source.starts_with("http://") || options.source.starts_with("https://");
     let result = if is_url { import_url(options, disk, report) } else { import_path(options, disk, report) };
     result.map_err(|error| match error.downcast_ref().and_then(std::io::Error::raw_os_error) {
