@@ -338,7 +338,7 @@ impl ReplaySite for MountSite {
         if sb.is_under_repair() {
             return Err(ReplayError::UnderRepair);
         }
-        replay(&*disk, &sb)
+        self.cluster_disk.write_mark.around(|| replay(&*disk, &sb))
     }
 
     fn flush(&self) -> Result<(), LunError> {

@@ -84,7 +84,6 @@ impl ClusterDisk {
 
     /// A replay holds this while it may use the connection without a name.
     pub(crate) fn begin_replay(&self) -> RwLockReadGuard<'_, ()> {
-        self.write_mark.begin();
         self.unnamed_use.read()
     }
 

@@ -17,13 +17,8 @@ impl WriteMark {
         *self.0.lock() = file;
     }
 
-    /// For a write whose end is not reported.
-    pub(crate) fn begin(&self) {
-        self.add(1);
-    }
-
     pub(crate) fn around<T, E>(&self, write: impl FnOnce() -> Result<T, E>) -> Result<T, E> {
-        self.begin();
+        self.add(1);
         write().inspect(|_| self.add(-1))
     }
 
