@@ -185,6 +185,7 @@ impl MountedHost {
         crate::commands::freeze::wait_before_unmount(&mount);
         let started = now_ms();
         attach::end_all(&mount);
+        crate::reports::history::flush_rollbacks(&mount);
         if let Some(r) = mount.running.get()
             && let Err(e) = r.fs.shutdown()
         {

@@ -18,6 +18,9 @@ use std::time::{Duration, Instant};
 
 /// Interval of the reports.
 const ROUND: Duration = Duration::from_secs(2);
+/// How often settings and events are checked after a change in the cluster, and otherwise.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum number of such events in this time. More would overwrite the history of the hosts in the log.
 const MAX_EVENTS: usize = 20;
 /// After this time, the same two writers are an event again.
@@ -60,20 +63,20 @@ pub(crate) fn run(mount: &MountState) {
             watch.look(mount, fs);
         }
         rounds = rounds.wrapping_add(1);
-        for _ in 0..20 {
+        let round_end = Instant::now() + ROUND;
+        while let Some(remaining) = round_end.checked_duration_since(Instant::now()) {
             if mount.is_stopping() {
                 return;
             }
-            std::thread::sleep(ROUND / 20);
+            mount.host.changes.pause_at_most(POLL_INTERVAL, remaining.min(IDLE_POLL_INTERVAL));
             follow_clock(mount, &mut clock_offset_ms);
             deletions::follow_retention(mount);
             // A new record would break the freeze of a volume on several LUNs.
             if !mount.freezes.is_active() {
                 deletions::report(mount, false);
             }
-            // soon, because the next command may be an unmount, and nothing waits for an event
-            if let Some(fs) = mount.fs().filter(|fs| fs.snapshots().has_unreported_rollbacks()) {
-                watch.look(mount, fs);
+            if let Some(fs) = mount.fs() {
+                watch.report_rollbacks(mount, fs);
             }
         }
     }

@@ -39,6 +39,13 @@ fn tail(text: &str) -> &str {
     &text[start.unwrap_or(text.len())..]
 }
 
+/// Queues the events of the latest rollbacks before this daemon exits. Call it while the file system can still look up paths.
+pub(crate) fn flush_rollbacks(mount: &MountState) {
+    if let Some(fs) = mount.fs() {
+        Watch::default().report_rollbacks(mount, fs);
+    }
+}
+
 /// What this host has told, and what it has seen since.
 #[derive(Debug, Default)]
 pub(crate) struct Watch {
@@ -61,6 +68,11 @@ impl Watch {
         }
         self.look_at_space(mount, fs);
         self.look_at_storage(mount);
+        self.report_rollbacks(mount, fs);
+    }
+
+    /// Queues an event for each image that was rolled back since the last call.
+    pub(crate) fn report_rollbacks(&mut self, mount: &MountState, fs: &Arc<Fs>) {
         let done = fs.snapshots().take_rollbacks();
         if !done.is_empty() {
             let paths = fs.find_paths(&done.iter().flat_map(|(disk, snapshot)| [*disk, *snapshot]).collect::<BTreeSet<_>>());

@@ -46,11 +46,6 @@ impl Fs {
 }
 
 impl Snapshots<'_> {
-    /// Whether [`Self::take_rollbacks`] would return any.
-    pub fn has_unreported_rollbacks(&self) -> bool {
-        !self.state.rolled_back.lock().is_empty()
-    }
-
     /// The images that were rolled back since the last call, each with its snapshot.
     pub fn take_rollbacks(&self) -> Vec<(Ino, Ino)> {
         std::mem::take(&mut *self.state.rolled_back.lock())

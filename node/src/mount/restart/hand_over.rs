@@ -138,6 +138,8 @@ impl Restarter {
         wait_for("the end of FUSE bypass", MAX_PREPARATION, || are_claimed().then_some(()))?;
         let descriptors = self.descriptors(&fuse, &control)?;
         self.check_luns()?;
+        let reporter = Arc::clone(mount);
+        run_within("recording a rollback", MAX_PREPARATION, move || crate::reports::history::flush_rollbacks(&reporter))?;
         crate::reports::deletions::flush(mount);
         let volume = Arc::clone(&fs.volume);
         run_within("writing back metadata and discards", MAX_PREPARATION, move || volume.checkpoint())??;
@@ -159,7 +161,7 @@ impl Restarter {
     fn check_luns(&self) -> Result<(), RestartError> {
         let member_id = *self.mount.member_id.get().ok_or(RestartError::Unmounted)?;
         let held = Arc::clone(&self.mount.luns);
-        let saved = held.pass_on(&mut Descriptors::default())?;
+        let saved = held.save();
         Ok(run_within("opening the LUNs again", MAX_PREPARATION, move || find_luns(&saved).and_then(|_| held.check_targets(member_id)))??)
     }
 

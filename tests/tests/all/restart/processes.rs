@@ -48,6 +48,53 @@ fn an_unmount_between_two_daemons_leaves_the_cluster() -> Result {
 }
 
 #[test]
+fn a_stop_signal_between_two_daemons_reaches_the_successor() -> Result {
+    let cluster = Cluster::with("rs-stop", two_hosts())?;
+    let held = HeldRestart::begin(&cluster)?;
+    cluster.signal(0, Signal::TERM)?;
+    held.finish()?;
+    wait_until("the host has left", LIMIT, || log_of(&cluster, 0).contains("left the volume") && !cluster.is_mounted(0))?;
+    cluster.finish()
+}
+
+#[test]
+fn a_stop_signal_does_not_kill_a_starting_successor() -> Result {
+    let cluster = Cluster::with("rs-early", two_hosts())?;
+    let held = HeldRestart::begin(&cluster)?;
+    // The successor cannot finish without the other host.
+    cluster.signal(1, Signal::STOP)?;
+    held.release();
+    wait_until("the successor runs", LIMIT, || log_of(&cluster, 0).contains("RESTART slot 0"))?;
+    luna_tests::tool("pkill", &["--parent", &cluster.recorded_pid(0)?.to_string(), "--full", "--", "--successor"])?;
+    cluster.signal(1, Signal::CONT)?;
+    held.finish()?.ok("restart")?;
+    cluster.finish()
+}
+
+#[test]
+fn a_rollback_just_before_a_restart_or_an_unmount_is_recorded() -> Result {
+    let cluster = Cluster::with("rs-events", two_hosts())?;
+    for name in ["restarted", "unmounted"] {
+        let image = cluster.path(0, name).display().to_string();
+        fs::write(&image, vec![1; 1 << 20])?;
+        cluster.luna(&["snapshot", &image, "--name", "before"])?.ok("snapshot")?;
+        // Once the cluster has settled, the daemon rarely looks for new events.
+        std::thread::sleep(std::time::Duration::from_secs(4));
+        cluster.luna(&["rollback", &image, "before"])?.ok("rollback")?;
+        if name == "restarted" {
+            restart(&cluster, 0)?;
+        } else {
+            cluster.umount(0)?;
+        }
+        wait_until("the rollback is in the history", LIMIT, || {
+            let events = cluster.luna(&["events", &cluster.hosts[1].dir.to_string_lossy()]);
+            events.is_ok_and(|events| events.out.contains(&format!("rolled back {name} to")))
+        })?;
+    }
+    cluster.finish()
+}
+
+#[test]
 fn a_relative_socket_path_stays_valid() -> Result {
     let mut cluster = Cluster::with("rs-relative", Setup { hosts: 0, ..two_hosts() })?;
     cluster.add_host()?;
