@@ -66,10 +66,20 @@ pub(crate) struct MembershipScan {
     keys: Keys,
     /// The state of all slots; empty on a new volume.
     pub(crate) slots: Vec<SlotState>,
-    /// Slots with an owner, and the nonces of the owners.
-    pub(crate) owners: Vec<(Slot, u64)>,
     /// The result of [`check_live_hosts`].
     without_key: OnceLock<Vec<String>>,
+}
+
+impl MembershipScan {
+    /// The slots that have an owner, each with its owner's nonce.
+    pub(crate) fn owners(&self) -> impl Iterator<Item = (Slot, u64)> {
+        let owned = (0..).zip(&self.slots).filter(|(_, entry)| matches!(entry.state, SLOT_MEMBER | SLOT_JOINED));
+        owned.map(|(slot, entry)| (slot, entry.nonce))
+    }
+
+    fn is_from_owner(&self, slot: Slot, beat: &Beat) -> bool {
+        self.owners().any(|owner| owner == (slot, beat.nonce))
+    }
 }
 
 /// Reads the newest record and the heartbeats. `me` is the name of this host.
@@ -79,7 +89,7 @@ pub(crate) fn scan_members(disk: &dyn Disk, volume: VolumeId, sb: &Superblock, m
     let Some(record) = cluster::newest_record(&layout, &log) else {
         let settings = Settings::default();
         let keys = Keys::default();
-        return Ok(MembershipScan { settings, is_new: true, keys, slots: Vec::new(), owners: Vec::new(), without_key: OnceLock::new() });
+        return Ok(MembershipScan { settings, is_new: true, keys, slots: Vec::new(), without_key: OnceLock::new() });
     };
     let own = host_id(me);
     let state_of = |slot: Slot| record.slots[usize::from(slot)].state;
@@ -87,17 +97,8 @@ pub(crate) fn scan_members(disk: &dyn Disk, volume: VolumeId, sb: &Superblock, m
     let theirs = beats(disk, &layout)?.into_iter().filter(|(slot, b)| may_write(*slot) && b.host_id != own);
     let others = theirs.map(|(slot, b)| (record.slots[usize::from(slot)].nonce, untext(&b.name))).collect();
     let past = record.slots.iter().filter(|s| s.host_id == own).map(|s| s.nonce).collect();
-    let is_owned = |slot: &Slot| matches!(state_of(*slot), SLOT_MEMBER | SLOT_JOINED);
-    let owners = (0..layout.slots).filter(is_owned).map(|slot| (slot, record.slots[usize::from(slot)].nonce)).collect();
     let keys = Keys { others, past, ..Keys::default() };
-    Ok(MembershipScan {
-        settings: record.settings,
-        is_new: false,
-        keys,
-        slots: record.slots.to_vec(),
-        owners,
-        without_key: OnceLock::new(),
-    })
+    Ok(MembershipScan { settings: record.settings, is_new: false, keys, slots: record.slots.to_vec(), without_key: OnceLock::new() })
 }
 
 /// Returns the names of live members without a reservation key: if this host reserved the LUN, their writes would fail. Call it after the claim
@@ -110,7 +111,7 @@ fn check_live_hosts(disk: &dyn Disk, found: &MembershipScan, me: &str, at: Clust
     let is_copy = |b: &Beat| b.host_id == own && b.nonce != at.nonce;
     let has_no_key = |b: &Beat| b.host_id != own && b.state == BEAT_MEMBER && b.target_fence & FENCED_AT_TARGET == 0;
     let mut doubtful = beats(disk, &at.layout)?;
-    doubtful.retain(|(slot, b)| found.owners.contains(&(*slot, b.nonce)) && (is_copy(b) || has_no_key(b)));
+    doubtful.retain(|(slot, b)| found.is_from_owner(*slot, b) && (is_copy(b) || has_no_key(b)));
     if doubtful.is_empty() {
         return Ok(Vec::new());
     }
@@ -129,7 +130,7 @@ fn live_hosts_with_key(disk: &dyn Disk, found: &MembershipScan, at: ClusterConte
     if fenced.iter().any(|(_, b)| b.nonce == at.nonce) {
         return Ok(Vec::new());
     }
-    fenced.retain(|(slot, b)| found.owners.contains(&(*slot, b.nonce)) && b.target_fence & FENCED_AT_TARGET != 0);
+    fenced.retain(|(slot, b)| found.is_from_owner(*slot, b) && b.target_fence & FENCED_AT_TARGET != 0);
     Ok(changed_beats(disk, &at.layout, &fenced)?.iter().map(|(_, b)| untext(&b.name)).collect())
 }
 
@@ -382,12 +383,12 @@ mod tests {
             disk.write_at(&block.0, layout.beat(1) * luna_format::BLOCK_U64, Durability::Plain).expect("memory");
         };
         write(1);
+        let free = <SlotState as zerocopy::FromZeros>::new_zeroed();
         let scan = MembershipScan {
             settings: Settings::default(),
             is_new: false,
             keys: Keys::default(),
-            slots: Vec::new(),
-            owners: vec![(1, 7)],
+            slots: vec![free, SlotState { state: SLOT_MEMBER, nonce: 7, ..free }],
             without_key: OnceLock::new(),
         };
         let is_over = AtomicBool::new(!is_live);

@@ -68,9 +68,7 @@ pub(crate) struct AttachedDisk {
     /// The image's path relative to the mount point, as the user gave it.
     pub(crate) path: String,
     pub(crate) device: Arc<MappedDevice>,
-    /// Overwrites bypass the file system too. Fixed for the life of the device.
-    pub(crate) bypass_writes: bool,
-    /// The device's logical block size, which is fixed too.
+    /// The device's logical block size, which is fixed for its life.
     pub(crate) sector_bytes: u32,
     base: BaseDevice,
     route: Route,
@@ -106,6 +104,11 @@ impl AttachedDisk {
         Ok(Self::with_devices(path, (device, bypass), base, loop_path, file.take(), attached))
     }
 
+    /// Whether overwrites bypass the file system too, which rules out discard. This is fixed for the life of the device.
+    pub(crate) fn bypasses_writes(&self) -> bool {
+        !self.base.has_discard
+    }
+
     fn with_devices(
         path: &str,
         (device, bypass): (Arc<MappedDevice>, Bypass),
@@ -127,7 +130,6 @@ impl AttachedDisk {
             path: path.to_owned(),
             route: Route::new(attached, bypass, Arc::clone(&device) as _, loop_segment, Box::new(create), None),
             device,
-            bypass_writes: !base.has_discard,
             sector_bytes: mapper::property(loop_segment.device, "queue/logical_block_size").unwrap_or(512) as u32,
             base,
             resources: Mutex::new(Resources { file, loop_path: Some(loop_path) }),
@@ -169,7 +171,7 @@ impl AttachedDisk {
             bytes: Some(self.bytes()),
             direct: self.route.is_direct() && self.pacer.lock().is_direct(),
             why_slow: mount_obstacle.map(str::to_owned).or_else(|| self.obstacle()),
-            bypass_writes: self.bypass_writes,
+            bypass_writes: self.bypasses_writes(),
             revoking_ms: self.wanted_since.lock().map(|since| since.elapsed().as_millis() as u64),
             locked: self.write_lock.is_locked(),
         }

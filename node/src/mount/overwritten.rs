@@ -22,7 +22,7 @@ pub(super) fn reject(
         // An unreadable first block is only a damaged superblock copy.
         let Ok(head) = Head::read(&*lun.disk) else { continue };
         // A volume that still has members was wiped or labeled by mistake.
-        let is_mistake = !head.may_hold_foreign_data() && !scan.owners.is_empty();
+        let is_mistake = !head.may_hold_foreign_data() && scan.owners().next().is_some();
         if let Some(change) = head.change().filter(|_| head.is_given_up() && !is_mistake) {
             return Err(NodeError::Overwritten { lun: lun.disk.describe(), change });
         }

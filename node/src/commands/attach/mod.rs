@@ -75,7 +75,7 @@ pub(crate) fn attach(mount: &Arc<MountState>, ino: Ino, path: &str, options: Att
     } else {
         obstacle.map(|why| format!("FUSE bypass is not available, so the device is no faster than the image file: {why}"))
     };
-    let mode_warning = match (options.bypass_writes, disk.bypass_writes) {
+    let mode_warning = match (options.bypass_writes, disk.bypasses_writes()) {
         (true, false) => Some(KEEPS_MODE.to_owned()),
         // A resize needs no options.
         (false, true) if old_bytes == Some(disk.bytes()) => Some(KEEPS_BYPASS.to_owned()),
@@ -134,10 +134,9 @@ fn attach_open(
     let disk = Arc::new(AttachedDisk::create(path, name, id, loop_path, file, attached, options.bypass_writes)?);
     disk.write_lock.keep(lock)?;
     let mut table = mount.disks.table.lock();
-    let watched_mount = Arc::clone(mount);
     doorbell.watch_node(&disk.device.path());
     doorbell.ring();
-    table.is_watched = table.is_watched || threads::spawn("luna-disks", move || watcher::watch(&watched_mount, &doorbell));
+    table.is_watched = table.is_watched || start_watcher(mount, doorbell);
     if !table.is_watched {
         drop(table);
         disk.force_detach(fs)?;
@@ -156,9 +155,14 @@ pub(crate) fn watch_inherited(mount: &Arc<MountState>) -> Result<(), AttachError
     }
     let doorbell = doorbell(mount)?;
     table.disks.values().for_each(|disk| doorbell.watch_node(&disk.device.path()));
-    let watched_mount = Arc::clone(mount);
-    table.is_watched = threads::spawn("luna-disks", move || watcher::watch(&watched_mount, &doorbell));
+    table.is_watched = start_watcher(mount, doorbell);
     if table.is_watched { Ok(()) } else { Err(AttachError::NoWatcher) }
+}
+
+/// Returns whether the thread has started.
+fn start_watcher(mount: &Arc<MountState>, doorbell: Arc<Doorbell>) -> bool {
+    let mount = Arc::clone(mount);
+    threads::spawn("luna-disks", move || watcher::watch(&mount, &doorbell))
 }
 
 fn doorbell(mount: &MountState) -> Result<Arc<Doorbell>, MapperError> {
@@ -171,7 +175,7 @@ fn admit_user(disk: &AttachedDisk, options: AttachOptions) -> Result<(), AttachE
     match options.lock {
         // The device was attached without a lock, so only its open count reveals a writer.
         Some(LockMode::Exclusive) if disk.device.is_open() => Err(disk.in_use()),
-        Some(_) if disk.bypass_writes && !options.bypass_writes => Err(AttachError::BypassesWrites),
+        Some(_) if disk.bypasses_writes() && !options.bypass_writes => Err(AttachError::BypassesWrites),
         _ => Ok(()),
     }
 }

@@ -58,7 +58,7 @@ impl Obstacles {
 
     /// The obstacle for an attached image.
     pub(super) fn for_image(&self, disk: &AttachedDisk) -> Option<&str> {
-        self.for_new_image(disk.bypass_writes).or(self.for_small_sectors.as_deref().filter(|_| disk.sector_bytes == SMALL_SECTOR_BYTES))
+        self.for_new_image(disk.bypasses_writes()).or(self.for_small_sectors.as_deref().filter(|_| disk.sector_bytes == SMALL_SECTOR_BYTES))
     }
 
     /// The obstacle for an image that is about to be attached, with or without `--bypass-writes`.

@@ -69,7 +69,7 @@ impl AttachedDisk {
             loop_device: segment.device,
             sectors: self.bytes() / 512,
             bypass: self.route.bypass(),
-            bypass_writes: self.bypass_writes,
+            bypass_writes: self.bypasses_writes(),
         };
         Ok(HeldDisk { _resources: resources, saved })
     }
