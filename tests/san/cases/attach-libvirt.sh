@@ -95,6 +95,8 @@ must a define /run/vm1.xml
 must a start vm1
 is "the writes of the guest go past Luna" "\[0\]" becomes_direct /srv/vms
 is "  and the status says so" "vm1.raw as /dev/mapper/luna-.*--bypass-writes.*locked, active, FUSE bypass" luna status /srv/vms
+is "the daemon restarts under it" "now runs.*\[0\]" soon luna restart /srv/vms
+is "  and its writes bypass FUSE again" "\[0\]" becomes_direct /srv/vms
 is "a second start is refused" "$IN_USE" b create /run/vm1.xml
 is "  also with the file as the disk" "Failed to get .* lock.*\[1\]" qemu-io -f raw -c 'write 60M 4k' /mnt/h2/vm1.raw
 sed '/<uuid>/d; s/<name>vm1/<name>vm2/' /run/vm1.xml >/run/vm2.xml

@@ -1,5 +1,5 @@
 #!/bin/bash
-# Many attached disks at an unmount; and a file system on an attached disk that is written while the machine has little memory.
+# Many attached disks at a restart and an unmount; and a file system on an attached disk that is written while the machine has little memory.
 #   SAN_disks=200 san.sh run -n 1 -s 8G -m 1280M cases/attach-many.sh
 # shellcheck disable=SC1091,SC2034
 . check
@@ -19,6 +19,9 @@ for ((n = 0; n < ${SAN_disks:-200}; n++)); do
     ((n % 10)) || direct "$D" || failed=1
 done
 is "all are attached" "^$((n + 1)) " bash -c "luna status /mnt/h1 | grep -c 'as /dev/mapper.*active'"
+is "a restart" "now runs.*\[0\]" shown soon luna restart /mnt/h1
+is "  keeps them all" "^$((n + 1)) " bash -c "luna status /mnt/h1 | grep -c 'as /dev/mapper.*active'"
+is "  with their data" "^disk $((n - 1))" get "$D"
 begun=$(now); is "umount" "\[0\]" luna umount /mnt/h1; echo "        after $(($(now) - begun)) ms"
 is "it mounts again" "\[0\]" luna mount /dev/san/h1 /mnt/h1 --name h1
 finish
