@@ -21,7 +21,7 @@ list() {
     for name in attach-thin attach-revoke attach-two attach-paths attach-killed; do
         echo "SAN_moves=12 SAN_stay=5 nvme -s 8G $cases/$name.sh"
     done
-    for name in attach power-loss; do
+    for name in attach power-loss restart; do
         echo "nvme -s 2G $cases/$name.sh"
     done
     cat <<LIST

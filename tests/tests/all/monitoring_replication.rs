@@ -154,7 +154,7 @@ fn readers(dir: &Path) -> usize {
 /// A host that hangs keeps its locks, and for some seconds the others cannot know that.
 #[test]
 #[ignore = "waits for several timeouts: make test-release"]
-fn a_stuck_reader_stays_the_only_one_and_exits_when_the_volume_answers() -> Result {
+fn a_reader_that_waits_for_a_hung_host_is_killed() -> Result {
     let cluster = site("lag-stuck", 2)?;
     let dir = &cluster.hosts[0].dir;
     cluster.luna(&["tune", &text_of(dir), "lease=60s"])?.ok("tune")?;
@@ -165,14 +165,13 @@ fn a_stuck_reader_stays_the_only_one_and_exits_when_the_volume_answers() -> Resu
         let replication = cluster.status(0)?["replication"].take();
         ensure!(replication["unknown"].is_string() && replication["sets"][0]["lag_seconds"].is_null(), "{replication}");
         output_with(&[r#"luna_replication_known{volume="test"} 0"#], || status_text(&cluster, 0, &["--metrics"]))?;
-        wait_until("exactly one reader is left", TIMEOUT, || readers(dir) == 1)?;
-        let refused = cluster.luna(&["umount", &text_of(dir)])?;
-        ensure!(refused.code == 1 && cluster.is_mounted(0), "a busy mount was detached: {refused:?}");
+        wait_until("no reader is left", TIMEOUT, || readers(dir) == 0)?;
+        ensure!(cluster.members(0) == Some(2), "the readers have exited only after the eviction");
         Ok(())
     })();
     cluster.signal(1, Signal::CONT)?;
     checked?;
-    wait_until("the reader exits", TIMEOUT, || readers(dir) == 0)?;
+    status_when(&cluster, 0, "the sets", |replication| replication.is_object() && replication["unknown"].is_null())?;
     cluster.finish()
 }
 
