@@ -16,7 +16,9 @@ pub(super) fn for_each<T: Sync, E: Send>(items: &[T], work: impl Fn(&T) -> Resul
     let rest = Mutex::new(items.iter());
     let errors = Mutex::new(Vec::new());
     let next = || rest.lock().next();
-    let run = || std::iter::from_fn(next).filter_map(|item| work(item).err()).for_each(|error| errors.lock().push(error));
+    let drain = || std::iter::from_fn(next).filter_map(|item| work(item).err()).for_each(|error| errors.lock().push(error));
+    // At the daemon's priority, this many busy threads would starve the kernel threads that carry the heartbeats.
+    let run = || luna_lun::priority::ordinary(drain);
     std::thread::scope(|scope| {
         for _ in 1..items.len().min(MAX_THREADS) {
             // If a thread cannot be started, the other threads take over its items.
