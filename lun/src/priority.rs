@@ -17,14 +17,14 @@ const SLICE_NS: u64 = 500_000;
 static IS_RAISED: AtomicBool = AtomicBool::new(false);
 
 /// Raises the priority of the calling thread, and of all threads that it starts later. A nice value or scheduling policy that the administrator
-/// has chosen is kept.
+/// has chosen is kept. A successor has inherited the raised priority, and must still keep it from the programs that it starts.
 ///
 /// # Errors
 /// The process lacks `CAP_SYS_NICE`. Its priority is unchanged.
 pub fn raise() -> io::Result<()> {
     // SAFETY: no memory is passed.
     let policy = unsafe { libc::sched_getscheduler(0) };
-    if policy == libc::SCHED_OTHER && rustix::process::getpriority_process(None)? == 0 {
+    if policy == libc::SCHED_OTHER && matches!(rustix::process::getpriority_process(None)?, 0 | NICE) {
         sched_setattr(NICE, SLICE_NS)?;
         IS_RAISED.store(true, Ordering::Relaxed);
     }

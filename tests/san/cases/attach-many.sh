@@ -21,7 +21,7 @@ done
 is "all are attached" "^$((n + 1)) " bash -c "luna status /mnt/h1 | grep -c 'as /dev/mapper.*active'"
 is "a restart" "now runs.*\[0\]" shown soon luna restart /mnt/h1
 is "  keeps them all" "^$((n + 1)) " bash -c "luna status /mnt/h1 | grep -c 'as /dev/mapper.*active'"
-is "  with their data" "^disk $((n - 1))" get "$D"
+is "  with their data" "^disk$((n - 1)) " get "$D"
 begun=$(now); is "umount" "\[0\]" luna umount /mnt/h1; echo "        after $(($(now) - begun)) ms"
 is "it mounts again" "\[0\]" luna mount /dev/san/h1 /mnt/h1 --name h1
 finish

@@ -52,6 +52,21 @@ fn the_daemon_has_priority_but_its_helpers_do_not() -> Result {
 }
 
 #[test]
+fn a_successor_has_priority_from_its_start() -> Result {
+    let mut cluster = Cluster::with("successor-priority", Setup { hosts: 0, ..Setup::default() })?;
+    let host = cluster.add_host()?;
+    mount(&cluster, host, 0, &[], "metrics=127.0.0.1:0")?;
+    let supervisor = cluster.daemon_pid(host)?;
+    super::restart::kit::restart(&cluster, host)?;
+    require_nice(supervisor, -10)?;
+    let daemon = cluster.daemon_pid(host)?;
+    require_nice(daemon, -10)?;
+    let metrics_server = luna_tests::tool("pgrep", &["--parent", &daemon.to_string()])?;
+    require_nice(metrics_server.trim().parse()?, 0)?;
+    cluster.finish()
+}
+
+#[test]
 fn the_priority_stays_if_it_was_chosen_or_cannot_be_raised() -> Result {
     let mut cluster = Cluster::with("own-priority", Setup { hosts: 1, ..Setup::default() })?;
     let host = cluster.add_host()?;

@@ -41,7 +41,7 @@ pub(super) fn restart_with(cluster: &Cluster, program: &Path) -> Result<Output> 
 }
 
 /// Returns the pause in milliseconds.
-pub(super) fn restart(cluster: &Cluster, host: usize) -> Result<u64> {
+pub(crate) fn restart(cluster: &Cluster, host: usize) -> Result<u64> {
     let output = restart_when_healthy(&cluster.hosts[host].dir, &luna_bin())?.ok("restart")?;
     let reply: serde_json::Value = serde_json::from_str(&output.out)?;
     ensure!(reply["pid"] != cluster.recorded_pid(host).unwrap_or(0), "{reply}");

@@ -3,7 +3,7 @@
 mod failures;
 mod fencing;
 mod guests;
-mod kit;
+pub(crate) mod kit;
 mod processes;
 mod refusals;
 mod state;

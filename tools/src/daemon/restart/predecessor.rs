@@ -142,7 +142,8 @@ impl Process {
         }
         // exec resets the handlers, so signals must wait until the supervisor has its own.
         let mask = SigSet::all().thread_swap_mask(SigmaskHow::SIG_BLOCK)?;
-        let error = luna_lun::priority::ordinary(|| command.exec());
+        // The supervisor and the successor keep the daemon's priority, because they must start within the lease on a busy host.
+        let error = command.exec();
         // The failed call has reset SIGPIPE, and has left the descriptors in stdin.
         luna_client::signals::disarm([libc::SIGPIPE])?;
         mask.thread_set_mask()?;
