@@ -61,13 +61,13 @@ fn writes_without_a_lease_are_noticed() {
     assert!(n >= 2 && !first.contains("progress"), "{n}: {first}");
 }
 
-/// About one seed in some hundreds notices it.
+/// Few seeds notice it. Restarts make that more likely, because a new incarnation then follows the old one directly.
 #[test]
 #[ignore = "searches hundreds of seeds: make test-release"]
 fn the_handshake_that_acknowledged_for_an_older_incarnation_is_noticed() {
-    let setup = |seed| Setup { hosts: 8, broken: Some(Broken::AcksForAnOlderIncarnation), ..Setup::of(seed) };
+    let setup = |seed| Setup { hosts: 4, restarts: true, broken: Some(Broken::AcksForAnOlderIncarnation), ..Setup::of(seed) };
     let met = (1..=600).find_map(|seed| run(&setup(seed)).err().map(|v| (seed, v)));
-    let (seed, v) = met.expect("find new seeds: luna-sim --world locks --hosts 8 --broken AcksForAnOlderIncarnation");
+    let (seed, v) = met.expect("find new seeds: luna-sim --world locks --hosts 4 --restarts --broken AcksForAnOlderIncarnation");
     assert!(v.what.contains("progress"), "{v}");
     expect_no_violation(Setup { broken: None, ..setup(seed) });
 }
