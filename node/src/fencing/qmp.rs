@@ -140,6 +140,10 @@ impl FenceTarget for Exports {
     }
 
     fn leave(&self, slot: Slot, incarnation: Incarnation) {
+        // If this mount was refused, an export of its name belongs to another one.
+        if !self.has_entered.load(Ordering::SeqCst) {
+            return;
+        }
         if let FenceOutcome::CannotFence(e) | FenceOutcome::MayStillRun(e) = self.fence(slot, incarnation, 0) {
             tracing::warn!(error = e, "cannot delete the NBD export of this host; the next mount in this slot deletes it");
         }

@@ -30,8 +30,12 @@ fn neither_daemon_adds_an_export_after_the_fence() -> Result {
 #[test]
 fn a_second_lun_does_not_get_the_export_of_the_first() -> Result {
     let cluster = Cluster::with("rs-second", Setup { kind: Kind::StorageDaemon, hosts: 0, ..two_hosts() })?;
-    exports(&cluster)?.enter(0, 1)?;
-    let entered = exports(&cluster)?.enter(0, 1);
+    let first = exports(&cluster)?;
+    first.enter(0, 1)?;
+    let second = exports(&cluster)?;
+    let entered = second.enter(0, 1);
     ensure!(entered.as_ref().is_err_and(|error| error.to_string().contains("only one LUN")), "{entered:?}");
+    second.leave(0, 1);
+    ensure!(first.enter(0, 1).is_ok(), "the refused mount has deleted the export of the first");
     cluster.finish()
 }
