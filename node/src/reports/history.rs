@@ -25,6 +25,8 @@ const SETTLED: Duration = Duration::from_secs(30);
 const SPACIOUS: Duration = Duration::from_secs(10);
 /// The same if this host cannot ask all others. One that does wait says so again.
 const PROBABLY_SPACIOUS: Duration = Duration::from_secs(300);
+/// Looking up a path waits for directory locks, which a failed host may hold. That must not delay the write-back of an unmount for long.
+const MAX_PATH_LOOKUP: Duration = Duration::from_secs(5);
 
 /// Queues an event. If `subject` is too long, its beginning is left out: the end of a path says more. `line` is for the logs of all hosts, and is
 /// all that earlier versions of Luna show of a kind that they do not know.
@@ -40,9 +42,17 @@ fn tail(text: &str) -> &str {
 }
 
 /// Queues the events of the latest rollbacks before this daemon exits. Call it while the file system can still look up paths.
-pub(crate) fn flush_rollbacks(mount: &MountState) {
-    if let Some(fs) = mount.fs() {
-        Watch::default().report_rollbacks(mount, fs);
+pub(crate) fn flush_rollbacks(mount: &Arc<MountState>) {
+    let mount = Arc::clone(mount);
+    let (sender, finished) = crossbeam_channel::bounded(1);
+    let reporter = std::thread::Builder::new().name("luna-rollbacks".into()).spawn(move || {
+        if let Some(fs) = mount.fs() {
+            Watch::default().report_rollbacks(&mount, fs);
+        }
+        sender.send(())
+    });
+    if reporter.is_err() || finished.recv_timeout(MAX_PATH_LOOKUP).is_err() {
+        tracing::warn!("the latest rollback may be missing from 'luna events'");
     }
 }
 
@@ -68,7 +78,6 @@ impl Watch {
         }
         self.look_at_space(mount, fs);
         self.look_at_storage(mount);
-        self.report_rollbacks(mount, fs);
     }
 
     /// Queues an event for each image that was rolled back since the last call.

@@ -138,8 +138,7 @@ impl Restarter {
         wait_for("the end of FUSE bypass", MAX_PREPARATION, || are_claimed().then_some(()))?;
         let descriptors = self.descriptors(&fuse, &control)?;
         self.check_luns()?;
-        let reporter = Arc::clone(mount);
-        run_within("recording a rollback", MAX_PREPARATION, move || crate::reports::history::flush_rollbacks(&reporter))?;
+        crate::reports::history::flush_rollbacks(mount);
         crate::reports::deletions::flush(mount);
         let volume = Arc::clone(&fs.volume);
         run_within("writing back metadata and discards", MAX_PREPARATION, move || volume.checkpoint())??;
