@@ -30,19 +30,24 @@ kill_when() {
 }
 # Each snapshot is between two copies of the state. A shortcut is only replaced if none takes it back for some seconds.
 snapshots() {
-    local n
+    local n host
     for ((n = 1; n < 2 || round % 4 != 2; n++)); do
         sleep "$((RANDOM % 3 + 1)).$((RANDOM % 10))"; [ ! -e /run/stop ] || return 0
         cp /run/state /run/s/$n.before
-        luna snapshot "/mnt/h$((RANDOM % 2 + 1))/thin.raw" --name $n >/dev/null 2>&1 && touch /run/s/$n.made
+        host=h$((RANDOM % 2 + 1))
+        luna snapshot "/mnt/$host/thin.raw" --name $n >/dev/null 2>&1 && touch /run/s/$n.made
+        [ "$host" = h1 ] || [ ! -e /run/stop ] || touch /run/s/$n.after-kill
         cp /run/state /run/s/$n.after
     done
 }
+# If the kill overtakes a snapshot on h2, that is taken of the recovered image, which may lack writes that were not flushed.
 are_whole() {
-    local s
+    local s check
     for s in /run/s/*.before; do
         s=${s%.before}
-        [ ! -e "$s.made" ] && [ ! -e "$G@${s##*/}" ] || hammer check "$G@${s##*/}" "$s.before" $BLOCKS "$s.after" || return
+        check=check
+        [ ! -e "$s.after-kill" ] || check=flushed
+        [ ! -e "$s.made" ] && [ ! -e "$G@${s##*/}" ] || hammer "$check" "$G@${s##*/}" "$s.before" $BLOCKS "$s.after" || return
     done
 }
 has_new() { dd if="$1" bs=1M iflag=direct status=none | cmp - /run/new; }
