@@ -465,7 +465,7 @@ impl Core {
     /// After the end, only two inputs matter: completions of earlier I/O, and `Drained`, which sends the last
     /// heartbeat.
     fn handle_input_after_end(&mut self, input: Input, out: &mut Vec<Output>) {
-        if let Input::ReadDone { token, .. } | Input::WriteDone { token, .. } = input {
+        if let Input::ReadDone { token, .. } | Input::WriteDone { token, .. } | Input::WriteWithheld { token } = input {
             self.requests.finish(token);
         } else if let (Input::Drained, Some((slot, incarnation))) = (input, self.me)
             && self.is_quiet()
@@ -490,6 +490,7 @@ impl Core {
             Input::Start | Input::Resume | Input::Tick | Input::Drained => {}
             Input::ReadDone { token, result } => self.read_done(token, result, out),
             Input::WriteDone { token, result } => self.write_done(token, result, out),
+            Input::WriteWithheld { token } => self.register_write_withheld(token, out),
             Input::Message { from, msg } => self.message(from, msg, out),
             Input::PeerLink { slot, now } if slot < self.cfg.layout.slots => {
                 self.monitor.update_link(slot, now, self.now);
@@ -723,14 +724,6 @@ impl Core {
         };
         let waits = self.requests.oldest(sent).map_or(0, |at| self.now - at);
         self.monitor.record_latency(self.latency.max_latency_ms().max(waits));
-    }
-
-    /// A write of this host's register failed, but may still reach the disk. So this incarnation must never write it again.
-    /// A member that can propose nothing would block the others, so it stops and gets evicted.
-    fn register_lost(&mut self, error: &str, out: &mut Vec<Output>) {
-        let reason =
-            format!("writing this host's Paxos register failed ({error}), and the write may still land; check the LUN and mount again");
-        self.stop_core(reason, out);
     }
 
     /// Ends the membership of this host permanently.

@@ -352,6 +352,11 @@ pub enum Input {
         /// Success, or an error text. A failed write may still reach the disk.
         result: Result<(), String>,
     },
+    /// A write of the Paxos register was dropped, because the claim or lease had ended when its turn came. No attempt is in flight.
+    WriteWithheld {
+        /// The token of the write.
+        token: Token,
+    },
     /// A message from another host.
     Message {
         /// The authenticated sender; `None` if it is not a member yet.
@@ -599,7 +604,7 @@ pub enum Output {
         /// Number of blocks.
         count: u64,
     },
-    /// Write one block. Answer with [`Input::WriteDone`]. Never retry the write.
+    /// Write one block. Answer with [`Input::WriteDone`] or [`Input::WriteWithheld`]. Never retry the write.
     Write {
         /// Repeat it in the answer.
         token: Token,

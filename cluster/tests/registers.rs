@@ -1,4 +1,4 @@
-//! Damaged Paxos registers, in a simulated cluster. More seeds: `LUNA_SEEDS=3000`.
+//! Damaged Paxos registers and withheld writes to them, in a simulated cluster. More seeds: `LUNA_SEEDS=3000`.
 #![allow(clippy::unwrap_used)] // a test may
 
 mod world;
@@ -27,6 +27,22 @@ fn a_damaged_register_without_an_owner_does_no_harm() {
     w.damage_register(last as u16);
     w.start(3);
     assert!(w.run_until(3000, World::is_healthy), "{}", w.tail());
+}
+
+/// Another host can decide the JOIN of a host whose own register write is still queued. That write is dropped, and the mount must continue.
+#[test]
+fn a_withheld_register_write_does_not_fail_a_concurrent_mount() {
+    let mut withheld = 0;
+    for seed in 1..=300 {
+        let mut world = World::new(seed, 4, 8, quick());
+        world.queues_register_writes = true;
+        world.faults = Faults { slow_percent: 10, ..CALM };
+        (0..4).for_each(|host| world.start(host));
+        let have_joined = world.run_until(30_000, |world| world.is_healthy() && world.hosts.iter().all(|host| host.joined.is_some()));
+        assert!(have_joined, "seed {seed}\n{}", world.tail());
+        withheld += world.trace.iter().filter(|line| line.contains("withholds")).count();
+    }
+    assert!(withheld > 0, "no seed has caused the race");
 }
 
 #[test]
@@ -70,8 +86,9 @@ fn a_member_that_is_back_is_not_switched_off() {
 
 /// Registers are damaged soon after they were written, while hosts claim slots, join, stop and fail. The world checks that no two records have
 /// one index. If the target can fence, the hosts also repair all registers.
-fn random(seed: u64) {
+fn random(seed: u64, queues_register_writes: bool) {
     let mut w = World::new(seed, 4, if seed.is_multiple_of(3) { 4 } else { 6 }, quick());
+    w.queues_register_writes = queues_register_writes;
     w.fence = [FenceMethod::Target, FenceMethod::Reservation, FenceMethod::Lease][w.rng.below(3) as usize];
     w.faults = Faults { slow_percent: w.rng.below(30), restart: true, ..CALM };
     for _ in 0..12 {
@@ -111,5 +128,8 @@ fn random(seed: u64) {
 fn damaged_registers_never_cause_two_records_with_one_index() {
     let seeds = std::env::var("LUNA_SEEDS").ok().and_then(|s| s.parse().ok()).unwrap_or(150);
     let first = std::env::var("LUNA_SEED").ok().and_then(|s| s.parse().ok()).unwrap_or(1);
-    (first..first + seeds).for_each(random);
+    for seed in first..first + seeds {
+        random(seed, false);
+        random(seed, true);
+    }
 }

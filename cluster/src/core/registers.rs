@@ -107,6 +107,24 @@ impl Core {
         out.push(Output::Write { token, block, bytes, forced: true });
     }
 
+    /// A write of this host's register failed, but may still reach the disk. So this incarnation must never write it again.
+    /// A member that can propose nothing would block the others, so it stops and gets evicted.
+    pub(super) fn register_lost(&mut self, error: &str, out: &mut Vec<Output>) {
+        let reason =
+            format!("writing this host's Paxos register failed ({error}), and the write may still land; check the LUN and mount again");
+        self.stop_core(reason, out);
+    }
+
+    /// The claim or lease ended while a write of the register was queued. That is normal during a mount: another host can decide this host's
+    /// JOIN, which ends its claim. The write cannot reach the disk any more, so only the ballot ends. A member that is leaving gives up.
+    pub(super) fn register_write_withheld(&mut self, token: Token, out: &mut Vec<Output>) {
+        if self.announced || self.leave_requested {
+            self.write_done(token, Err("the lease expired before the write was sent".into()), out);
+        } else if self.requests.finish(token).is_some() {
+            self.proposal.stop(self.now);
+        }
+    }
+
     pub(super) fn px_all_read(&mut self, blocks: &[Block], out: &mut Vec<Output>) {
         let layout = self.cfg.layout;
         let parse = |(s, b): (Slot, &Block)| read_paxos(b, layout.volume, layout.px(s), s).map_err(drop);

@@ -15,6 +15,7 @@
 
 #![allow(dead_code)] // each test binary uses its own part
 
+mod register_gate;
 mod scenes;
 
 use luna_cluster::*;
@@ -148,6 +149,8 @@ pub(crate) struct World {
     pub(crate) without_lun: BTreeSet<usize>,
     /// Writes of registers after which the block is damaged, some milliseconds later.
     pub(crate) damage_percent: u64,
+    /// Register writes spend their latency in the daemon's queue, where they are dropped if the claim has ended.
+    pub(crate) queues_register_writes: bool,
     /// A member accepts messages of another one only if it knows its heartbeat, which has the key.
     pub(crate) needs_keys: bool,
     /// Hosts can be copied. This needs all inputs of their cores.
@@ -216,6 +219,7 @@ impl World {
             shut_out: None,
             without_lun: BTreeSet::new(),
             damage_percent: 0,
+            queues_register_writes: false,
             needs_keys: false,
             has_copies: false,
             copied_data: Vec::new(),
@@ -614,6 +618,10 @@ impl World {
                 if self.hosts[host].life == life && !self.is_stopped(host, &e) {
                     self.give(host, *input);
                 }
+            }
+            Event::Land { host, life, token, block, .. } if self.hosts[host].life == life && self.withholds(host, block) => {
+                self.trace.push(format!("{} host {host} withholds a register write", self.now));
+                self.at(1, Event::Give { host, life, input: Box::new(Input::WriteWithheld { token }) });
             }
             Event::Land { host, life, me, token, block, bytes } => {
                 if let Some((slot, incarnation)) = me.filter(|m| self.layout.px(m.0) == block) {

@@ -132,7 +132,10 @@ pub fn serve_disk(host: &Arc<Host>, cluster_disk: &ClusterDisk, jobs: &Receiver<
                 } else {
                     disk.write_at(&bytes.0, block * BLOCK_U64, durability).map_err(BlockError::Lun)
                 };
-                Input::WriteDone { token, result: result.map_err(|error| error.to_string()) }
+                match result {
+                    Err(BlockError::LeaseExpired) => Input::WriteWithheld { token },
+                    result => Input::WriteDone { token, result: result.map_err(|error| error.to_string()) },
+                }
             }
         };
         let gone = disk.permanent_error();
