@@ -6,7 +6,8 @@
 . check
 . disks
 DIR=/run/demo TOLD=/out/demo
-start() { luna demo --dir $DIR --no-vm >$TOLD 2>&1 & demo=$!; }
+# A script starts its background jobs with SIGINT ignored, and luna keeps that.
+start() { env --default-signal=INT luna demo --dir $DIR --no-vm >$TOLD 2>&1 & demo=$!; }
 # after STEP: waits until the demo has printed that step
 after() { until grep -q "^ *$1/" $TOLD; do kill -0 "$demo" || return; sleep 0.5; done; }
 # machine_has_device: whether a machine has an attached disk open
