@@ -33,10 +33,10 @@ run() {
     shift $((OPTIND - 1)); OPTIND=1
     [ -d "$SAN/pkg" ] || setup
     out=$(mktemp -d "$SAN/out.XXXXXX")
-    # The kernel of the guest and its programs take turns, so on one processor they do twice as much. Each guest takes a free one, if there is any.
+    # The kernel of the guest and its programs take turns, so on one processor they do twice as much. Guests are spread over the processors.
     local cpus cpu pin=()
     cpus=$(nproc)
-    for ((cpu = 0; cpu < cpus; cpu++)); do exec 8>"$SAN/cpu$cpu"; ! flock -n 8 || break; done
+    for ((cpu = 0; cpu < 8 * cpus; cpu++)); do exec 8>"$SAN/cpu$cpu"; ! flock -n 8 || break; done
     cpu=$((cpu % cpus))
     ! taskset -c "$cpu" true 2>/dev/null || pin=(taskset -c "$cpu")
     for o in "${!SAN_@}"; do words+=("san.${o#SAN_}=${!o}"); done
