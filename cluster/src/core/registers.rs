@@ -118,7 +118,7 @@ impl Core {
     /// The claim or lease ended while a write of the register was queued. That is normal during a mount: another host can decide this host's
     /// JOIN, which ends its claim. The write cannot reach the disk any more, so only the ballot ends. A member that is leaving gives up.
     pub(super) fn register_write_withheld(&mut self, token: Token, out: &mut Vec<Output>) {
-        if self.announced || self.leave_requested {
+        if self.leave_requested {
             self.write_done(token, Err("the lease expired before the write was sent".into()), out);
         } else if self.requests.finish(token).is_some() {
             self.proposal.stop(self.now);

@@ -621,7 +621,8 @@ impl World {
             }
             Event::Land { host, life, token, block, .. } if self.hosts[host].life == life && self.withholds(host, block) => {
                 self.trace.push(format!("{} host {host} withholds a register write", self.now));
-                self.at(1, Event::Give { host, life, input: Box::new(Input::WriteWithheld { token }) });
+                let late = self.latency();
+                self.at(late, Event::Give { host, life, input: Box::new(Input::WriteWithheld { token }) });
             }
             Event::Land { host, life, me, token, block, bytes } => {
                 if let Some((slot, incarnation)) = me.filter(|m| self.layout.px(m.0) == block) {

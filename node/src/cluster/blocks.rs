@@ -125,7 +125,8 @@ pub fn serve_disk(host: &Arc<Host>, cluster_disk: &ClusterDisk, jobs: &Receiver<
                 let durability = if forced { Durability::Fua } else { Durability::Plain };
                 let result = if cluster_disk.registers.contains(&block) {
                     let slot = (block - cluster_disk.registers.start) as Slot;
-                    cluster_disk.write_mark.around(|| write_register(host, &**disk, &bytes, (block, slot), durability))
+                    let write = || write_register(host, &**disk, &bytes, (block, slot), durability);
+                    cluster_disk.write_mark.around_unless(write, |error| matches!(error, BlockError::LeaseExpired))
                 } else if cluster_disk.beats.contains(&block) {
                     // a host that does not reach all LUNs of the volume must not look alive: others would wait for what it cannot write
                     disk.write_everywhere(&bytes.0, block * BLOCK_U64, durability).map_err(BlockError::Lun)
