@@ -14,9 +14,9 @@ MODULES=(virtio_pci 9pnet_virtio 9p overlay configfs nvme-tcp nvmet-tcp dummy fu
 ON_DEMAND=(dm-thin-pool softdog)
 # The guest's clock counts 4 ns per instruction, so a busy host slows the clock down instead of making heartbeats and timeouts pile up.
 CPU=(-cpu "Westmere,+rdrand" -icount shift=2)
-# The tests need neither hardening nor accounting, which would have to be emulated.
+# The tests need no hardening, accounting or clock calibration, which would have to be emulated. With -icount, the TSC runs at 1 GHz.
 FASTER_EMULATION=(mitigations=off init_on_alloc=0 hardened_usercopy=off randomize_kstack_offset=off norandmaps lsm=capability audit=0
-    cgroup_disable=memory psi=0 tsc=reliable cryptomgr.notests)
+    cgroup_disable=memory psi=0 tsc=reliable cryptomgr.notests rodata=off no_timer_check tsc_early_khz=1000000)
 die() { echo "nvme: $*" >&2; exit 1; }
 
 # Downloads the kernel into the current directory. Its package lists are stored there too, so the sources of the machine do not change.
@@ -49,6 +49,8 @@ module() {
         return
     fi
     xz -dc "$file" >"$2/$name.ko"
+    # This also drops the signature. Verifying it and the type information would take a third of each boot.
+    objcopy --remove-section=.BTF "$2/$name.ko"
     for other in $(tr '\0' '\n' <"$2/$name.ko" | sed -n 's/^depends=//p' | tr , ' '); do module "$other" "$2"; done
     echo "$name" >>"$2/order"
 }
