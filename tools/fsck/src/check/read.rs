@@ -7,6 +7,7 @@ use luna_format::{BLOCK_BYTES, BLOCK_U64, Block, BlockNo};
 use luna_lun::{AlignedBuf, Disk, LunError};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// Maximum blocks of one request (1 MiB).
@@ -16,14 +17,14 @@ const MAX_GAP_BLOCKS: u64 = 8;
 /// Threads, each with one request in flight.
 const THREADS: usize = 16;
 
-/// A block, or why it cannot be read.
-pub(crate) type Fetched = Result<Block, String>;
+/// A block, or why it cannot be read. Results pass through several collections, each of which would copy a block that is held by value.
+pub(crate) type Fetched = Result<Arc<Block>, String>;
 
 pub(crate) struct Reader<'a> {
     disk: &'a dyn Disk,
     total: u64,
     /// Images from journals that are newer than their home blocks.
-    overlay: BTreeMap<BlockNo, Block>,
+    overlay: BTreeMap<BlockNo, Arc<Block>>,
 }
 
 /// One request: a range of indexes in the sorted list of blocks.
@@ -37,7 +38,7 @@ impl<'a> Reader<'a> {
 
     /// From now on, reads of `block` return `image`.
     pub(crate) fn add_image(&mut self, block: BlockNo, image: Block) {
-        self.overlay.insert(block, image);
+        self.overlay.insert(block, Arc::new(image));
     }
 
     pub(crate) fn disk(&self) -> &'a dyn Disk {
@@ -51,7 +52,7 @@ impl<'a> Reader<'a> {
         sorted.dedup();
         let read = self.read_sorted(&sorted)?;
         let result = |b: &BlockNo| match self.overlay.get(b) {
-            Some(image) => Ok(image.clone()),
+            Some(image) => Ok(Arc::clone(image)),
             None => read.get(b).cloned().unwrap_or_else(|| Err("it is outside of the volume".into())),
         };
         Ok(wanted.iter().map(result).collect())
@@ -96,7 +97,7 @@ impl<'a> Reader<'a> {
         }
         let cut = |b: &BlockNo| {
             let at = (b - first) as usize * BLOCK_BYTES;
-            (*b, Block::from_slice(&bytes[at..at + BLOCK_BYTES]).ok_or_else(|| "short read".to_owned()))
+            (*b, Block::from_slice(&bytes[at..at + BLOCK_BYTES]).map(Arc::new).ok_or_else(|| "short read".to_owned()))
         };
         Ok(blocks.iter().map(cut).collect())
     }
@@ -109,7 +110,7 @@ impl<'a> Reader<'a> {
         for b in blocks {
             let mut block = Block::zeroed();
             match self.disk.read_at(&mut block.0, b * BLOCK_U64) {
-                Ok(()) => out.push((*b, Ok(block))),
+                Ok(()) => out.push((*b, Ok(Arc::new(block)))),
                 Err(e @ LunError::Io { .. }) => out.push((*b, Err(e.to_string()))),
                 Err(e) => return Err(e),
             }

@@ -9,7 +9,7 @@ use super::read::Fetched;
 use super::space_state::{FreeCounts, Group, MAX_CLAIM_FACTOR};
 use super::{Check, Code, Place, Result};
 use luna_format::ag::{AG_BITMAP_UNINIT, AgHeader, BITS_PER_BITMAP, SEGMENT_BLOCKS, SEGMENTS_AT, SegmentType};
-use luna_format::{BLOCK_BYTES, Block, BlockNo, HEADER_BYTES, Kind};
+use luna_format::{BLOCK_BYTES, BlockNo, HEADER_BYTES, Kind};
 
 /// Number of group headers or bitmap blocks to read per batch.
 const BATCH: usize = 512;
@@ -318,7 +318,7 @@ fn report_metadata_leak(c: &mut Check<'_>, n: usize, first: BlockNo, last: Block
 
 /// Describes the content of a block without an owner.
 fn describe_content(c: &Check<'_>, block: BlockNo, fetched: &Fetched) -> String {
-    let Ok(b): &std::result::Result<Block, _> = fetched else { return "unreadable data".into() };
+    let Ok(b) = fetched else { return "unreadable data".into() };
     match luna_format::peek(b, &c.id, block) {
         Ok(h) => {
             let kind = Kind::from_u16(h.kind).map_or_else(|| format!("kind {}", h.kind), |k| format!("{k:?}"));

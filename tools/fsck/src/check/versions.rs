@@ -8,7 +8,7 @@ use super::{Check, Code, Result};
 use luna_format::ag::SegmentType;
 use luna_format::dropped::{self, ENTRIES, Entry};
 use luna_format::inode::Inode;
-use luna_format::{BlockNo, Ino, Kind};
+use luna_format::{Block, BlockNo, Ino, Kind};
 use std::collections::BTreeSet;
 
 impl Check<'_> {
@@ -80,7 +80,7 @@ pub(super) fn compare(c: &mut Check<'_>) -> Result<()> {
             break;
         }
         let inodes = c.reader.read_blocks(&members)?;
-        let family: Family = members.into_iter().zip(inodes).filter_map(|(ino, b)| Some((ino, b.ok()?))).collect();
+        let family: Family = members.into_iter().zip(inodes).filter_map(|(ino, b)| Some((ino, Block::clone(&*b.ok()?)))).collect();
         let compared = cross_check(&c.reader, c.id, &family)?;
         c.check_inherited_counts(&family, &compared.inherited);
         for (code, ino, text) in compared.findings {

@@ -63,8 +63,12 @@ impl<'a> BlockIo<'a> {
 
     /// Reads many blocks, in the order of `wanted`.
     pub(super) fn read_blocks(&self, wanted: &[BlockNo]) -> Result<Vec<Block>, RepairError> {
-        let bad = |block: &BlockNo, why| RepairError::Unreadable { block: *block, why };
-        self.reader.read_blocks(wanted)?.into_iter().zip(wanted).map(|(f, block)| f.map_err(|why| bad(block, why))).collect()
+        let mut blocks = Vec::with_capacity(wanted.len());
+        for (fetched, &block) in self.reader.read_blocks(wanted)?.into_iter().zip(wanted) {
+            let content = fetched.map_err(|why| RepairError::Unreadable { block, why })?;
+            blocks.push(Block::clone(&content));
+        }
+        Ok(blocks)
     }
 
     /// Reads one block.
