@@ -34,9 +34,8 @@ pub(super) struct Cell {
 impl Cell {
     pub(super) fn new(block: BlockNo, bytes: Arc<Block>) -> Self {
         let mut hash = 0x9e37_79b9_7f4a_7c15 ^ block.wrapping_mul(0xff51_afd7_ed55_8ccd);
-        for w in bytes.0.chunks_exact(8) {
-            let w = w.try_into().map_or(0, u64::from_le_bytes);
-            hash = (hash ^ w).wrapping_mul(0x2127_599b_f432_5c37).rotate_left(29);
+        for word in bytes.0.as_chunks::<8>().0 {
+            hash = (hash ^ u64::from_le_bytes(*word)).wrapping_mul(0x2127_599b_f432_5c37).rotate_left(29);
         }
         Self { bytes, hash: hash ^ (hash >> 32) }
     }
@@ -59,15 +58,13 @@ impl Cell {
 
 fn pattern(word: u64, block: BlockNo) -> Block {
     let mut b = Block::zeroed();
-    for (n, w) in b.0.chunks_exact_mut(8).enumerate() {
-        w.copy_from_slice(&(if n % 2 == 0 { word } else { block }).to_le_bytes());
-    }
+    b.0.copy_from_slice(&[word.to_le_bytes(), block.to_le_bytes()].as_flattened().repeat(BLOCK_BYTES / 16));
     b
 }
 
 /// Describes bytes that no program wrote, if there are any.
 pub(super) fn find_foreign(bytes: &[u8]) -> Option<&'static str> {
-    let has = |word: u64| bytes.chunks_exact(8).any(|w| w == word.to_le_bytes());
+    let has = |word: u64| bytes.as_chunks::<8>().0.contains(&word.to_le_bytes());
     if has(STALE) {
         Some("stale bytes of free space")
     } else if has(TRIMMED) {
