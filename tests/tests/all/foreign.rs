@@ -6,9 +6,11 @@ use luna_lun::{Durability, LunSpec, OpenOptions};
 use luna_tests::{Cluster, Output, Result, Server, Setup, copied_machine::tree, have, io};
 use std::{
     fs::{self, File},
-    os::unix::fs::FileExt,
+    io::Read,
+    os::unix::{fs::FileExt, net::UnixStream},
     path::Path,
     process::Command,
+    time::Duration,
 };
 
 /// A server program.
@@ -88,7 +90,7 @@ impl Foreign {
         let (file, socket) = (c.lun_file(), c.dir.join("lun.sock"));
         let command = (self.command)(&c.dir, &file.display().to_string(), &socket.display().to_string(), settings)?;
         c.server = Some(Server::run(command, self.export, &socket, &c.dir.join("serve.log"))?);
-        Ok(())
+        wait_for_greeting(&socket)
     }
 
     /// Runs mkfs, and mounts the volume if that succeeds. Returns the result of the last command.
@@ -141,6 +143,13 @@ impl Foreign {
         }
         c.finish()
     }
+}
+
+/// `nbd-server` listens before it generates its Diffie-Hellman parameters. That takes a random time, and seconds on a busy host.
+fn wait_for_greeting(socket: &Path) -> Result {
+    let mut connection = UnixStream::connect(socket)?;
+    connection.set_read_timeout(Some(Duration::from_secs(120)))?;
+    connection.read_exact(&mut [0; 8]).context("the server sends no greeting")
 }
 
 /// Host `n` works, or it has stopped because the server cannot prove that it kept unflushed writes. Then it works after a new mount.
