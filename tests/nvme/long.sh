@@ -28,6 +28,7 @@ list() {
 nvme -n 1 -s 2G $cases/attach-qemu.sh
 nvme -n 3 -s 2G $cases/together.sh
 nvme -s 8G $cases/grow.sh
+nvme -s 4G $cases/replace.sh
 nvme -n 1 -s 4G $cases/thin.sh
 SAN_features=0 nvme -s 2G $cases/faults.sh
 SAN_killed=1 SAN_attached=1 nvme -s 2G $cases/late-write.sh

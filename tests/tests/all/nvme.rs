@@ -79,9 +79,10 @@ fn hosts_register_and_unregister_simultaneously() -> Result {
     shared_case(3, "together", &[("SAN_rounds", "2")])
 }
 
+/// With shorter pauses, the writers leave the move little of the emulated CPU.
 #[test]
 fn a_volume_moves_to_another_namespace_and_hosts_are_fenced_there() -> Result {
-    shared_case(2, "replace", &[("SAN_size", "4G")])
+    shared_case(2, "replace", &[("SAN_size", "4G"), ("SAN_file_size", "16M"), ("SAN_pause", "250")])
 }
 
 #[test]
