@@ -10,8 +10,8 @@ fn a_package_lives_on_a_machine() -> Result {
     let shared = Shared::new("package")?;
     let mut packages = shared.make_packages("old", "1-1")?;
     // the next version has the same content
-    let next =
-        "cd \"$0\" && dpkg-deb -R old/luna_1-1_*.deb new && sed -i 's/^Version: .*/Version: 1-2/' new/DEBIAN/control && dpkg-deb -b new .";
+    let next = "cd \"$0\" && dpkg-deb -R old/luna_1-1_*.deb new && sed -i 's/^Version: .*/Version: 1-2/' new/DEBIAN/control \
+                && dpkg-deb -Znone -b new .";
     tool("sh", &["-c", next, &shared.path("").display().to_string()])?;
     packages.extend(fs::read_dir(shared.path(""))?.flatten().map(|e| e.path()).filter(|p| p.extension().is_some_and(|e| e == "deb")));
     ensure!(packages.len() == 3, "{packages:?}");
