@@ -1,4 +1,4 @@
-//! A full volume of 8 TiB with thousands of allocation groups: allocations fail with ENOSPC, and freed space is found again.
+//! A full volume of up to 8 TiB with thousands of allocation groups: allocations fail with ENOSPC, and freed space is found again.
 //!
 //! No assertion depends on time. A search that never ends exceeds the time limit of the test.
 
@@ -47,8 +47,8 @@ fn has_room(path: &Path) -> Result<bool> {
     }
 }
 
-fn runs_full(name: &str, hosts: usize) -> Result {
-    let c = Cluster::with(name, Setup { bytes: BYTES, hosts, time_limit: Duration::from_secs(700), ..Setup::default() })?;
+fn runs_full(name: &str, hosts: usize, bytes: u64) -> Result {
+    let c = Cluster::with(name, Setup { bytes, hosts, time_limit: Duration::from_secs(700), ..Setup::default() })?;
     for host in 0..hosts {
         fs::write(c.path(host, format!("small{host}")), small(1))?;
     }
@@ -78,12 +78,18 @@ fn runs_full(name: &str, hosts: usize) -> Result {
 
 #[test]
 fn on_one_host() -> Result {
-    runs_full("full1", 1)
+    runs_full("full1", 1, BYTES)
 }
 
 #[test]
 fn on_three_hosts_at_once() -> Result {
-    runs_full("full3", 3)
+    runs_full("full3", 3, 1 << 40)
+}
+
+#[test]
+#[ignore = "combines the two tests above, for minutes: make test-release"]
+fn on_three_hosts_with_more_groups_than_their_caches_hold() -> Result {
+    runs_full("full3-large", 3, BYTES)
 }
 
 /// A host that joined, wrote and failed within seconds was never noticed by the thread that reads the free space, and its files seemed to use none.

@@ -1,4 +1,4 @@
-//! Ninety days in which VMs and their surroundings change. `LUNA_SEED` chooses another history.
+//! Up to ninety days in which VMs and their surroundings change. `LUNA_SEED` chooses another history.
 //!
 //! Invariant: whenever Luna calls a VM protected, its backup and its replica open in QEMU and equal the source. Guests write only just before
 //! the jobs are due, so this holds both after the jobs and after each change.
@@ -12,7 +12,6 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-const DAYS: i64 = 90;
 const RUN: &str = "protect VOLUME --run";
 const IDS: [u64; 3] = [100, 101, 102];
 
@@ -195,15 +194,26 @@ impl History {
     }
 }
 
+/// After the first day, each event happens three times.
 #[test]
 fn a_vm_that_is_called_protected_can_always_be_restored() -> Result {
+    live_for(1 + 3 * EVENTS.len() as i64)
+}
+
+#[test]
+#[ignore = "a longer history with the same events: make test-release"]
+fn protected_vms_can_be_restored_for_ninety_days() -> Result {
+    live_for(90)
+}
+
+fn live_for(days: i64) -> Result {
     let seed = std::env::var("LUNA_SEED").map_or(Ok(1), |seed| seed.parse())?;
     let lab = Lab::new("protect-days", 2)?.with_second_site()?;
     lab.ok("protect VOLUME/images --snapshots daily=3 --backup SHARE --backup-keep 5 --compress")?;
     lab.ok("protect VOLUME/images --replicate REMOTE/replica --via RECEIVER --every 12h")?;
     let mut history = History { lab, rng: Rng::with_seed(seed), vms: BTreeMap::new(), restores: 0 };
     let mut events = vec![Event::Create];
-    for day in 0..DAYS {
+    for day in 0..days {
         if events.is_empty() {
             events = EVENTS.into();
             history.rng.shuffle(&mut events);
@@ -219,7 +229,7 @@ fn a_vm_that_is_called_protected_can_always_be_restored() -> Result {
         })?;
     }
     println!("{} VMs were restored twice each", history.restores);
-    ensure!(history.restores >= DAYS as usize, "too few VMs were protected");
+    ensure!(history.restores >= days as usize, "too few VMs were protected");
     history.lab.ok("backup verify SHARE")?;
     history.lab.finish()
 }
