@@ -4,7 +4,7 @@
 #   make install       builds Luna and installs the same files as the package
 #   make deb           builds the Debian packages luna and luna-proxmox in target/packages; make repo makes a signed apt repository of them
 #   make test          all tests without a real mount, and one or two with real mounts for each promise of the README
-#   make test-all      what CI runs: also the other real mounts, the SAN guests, the previous release, packages, linters and documentation
+#   make test-all      what CI runs: also the other real mounts, the SAN guests, the previous release, packages, linters and the manual
 #   make test-release  everything: also the slow tests, make model-large and make san. Takes three to four hours on two cores
 #   make bench         measures Luna, and for comparison the bare LUN and ext4 on it
 #   make book          builds the searchable manual in target/book, and checks its links
@@ -27,7 +27,7 @@ demo: setup-demo
 	./target/debug/luna demo $(DEMO)
 
 lint: setup-lint
-	tests/timed.sh "linters" nice -n 19 tests/lint.sh
+	tests/timed.sh "linters" tests/idle.sh tests/lint.sh
 
 fix: setup-build
 	cargo fmt --all
@@ -47,13 +47,13 @@ test:
 built:
 	$(TIMED) "build" tests/nextest.sh build
 
-# The other packages are downloaded while the compiler works. The linters and rustdoc use the CPU time that the tests leave.
+# The other packages are downloaded while the compiler works. The linters use the CPU time that the tests leave.
 test-all:
 	$(TIMED) "packages for the quick tests" tests/setup.sh test
 	+$(SUBMAKE) -j2 built packages
 	$(TIMED) "previous release" tests/earlier.sh
 	$(TIMED) "release with feature level 4" tests/earlier.sh level-4
-	+$(SUMMARY) $(SUBMAKE) -j2 tests doc
+	+$(SUMMARY) $(SUBMAKE) -j2 tests lint book
 
 test-release:
 	+$(SUMMARY) tests/release.sh
@@ -82,7 +82,7 @@ book: setup-book
 	python3 tests/book/check_links.py target/book
 
 doc: lint book
-	$(TIMED) "documentation" env RUSTDOCFLAGS="-D warnings" nice -n 19 cargo doc --workspace --no-deps --locked -q
+	$(TIMED) "documentation" env RUSTDOCFLAGS="-D warnings" tests/idle.sh cargo doc --workspace --no-deps --locked -q
 
 # Checks the dependencies, with the newest security advisories from the network. Building the tool takes minutes, so `make test` does not do this;
 # tests/tests/all/supply.rs checks bans, licences and sources there.

@@ -16,18 +16,6 @@ oldest_release=dc448dd462884fc7be46b6176e7fbdc85a64d9e4
 # Its hosts know nothing of undelete, `luna freeze` and copies of a LUN, and the current version must stay safe beside them.
 level_4_release=55b24252903365e9c5c38a660fefdd69b72bc0dd
 
-# The earlier tree needs a target directory of its own, because Cargo confuses workspace crates that have the same name and version.
-copy_compiled_dependencies() {
-    local part
-    for part in .fingerprint build deps; do
-        mkdir -p "$work/target/debug/$part"
-        [ -d "target/debug/$part" ] || continue
-        # The executables in deps are test programs, which are large and of no use here.
-        find "target/debug/$part" -mindepth 1 -maxdepth 1 ! -name 'luna*' ! -name 'libluna*' \( -type d -o -name '*.*' \) \
-            -exec cp -a --reflink=auto -t "$work/target/debug/$part" {} +
-    done
-}
-
 # Cargo reuses a compiled dependency only if the profile is the same, so the earlier tree gets the current profiles.
 use_current_profiles() {
     local line
@@ -89,7 +77,8 @@ work=$destination/work
 rm -rf "$work"
 mkdir -p "$work/src"
 git archive "$commit" | tar -x -C "$work/src"
-copy_compiled_dependencies
+# The earlier tree needs a target directory of its own, because Cargo confuses workspace crates that have the same name and version.
+tests/copy-dependencies.sh target "$work/target"
 use_current_profiles
 compile
 mv "$work/target/debug/luna" "$destination/luna"
