@@ -53,7 +53,7 @@ test-all:
 	+$(SUBMAKE) -j2 built packages
 	$(TIMED) "previous release" tests/earlier.sh
 	$(TIMED) "release with feature level 4" tests/earlier.sh level-4
-	+$(SUMMARY) $(SUBMAKE) -j2 tests lint book
+	+$(SUMMARY) $(SUBMAKE) -j2 tests book lint
 
 test-release:
 	+$(SUMMARY) tests/release.sh
