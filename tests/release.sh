@@ -19,7 +19,7 @@ step() {
 }
 
 step make --no-print-directory test-all
-step make --no-print-directory doc
+step make --no-print-directory --assume-old=lint --assume-old=book doc
 step tests/timed.sh "oldest release" tests/earlier.sh oldest
 step tests/setup.sh exports
 step tests/timed.sh "slow tests" tests/nextest.sh ignored test-release
