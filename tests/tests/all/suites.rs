@@ -1,9 +1,9 @@
-//! Every test is run by CI or by a make target, and a guest that had to be booted again is reported.
+//! Every test is run by CI or by a make target, on the current code, and a guest that had to be booted again is reported.
 
 use super::tidy::sources;
 use anyhow::{Context, ensure};
 use luna_tests::{Result, copied_machine::tree, run, run_in};
-use std::{fs, os::unix::fs::PermissionsExt};
+use std::{fs, os::unix::fs::PermissionsExt, time::UNIX_EPOCH};
 
 fn read(path: &str) -> Result<String> {
     fs::read_to_string(tree().join(path)).with_context(|| format!("cannot read {path}"))
@@ -105,5 +105,35 @@ fn a_retried_guest_is_named_with_its_kernel_log() -> Result {
         ensure!(retried.contains(&format!("san {first_output}: ")) && retried.contains("Kernel panic"), "{retried}");
         ensure!(output.code == expected_status, "after '{first_output}': {output:?}");
     }
+    Ok(())
+}
+
+/// Cargo would reuse an outdated build if a changed file looked old.
+#[test]
+fn in_the_copy_for_ci_only_unchanged_files_look_old() -> Result {
+    let scratch = tempfile::tempdir()?;
+    let source = scratch.path().join("source");
+    let copy = scratch.path().join("copy");
+    for (root, text) in [(&source, "new"), (&copy, "old")] {
+        fs::create_dir_all(root.join("target/debug"))?;
+        let same = ["Cargo.lock", "Cargo.toml", "same"].map(|name| (name, ""));
+        let different = ["changed", text, "target/debug/luna", "target/results"].map(|name| (name, text));
+        for (name, content) in same.into_iter().chain(different) {
+            fs::write(root.join(name), content)?;
+            fs::File::open(root.join(name))?.set_modified(UNIX_EPOCH)?;
+        }
+    }
+    let script = tree().join(".ci/copy-tree").display().to_string();
+    let update = || run(&script, &[&source.display().to_string(), &copy.display().to_string()])?.ok("copy-tree");
+    update()?;
+    for (name, looks_old) in [("same", true), ("changed", false), ("new", false), ("target/debug/luna", true)] {
+        ensure!((copy.join(name).metadata()?.modified()? == UNIX_EPOCH) == looks_old, "{name} has the wrong time");
+    }
+    ensure!(fs::read(copy.join("changed"))? == b"new" && fs::read(copy.join("target/debug/luna"))? == b"old");
+    ensure!(!copy.join("old").exists() && !copy.join("target/results").exists(), "files of the last run remain");
+
+    fs::write(source.join("Cargo.lock"), "other dependencies")?;
+    update()?;
+    ensure!(!copy.join("target/debug").exists(), "outdated builds pile up");
     Ok(())
 }
