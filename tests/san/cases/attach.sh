@@ -14,7 +14,7 @@ has_old() { [[ $(get $G) = OLD!* ]]; }
 lunas
 truncate -s 5000 /mnt/h1/odd; is "a size that is no multiple of a sector is refused" "truncate -s %4096.*\[1\]" luna attach --bypass-writes /mnt/h1/odd
 # other files have used the blocks before
-head -c 40M /dev/urandom >/mnt/h1/old; sync; rm /mnt/h1/old; sleep 3
+put_random /mnt/h1/old 40M; sync; rm /mnt/h1/old; sleep 3
 fallocate -l 32M $F
 is "attach" "^/dev/mapper/luna-[0-9a-f]{8}-[0-9]+ +\[0\]" luna attach --bypass-writes $F
 D=$(luna attach --bypass-writes $F)
@@ -39,7 +39,7 @@ is "all acknowledged writes are there, without an error" "\[0\]" all_there $G
 is "  also on the device of the other host" "\[0\]" all_there "$E"
 is "the device has the parts" "^part3" dd if=$D bs=1 skip=6012000 count=5 status=none
 is "and zeroes in the former holes" "\[0\]" cmp -n 1048576 -i 8388608:0 $D /dev/zero
-head -c 8M /dev/urandom >/mnt/h1/other; sync /mnt/h1/other; cp /mnt/h1/other /run/other
+put_random /mnt/h1/other 8M; sync /mnt/h1/other; cp /mnt/h1/other /run/other
 is "zeroes" "\[0\]" blkdiscard -z -o 24M -l 8M $D
 is "  concern no other file" "\[0\]" cmp /run/other /mnt/h1/other
 truncate -s 64M $F; fallocate -l 64M $F

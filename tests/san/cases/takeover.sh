@@ -4,7 +4,7 @@
 . check
 lunas
 is "the mounts fence by reservation" "reservation" luna status /mnt/h2
-head -c 8M /dev/urandom >/mnt/h1/f
+put_random /mnt/h1/f 8M
 is "the others read what one host wrote" "\[0\]" cmp /mnt/h1/f /mnt/h3/f
 (while echo x >>/mnt/h1/log; do :; done) 2>/dev/null &
 sleep 1; daemon=$(pgrep -f 'mount --daemon /dev/san/h1 ')

@@ -46,13 +46,13 @@ sleep 8
 is "the array lost all reservations: the hosts reserve the LUN again" "all registrants" san reservation h1
 put /mnt/h1/f after; is "and continue" "^after" get /mnt/h2/f
 san refuse discards
-head -c 64M /dev/urandom >/mnt/h1/big; rm /mnt/h1/big; sync /mnt/h2/f
+put_random /mnt/h1/big 16M; rm /mnt/h1/big; sync /mnt/h2/f
 is "discards are rejected: no effect on the data" "^after" get /mnt/h1/f
 for h in h1 h2; do is "umount $h" "\[0\]" luna umount /mnt/$h; done
 is "fsck" "clean.*\[0\]" luna fsck -n /dev/san/h1
 
 luna mount /dev/san/h1 /mnt/h1 --name h1; put /mnt/h1/f kept
-san resize $((${SAN_size%G} / 2))G; san rescan
+san resize $(($(numfmt --from=iec "$SAN_size") / 2)); san rescan
 put /mnt/h1/f still
 is "the LUN shrinks under a mount: the remaining part still works" "^still" get /mnt/h1/f
 is "umount" "\[0\]" luna umount /mnt/h1

@@ -29,7 +29,7 @@ pub(crate) struct Guest {
 }
 
 fn case(hosts: u32, script: &str, settings: &[(&str, &str)]) -> Result {
-    case_in(&Guest { name: "san", made: "pkg", lun_size: "16G" }, hosts, script, settings)
+    case_in(&Guest { name: "san", made: "pkg", lun_size: "2G" }, hosts, script, settings)
 }
 
 /// Runs one of the cases of a guest. All its lines must be `ok`.
@@ -58,7 +58,7 @@ pub(crate) fn case_in(guest: &Guest, hosts: u32, script: &str, settings: &[(&str
 /// With another vendor name and WWID, Luna treats the target as a disk array, and uses PREEMPT AND ABORT.
 #[test]
 fn a_killed_host_is_fenced_by_reservation() -> Result {
-    case(3, "takeover", &[("SAN_vendor", "ARRAY")])
+    case(3, "takeover", &[("SAN_size", "16G"), ("SAN_vendor", "ARRAY")])
 }
 
 #[test]
@@ -124,7 +124,7 @@ fn a_real_multipathd_is_asked_whether_it_queues() -> Result {
 
 #[test]
 fn what_an_administrator_can_meet_on_a_san() -> Result {
-    case(2, "trouble", &[])
+    case(2, "trouble", &[("SAN_size", "1G")])
 }
 
 #[test]
@@ -156,7 +156,7 @@ fn a_freeze_stops_kernel_bypass_and_flushes_attached_images() -> Result {
 #[test]
 #[ignore = "boots a guest for a feature outside of fencing: make test-release"]
 fn writes_wait_while_the_pool_of_a_thin_lun_is_full() -> Result {
-    case(1, "thin", &[])
+    case(1, "thin", &[("SAN_size", "16G")])
 }
 
 #[test]
