@@ -37,6 +37,7 @@ fn check_failover(told: &str) -> Result {
 }
 
 #[test]
+#[ignore = "emulates the VM of the demo for minutes: make test-release"]
 fn the_whole_story() -> Result {
     let told = demo(&[])?;
     ensure!(told.contains("without a gap"), "the demo did not verify the counter: {told}");
@@ -47,7 +48,6 @@ fn the_whole_story() -> Result {
 }
 
 #[test]
-#[ignore = "runs the whole demo a second time: make test-release"]
 fn with_four_hosts_and_no_guest() -> Result {
     let scratch = tempfile::tempdir()?;
     let dir = scratch.path().join("demo");

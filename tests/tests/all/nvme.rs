@@ -5,8 +5,9 @@
 use super::san::{Guest, case_in};
 use luna_tests::Result;
 
+/// The namespace is small, because `luna mkfs` and repairs read samples from all of it.
 fn case(hosts: u32, script: &str, settings: &[(&str, &str)]) -> Result {
-    case_in(&Guest { name: "nvme", made: "initrd", lun_size: "2G" }, hosts, script, settings)
+    case_in(&Guest { name: "nvme", made: "initrd", lun_size: "512M" }, hosts, script, settings)
 }
 
 /// Runs a case of the iSCSI guest.
@@ -16,10 +17,11 @@ fn shared_case(hosts: u32, script: &str, settings: &[(&str, &str)]) -> Result {
 
 #[test]
 fn hosts_share_a_namespace_and_a_killed_one_is_fenced() -> Result {
-    case(2, "short", &[("SAN_size", "1G")])
+    case(2, "short", &[])
 }
 
 #[test]
+#[ignore = "repeats a diagnostic of the iSCSI guest, for minutes: make test-release"]
 fn the_target_of_linux_is_certified_and_forgets_its_keys() -> Result {
     shared_case(2, "certify", &[("SAN_size", "128M")])
 }
@@ -56,7 +58,7 @@ fn paths_and_the_target_fail_for_longer_than_the_lease() -> Result {
 
 #[test]
 fn a_host_loses_power_during_large_writes() -> Result {
-    shared_case(2, "power-loss", &[("SAN_rounds", "1")])
+    shared_case(2, "power-loss", &[("SAN_size", "1G"), ("SAN_rounds", "1")])
 }
 
 #[test]
