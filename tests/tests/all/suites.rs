@@ -116,7 +116,8 @@ fn in_the_copy_for_ci_only_unchanged_files_look_old() -> Result {
     let copy = scratch.path().join("copy");
     for (root, text) in [(&source, "new"), (&copy, "old")] {
         fs::create_dir_all(root.join("target/debug"))?;
-        let same = ["Cargo.lock", "Cargo.toml", "same"].map(|name| (name, ""));
+        fs::create_dir(root.join("tests"))?;
+        let same = ["Cargo.lock", "Cargo.toml", "tests/earlier.sh", "tests/copy-dependencies.sh", "same"].map(|name| (name, ""));
         let different = ["changed", text, "target/debug/luna", "target/results"].map(|name| (name, text));
         for (name, content) in same.into_iter().chain(different) {
             fs::write(root.join(name), content)?;
@@ -125,6 +126,8 @@ fn in_the_copy_for_ci_only_unchanged_files_look_old() -> Result {
     }
     let script = tree().join(".ci/copy-tree").display().to_string();
     let update = || run(&script, &[&source.display().to_string(), &copy.display().to_string()])?.ok("copy-tree");
+    ensure!(update().is_err() && copy.join("old").exists(), "a directory that is not a copy was replaced");
+    fs::write(copy.join("target/ci-copy"), "")?;
     update()?;
     for (name, looks_old) in [("same", true), ("changed", false), ("new", false), ("target/debug/luna", true)] {
         ensure!((copy.join(name).metadata()?.modified()? == UNIX_EPOCH) == looks_old, "{name} has the wrong time");
