@@ -2,7 +2,7 @@
 # Other problems on a SAN: foreign reservations, a key that was removed by hand, a copy of the LUN, a LUN that shrinks, an array that
 # loses its reservations or rejects discards.
 #   san.sh run -n 2 -s 16G cases/trouble.sh
-#   nvme.sh run -n 2 -s 2G ...       smaller, because the last repair searches the LUN for lost metadata
+#   nvme.sh run -n 2 -s 512M ...     smaller, because the last repair searches the LUN for lost metadata
 . check
 one_line() { local out status; out=$("$@" 2>&1); status=$?; echo "$out"; [ "$(wc -l <<<"$out")" = 1 ] && return $status; return 99; }
 device() { basename "$(readlink "/dev/san/$1")"; }
@@ -47,6 +47,8 @@ is "the array lost all reservations: the hosts reserve the LUN again" "all regis
 put /mnt/h1/f after; is "and continue" "^after" get /mnt/h2/f
 san refuse discards
 put_random /mnt/h1/big 16M; rm /mnt/h1/big; sync /mnt/h2/f
+# The mounts send no discards by themselves.
+luna trim /mnt/h1
 is "discards are rejected: no effect on the data" "^after" get /mnt/h1/f
 for h in h1 h2; do is "umount $h" "\[0\]" luna umount /mnt/$h; done
 is "fsck" "clean.*\[0\]" luna fsck -n /dev/san/h1
