@@ -25,13 +25,13 @@ setup() {
     gcc -O2 -Wall -o "$SAN/bin/hammer" "$LAB/hammer.c"
 }
 
-# prioritize PID: the guest's timeouts run in real time, so it must get its CPU on a busy host. Without root, its priority stays as it is.
+# prioritize PID: the guest's timeouts run in real time, so it must get its CPU on a busy host.
 prioritize() {
     local session
     while read -r _ _ _ _ _ session _ <"/proc/$1/stat" && [ "$session" != "$1" ]; do sleep 0.01; done
-    renice -n -10 -g "$1" || :
+    renice -n -10 -g "$1" || return
     # With autogroups (sched(7)), only this value counts between sessions.
-    echo -10 >"/proc/$1/autogroup" || :
+    [ ! -e "/proc/$1/autogroup" ] || echo -10 >"/proc/$1/autogroup"
 } &>/dev/null
 
 run() {
@@ -63,7 +63,7 @@ run() {
     trap 'kill -KILL -- -$pid 2>/dev/null || :' EXIT
     trap 'exit 124' TERM INT
     touch "$out/console" "$out/alive"; tail -n +1 -f --pid=$pid -s 0.1 "$out/console" 8>&- &
-    prioritize $pid
+    prioritize $pid || echo "san: cannot raise the priority of the guest, so its checks may time out on a busy host" >&2
     # UML 6.1 sometimes loses its one-shot timer. A SIGALRM makes it read the clock again.
     mkfifo "$out/never"; exec 9<>"$out/never"
     local alive=boots seen=$SECONDS now state

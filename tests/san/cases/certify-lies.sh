@@ -19,6 +19,7 @@ says "Verdict: warn.*exit 0"
 lying idle-preempt
 found stays-out unsafe "accepts a write from a fenced host"
 says "lose data: late-writes, stays-out\..*exit 3"
+# The late write is noticed only if the guest reads 4 MiB before the delayed fence takes effect, so the guest needs a CPU to itself.
 lying late-preempt
 found late-writes unsafe "a write from the fenced host arrived after"
 says "lose data: late-writes\..*exit 3"

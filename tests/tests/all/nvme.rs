@@ -21,7 +21,6 @@ fn hosts_share_a_namespace_and_a_killed_one_is_fenced() -> Result {
 }
 
 #[test]
-#[ignore = "repeats a diagnostic of the iSCSI guest, for minutes: make test-release"]
 fn the_target_of_linux_is_certified_and_forgets_its_keys() -> Result {
     shared_case(2, "certify", &[("SAN_size", "128M")])
 }
