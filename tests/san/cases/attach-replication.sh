@@ -9,8 +9,8 @@ san second 2G
 mkdir -p /mnt/remote /mnt/h1/db
 is "mkfs on the second site" "\[0\]" luna mkfs -y -f /dev/san/h1n
 is "  mount" "\[0\]" luna mount /dev/san/h1n /mnt/remote --name remote
-head -c 4M /dev/urandom >/mnt/h1/db/log.raw
-head -c 4M /dev/urandom >/mnt/h1/db/data.raw
+put_random /mnt/h1/db/log.raw 4M
+put_random /mnt/h1/db/data.raw 4M
 log=$(luna attach --bypass-writes /mnt/h1/db/log.raw)
 data=$(luna attach --bypass-writes /mnt/h1/db/data.raw)
 put "$log" 0

@@ -8,7 +8,7 @@
 . disks
 F=/mnt/h1/thin.raw G=/mnt/h2/thin.raw BLOCKS=4096
 lunas
-head -c 20M /dev/urandom >/mnt/h1/old; sync /mnt/h1/old; rm /mnt/h1/old
+put_random /mnt/h1/old 20M; sync /mnt/h1/old; rm /mnt/h1/old
 truncate -s 16M $F
 is "a sparse file is attached" "^/dev/mapper/luna-[^ ]+ \[0\]" luna attach --direct --bypass-writes $F
 D=$(luna attach --show $F)
@@ -21,7 +21,7 @@ for ((round = 0; round < ${SAN_rounds:-3}; round++)); do
     guest 5 >/run/guest & running=$!
     sleep 1
     is "a snapshot under load, from host $((round % 2 + 1))" "\[0\]" luna snapshot "/mnt/h$((round % 2 + 1))/thin.raw" --name "s$round"
-    rm -f "$F@s$((round - 2))"; head -c 2M /dev/urandom >"/mnt/h2/other$round"; cp "/mnt/h2/other$round" "/run/other$round"
+    rm -f "$F@s$((round - 2))"; put_random "/mnt/h2/other$round" 2M; cp "/mnt/h2/other$round" "/run/other$round"
     wait $running; is "  the guest reads what it wrote" " 0 wrong, 0 errors" shown cat /run/guest
     cp /run/state /run/then
     is "a snapshot at rest" "\[0\]" luna snapshot $F --name rest
