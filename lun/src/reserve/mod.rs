@@ -282,6 +282,10 @@ impl Reservation {
         let Some(alone) = self.writes.stop(DRAIN_TIME) else {
             return FenceOutcome::MayStillRun("a write of this host is still in flight".into());
         };
+        // Registering below would leave a key that nothing removes any more.
+        if let Some(why) = self.end_reason() {
+            return FenceOutcome::MayStillRun(why.into());
+        }
         let removed = Fence::default().remove(self.registration(), ALL_KEYS);
         // that has also removed the key from the other paths of this host
         let registered = self.register(None).map(drop);
@@ -340,9 +344,14 @@ impl Reservation {
     pub fn leave(&self) {
         // held until the end: `examine` must not register again in between
         let drained = self.writes.stop(DRAIN_TIME);
+        if self.end_reason.set("this host has left the LUN".into()).is_err() {
+            return;
+        }
         // With a write in flight the registration must stay: a host that fences this one needs it to abort that write.
-        if self.end_reason.set("this host has left the LUN".into()).is_ok() && drained.is_some() {
+        if drained.is_some() {
             self.unregister();
+        } else {
+            tracing::warn!(lun = %self.device.display(), "the LUN stays reserved: a command of this host is still in flight");
         }
     }
 

@@ -146,6 +146,23 @@ fn a_lun_that_could_fence_no_host_is_not_reserved() {
     assert!(matches!(Array::new(Kind::NoPreempt).take(1, B, &known), Err(NoReservation::Unable(_))), "the second host");
 }
 
+/// The threads of a mount may still be running when it gives up its LUNs.
+#[test]
+fn a_host_that_has_left_neither_fences_nor_registers() {
+    for kind in RESERVABLE {
+        let array = Array::new(kind);
+        let (left, _) = member(&array, 0, A);
+        let _other = member(&array, 1, B);
+        left.may_end();
+        left.leave();
+        left.check();
+        for outcome in [left.test(), left.fence(B), left.fence_others()] {
+            assert!(matches!(outcome, FenceOutcome::MayStillRun(_)), "{kind:?}: {outcome:?}");
+        }
+        assert!(!array.serves(0) && array.serves(1), "{kind:?}: {:?}", array.keys());
+    }
+}
+
 /// A host that claims the volume removes all keys at once. LIO does not abort the writes then, and other LUNs cannot.
 #[test]
 fn writes_that_are_not_aborted_get_time_to_end() {

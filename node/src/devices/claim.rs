@@ -24,7 +24,7 @@ use luna_format::{Block, Slot, VolumeId};
 use luna_lun::reserve::{Keys, NoReservation, Policy, SavedReservation};
 use luna_lun::{Claim, Disk, LunSpec, Reservation, Watchdog, device};
 use std::path::Path;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -283,18 +283,17 @@ impl Attachment {
             watchdog.disarm();
         }
     }
-}
 
-impl Drop for Attachment {
-    fn drop(&mut self) {
-        if *self.may_roll_back.get_mut() {
+    /// Ends the registration, unless a successor or a copy of this host needs it. It may be called more than once.
+    pub(crate) fn release(&self) {
+        if self.may_roll_back.load(Ordering::Acquire) {
             return self.reservation.iter().for_each(|reservation| reservation.abandon());
         }
         let host = self.host.get();
         if host.is_none() {
             self.stop_watchdog();
         }
-        if let Some(reservation) = &self.reservation {
+        if let Some(reservation) = self.reservation.as_ref().filter(|reservation| reservation.end_reason().is_none()) {
             match host.and_then(|h| h.inspect(|c, _, _| c.leaves_fenced_behind())) {
                 Some(false) => reservation.may_end(),
                 Some(true) => {
@@ -307,6 +306,12 @@ impl Drop for Attachment {
             }
             reservation.leave();
         }
+    }
+}
+
+impl Drop for Attachment {
+    fn drop(&mut self) {
+        self.release();
     }
 }
 

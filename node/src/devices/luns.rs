@@ -353,7 +353,8 @@ pub(crate) struct ReleaseOnDrop(pub(crate) Arc<HeldLuns>);
 impl Drop for ReleaseOnDrop {
     fn drop(&mut self) {
         let all = std::mem::take(&mut *self.0.luns.write());
-        drop(all);
+        // A thread may still have a reference to a LUN, and the process would exit before that thread has removed the key.
+        all.values().for_each(|lun| lun.attachment.release());
     }
 }
 
@@ -424,4 +425,52 @@ impl FenceTarget for HeldLuns {
 /// The LUNs of the volume that the options name.
 pub(crate) fn find(options: &MountOptions) -> Result<VolumeLuns, NodeError> {
     Ok(luna_label::luns::find(&options.lun, &options.more_luns)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fencing::target::Reserved;
+    use std::path::Path;
+
+    /// A LUN as a successor inherits it. That sends no command, so a file can stand in for the device.
+    fn inherited_lun(path: &Path) -> Arc<HeldLun> {
+        let spec = LunSpec::Path(path.into());
+        let mut descriptors = Descriptors::default();
+        descriptors.put(&format!("claim {spec}"), std::fs::File::open(path).unwrap());
+        let saved = r#"{"key": 1, "past": [], "loses_keys": false, "was_kept": false, "known_paths": {"paths": {}}}"#;
+        let attachment = Attachment::inherit(&spec, serde_json::from_str(saved).unwrap(), &mut descriptors).unwrap();
+        Arc::new(HeldLun {
+            target: Arc::new(Reserved { spec: spec.clone(), reservation: attachment.reservation.clone().unwrap() }),
+            spec,
+            id: [0; 16],
+            attachment,
+            lender: None,
+            identity: Arc::default(),
+            entered: Mutex::default(),
+            is_left: AtomicBool::new(false),
+        })
+    }
+
+    #[test]
+    fn an_unmount_ends_the_registration_even_if_a_thread_still_refers_to_the_lun() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let lun = inherited_lun(file.path());
+        let held = ReleaseOnDrop(Arc::default());
+        held.0.insert(0, Arc::clone(&lun));
+        held.0.commit_restart();
+        drop(held);
+        assert_eq!(lun.attachment.reservation.as_ref().unwrap().end_reason(), Some("this host has left the LUN"));
+    }
+
+    #[test]
+    fn a_failed_successor_keeps_the_registration_for_the_rollback() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let lun = inherited_lun(file.path());
+        let reservation = lun.attachment.reservation.clone().unwrap();
+        let held = ReleaseOnDrop(Arc::default());
+        held.0.insert(0, lun);
+        drop(held);
+        assert_eq!(reservation.end_reason(), Some("another copy of this host uses the LUN"));
+    }
 }
