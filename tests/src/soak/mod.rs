@@ -36,7 +36,7 @@ use serde_json::{Value, json};
 use std::{
     collections::BTreeMap,
     fs::File,
-    io::Read,
+    io::{Read, Write},
     path::{Path, PathBuf},
     time::{Duration, Instant},
 };
@@ -329,14 +329,18 @@ impl Conductor {
     }
 }
 
-/// Makes `log` a pipe. It is read every two minutes, so most of the time it is full, and its writer waits.
+/// Makes `log` a pipe. It is read every two minutes, so most of the time it is full, and its writer waits. What was read is kept
+/// beside it.
 fn read_seldom(log: &Path) -> Result {
     tool("mkfifo", &[&log.display().to_string()])?;
     // also open for writing, so that neither side waits for the other one
     let mut pipe = File::options().read(true).write(true).open(log)?;
+    let mut copy = File::create(log.with_extension("copy.log"))?;
     std::thread::spawn(move || {
         let mut room = vec![0; 1 << 20];
-        while pipe.read(&mut room).is_ok() {
+        while let Ok(length) = pipe.read(&mut room) {
+            // One of the faults fills this file system.
+            let _ = copy.write_all(&room[..length]);
             std::thread::sleep(Duration::from_secs(120));
         }
     });

@@ -101,7 +101,7 @@ impl WorkerHandle {
             match (word, &self.state) {
                 ("did", _) => {
                     let now = read_tally(rest)?;
-                    if now.ops > self.tally.ops {
+                    if now.ops > self.tally.ops || now.verified > self.tally.verified {
                         self.moved = Instant::now();
                     }
                     self.tally = now;
@@ -121,7 +121,7 @@ impl WorkerHandle {
 
     /// State and time since the last progress, for a message.
     pub(super) fn describe(&self) -> String {
-        format!("{}: {:?}, {} s without an operation", self.name, self.state, self.moved.elapsed().as_secs())
+        format!("{}: {:?}, {} s without progress", self.name, self.state, self.moved.elapsed().as_secs())
     }
 
     /// Whether the worker may have files of this host open.
