@@ -4,7 +4,7 @@
 #   make install       builds Luna and installs the same files as the package
 #   make deb           builds the Debian packages luna and luna-proxmox in target/packages; make repo makes a signed apt repository of them
 #   make test          all tests without a real mount, and one or two with real mounts for each promise of the README
-#   make test-all      what CI runs: also the other real mounts, the SAN guests, the previous release, packages, linters and the manual
+#   make test-all      also the other real mounts, the SAN guests, the previous release, packages, linters and the manual
 #   make test-release  everything: also the slow tests, make model-large and make san. Takes three to four hours on two cores
 #   make bench         measures Luna, and for comparison the bare LUN and ext4 on it
 #   make book          builds the searchable manual in target/book, and checks its links
@@ -13,7 +13,7 @@
 # Open-ended tests: soak, busy, linear, rounds, fuzz. make fstests FSTESTS=DIR runs a built fstests tree. make deny checks the dependencies.
 SHELL := /bin/bash
 export PATH := $(HOME)/.cargo/bin:$(PATH)
-.PHONY: demo test test-all test-release test-esxi test-proxmox built packages tests rest doc book bench bench-micro bench-san soak busy linear san rounds model-large fuzz fstests lint fix build deny setup-% install deb repo
+.PHONY: demo test test-all test-release test-esxi test-proxmox built packages tests safety clippy rest doc book bench bench-micro bench-san soak busy linear san rounds model-large fuzz fstests lint fix build deny setup-% install deb repo
 
 setup-%:
 	@tests/setup.sh $*
@@ -52,7 +52,6 @@ test-all:
 	$(TIMED) "packages for the quick tests" tests/setup.sh test
 	+$(SUBMAKE) -j2 built packages
 	$(TIMED) "previous release" tests/earlier.sh
-	$(TIMED) "release with feature level 4" tests/earlier.sh level-4
 	+$(SUMMARY) $(SUBMAKE) -j2 tests book lint
 
 test-release:
@@ -71,6 +70,13 @@ packages:
 
 tests:
 	$(TIMED) "quick tests" tests/nextest.sh quick; quick=$$?; $(TIMED) "all other tests" tests/nextest.sh rest && exit $$quick
+
+# CI runs these two side by side (.ci/steps).
+safety:
+	$(TIMED) "safety tests" tests/nextest.sh listed tests/safety
+
+clippy:
+	$(TIMED) "clippy" tests/idle.sh tests/lint.sh clippy
 
 # All tests that `make test` leaves out and `make test-all` runs.
 rest: built
@@ -131,13 +137,12 @@ fstests: setup-fstests
 ROUNDS ?= 20
 rounds: setup-test-all built
 	tests/earlier.sh
-	tests/earlier.sh level-4
 	for i in $$(seq $(ROUNDS)); do echo "round $$i"; $(SUMMARY) tests/nextest.sh run -E 'package(luna-tests)' || exit 1; done
 
 # Faults of a SAN, each for SAN_TIMES seconds, with multipath that queues and with multipath that returns errors (tests/san/README.md). Then
 # the cases on NVMe (tests/nvme/README.md). Takes over an hour.
 SAN_TIMES ?= 5,20,60,300
-san: setup-test-all built
+san: setup-test-all setup-older-libvirt built
 	cargo build --release --locked -p luna -p luna-tests
 	$(SUMMARY) bash -c 'tests/san/long.sh $(SAN_TIMES); san=$$?; tests/nvme/long.sh && exit $$san'
 
@@ -158,7 +163,7 @@ install: setup-build
 	integrations/install.sh target/release/luna $(PREFIX) $(DESTDIR)
 	if [ -z "$(DESTDIR)" ]; then for name in mkfs.luna fsck.luna mount.luna mount.fuse.luna umount.fuse.luna; do ln -sf $(PREFIX)/sbin/luna /sbin/$$name; done; fi
 
-# Packages of the present commit; VERSION sets another Debian version, for example VERSION=0.3.0-2.
+# Packages of the present commit; VERSION sets another Debian version, for example VERSION=0.4.0-2.
 PACKAGES := target/packages
 deb: setup-deb
 	integrations/debian/build.sh $(PACKAGES) $(VERSION)

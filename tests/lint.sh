@@ -1,18 +1,27 @@
 #!/bin/bash
 # Runs the usual linter of each language over this tree: clippy and rustfmt for Rust, shellcheck, perlcritic, ruff, and those of the dashboard.
 #
-#   tests/lint.sh [scripts]     "scripts" leaves out Rust
+#   tests/lint.sh [format] [clippy] [scripts]     only these parts; "scripts" is everything but Rust
 #
 # tests/lint-older has the scripts that are older than these checks and do not pass them. A new file never goes there.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
-if [ "${1:-}" != scripts ]; then
-    cargo fmt --all --check
+parts=${*:-format clippy scripts}
+for part in $parts; do
+    if [[ ! $part =~ ^(format|clippy|scripts)$ ]]; then
+        echo "usage: tests/lint.sh [format] [clippy] [scripts]" >&2
+        exit 2
+    fi
+done
+[[ $parts != *format* ]] || cargo fmt --all --check
+if [[ $parts = *clippy* ]]; then
     cargo clippy --workspace --all-targets --locked -- -D warnings
     # The simulator enables fault injection for the whole workspace, so the configuration that is shipped needs its own check.
-    cargo clippy -p luna --locked -- -D warnings
+    # With "-p luna", the dependencies would get other features, and be checked again.
+    cargo clippy --bin luna --locked -- -D warnings
 fi
+[[ $parts = *scripts* ]] || exit 0
 
 # in_language PATTERN: files that git tracks or would add, whose name or first line says the language
 files=$(git ls-files --cached --others --exclude-standard | grep -vxFf tests/lint-older)

@@ -21,7 +21,9 @@ step() {
 step make --no-print-directory test-all
 step make --no-print-directory --assume-old=lint --assume-old=book doc
 step tests/timed.sh "oldest release" tests/earlier.sh oldest
+step tests/timed.sh "release with feature level 4" tests/earlier.sh level-4
 step tests/setup.sh exports
+step tests/setup.sh older-libvirt
 step tests/timed.sh "slow tests" tests/nextest.sh ignored test-release
 step tests/timed.sh "large models" make --no-print-directory model-large
 

@@ -1,7 +1,7 @@
 #!/bin/bash
 # Installs the Debian packages that the build, the demo, the tests and the benchmarks of Luna need. Run it as root.
 #
-#   tests/setup.sh build|book|demo|deb|lint|test|test-all|bench|exports|fstests
+#   tests/setup.sh build|book|demo|deb|lint|test|test-all|bench|exports|older-libvirt|fstests
 #
 # It never changes or removes installed packages. If nothing is missing, it starts no package tool, so it can run before every `make`.
 # It starts and enables no services, and writes only through apt, to the directory of rustup, and to target/ (the kernel for the virtual
@@ -18,7 +18,7 @@ have() { command -v "$1" >/dev/null 2>&1; }
 # lacks MESSAGE: something could not be installed. The demo and the benchmarks work without it, but the tests must not pass without it.
 lacks() {
     say "$1"
-    if [[ ($what = test* || $what = exports) && ${LUNA_ALLOW_SKIP:-} != 1 ]]; then
+    if [[ ($what = test* || $what = exports || $what = older-libvirt) && ${LUNA_ALLOW_SKIP:-} != 1 ]]; then
         say "the tests need this; correct the error above, or set LUNA_ALLOW_SKIP=1 to skip the tests that depend on it"
         exit 1
     fi
@@ -250,7 +250,7 @@ fi
 # External POSIX test cases. Debian has no package for them.
 if [ "$what" = test-all ] && ! have pjdfstest; then
     say "installing pjdfstest"
-    cargo install pjdfstest --version 0.2.2 --locked -q
+    cargo install pjdfstest --version 0.2.2 --locked --debug -q
 fi
 # unpack PACKAGE PROGRAM PURPOSE: takes a program out of a package that would start a server.
 unpack() {
@@ -279,6 +279,9 @@ fi
 # The simulated hosts: their packages are unpacked below target/hosts, not installed.
 if [ "$what" = test-all ] && [ ! -d target/hosts ]; then
     tests/hosts/setup.sh || { rm -rf target/hosts; lacks "cannot unpack libvirt for the simulated hosts"; }
+fi
+if [ "$what" = older-libvirt ] && [ ! -e target/hosts/has-older ]; then
+    tests/hosts/setup.sh with-older || { rm -rf target/hosts; lacks "cannot unpack the older libvirt for the simulated hosts"; }
 fi
 # The file servers that export a mount in the slow tests: they are unpacked below target/exports, not installed.
 if [ "$what" = exports ] && [ ! target/exports -nt tests/exports/setup.sh ]; then

@@ -1,5 +1,5 @@
 #!/bin/bash
-# Runs a step of the tests, and notes how long it took in target/times.
+# Runs a step of the tests, prints how long it took, and notes that in target/times.
 #
 #   tests/timed.sh NAME COMMAND [ARGS...]
 #   tests/timed.sh                          prints the steps, the load of the machine since the first one, and the 20 slowest tests
@@ -16,7 +16,9 @@ if [ $# -gt 0 ]; then
     shift
     result=0
     "$@" || result=$?
-    echo "$(($(date +%s) - begun)) $name" >>$times
+    seconds=$(($(date +%s) - begun))
+    echo "$seconds $name" >>$times
+    echo "== $name: $seconds s, exit status $result"
     exit $result
 fi
 
@@ -29,6 +31,6 @@ tail -n +2 $times | awk '{ printf "%6d  %s\n", $1, substr($0, length($1) + 2) }'
         printf "== processors: %d %% busy, %d %% taken by other machines\n", 100 * ($1 - was[1]) / all, 100 * ($3 - was[3]) / all }'
 echo "== slowest tests, in seconds"
 # one line for each test: <testcase name="..." classname="..." ... time="...">
-sed -n 's/.*<testcase name="\([^"]*\)" classname="\([^"]*\)".* time="\([0-9.]*\)".*/\3 \2 \1/p' target/nextest/*/junit.xml 2>/dev/null |
+sed -n 's/.*<testcase name="\([^"]*\)" classname="\([^"]*\)".* time="\([0-9.]*\)".*/\3 \2 \1/p' target/nextest/*/*.xml 2>/dev/null |
     sort -rn | awk 'NR <= 20 { printf "%6.0f  %s %s\n", $1, $2, $3 }'
 rm $times

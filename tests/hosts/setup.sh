@@ -1,6 +1,6 @@
 #!/bin/bash
 # Unpacks what the simulated hosts of the tests run (libvirt, an SSH server, sanlock) into target/hosts/VERSION, without installing it:
-# the libvirt of this Debian release, and the one of its backports. Needs apt, and root.
+# the libvirt of Debian's backports and, with the argument "with-older", that of the release itself. Needs apt, and root.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 all=$PWD/target/hosts
@@ -60,6 +60,9 @@ printf 'deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] %s %s mai
 from=(-o "Dir::Etc::sourcelist=$all/apt/sources.list" -o Dir::Etc::sourceparts=- -o "Dir::State::lists=$all/apt/lists" -o Dir::Cache::pkgcache=
     -o Dir::Cache::srcpkgcache=)
 apt-get "${from[@]}" -o APT::Sandbox::User=root -qq update >&2
-unpack "/$release" "${from[@]}"
 unpack "/$release-backports" "${from[@]}"
+if [ "${1:-}" = with-older ] || ! compgen -G "$all/[0-9]*" >/dev/null; then
+    unpack "/$release" "${from[@]}"
+    touch "$all/has-older"
+fi
 rm -rf "$all/apt"

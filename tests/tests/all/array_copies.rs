@@ -89,6 +89,7 @@ fn a_copy_of_a_live_lun_is_refused_until_it_is_resignatured() -> Result {
 }
 
 #[test]
+#[ignore = "needs a build of the release with feature level 4: make test-release"]
 fn a_host_of_an_older_release_keeps_a_copy_from_mounting() -> Result {
     let Some(previous) = level_4_release() else { return Ok(()) };
     let cluster = cluster("copy-previous", Some(&previous))?;

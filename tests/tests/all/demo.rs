@@ -37,7 +37,6 @@ fn check_failover(told: &str) -> Result {
 }
 
 #[test]
-#[ignore = "emulates the VM of the demo for minutes: make test-release"]
 fn the_whole_story() -> Result {
     let told = demo(&[])?;
     ensure!(told.contains("without a gap"), "the demo did not verify the counter: {told}");

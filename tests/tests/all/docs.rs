@@ -1,4 +1,4 @@
-//! The documents lead somewhere: links, their anchors, the files of this tree that they name, and the tests of the promises.
+//! The documents lead somewhere: links, their anchors, the files of this tree that they name, and the tests of the assumptions.
 
 use super::tidy::sources;
 use anyhow::{Context, ensure};
@@ -149,20 +149,6 @@ fn the_page_for_troubles_explains_what_luna_status_says() -> Result {
     let mut missing: Vec<&str> = states.into_iter().chain(words).filter(|text| !row(text)).collect();
     missing.extend(sections.into_iter().filter(|title| !page.contains(&format!("\n## {title}\n"))));
     ensure!(missing.is_empty(), "docs/troubleshooting.md does not explain:\n  {}", missing.join("\n  "));
-    Ok(())
-}
-
-/// `make test` selects the tests of `tests/promises` by name. A name that does not exist would select none.
-#[test]
-fn promises_have_their_tests() -> Result {
-    let list = fs::read_to_string(tree().join("tests/promises"))?;
-    let names: Vec<&str> = list.lines().filter(|l| !l.is_empty() && !l.starts_with('#')).collect();
-    ensure!(names.len() >= 12, "only {} tests of promises", names.len());
-    for name in names {
-        let (module, function) = name.split_once("::").unwrap_or((name, ""));
-        let code = fs::read_to_string(tree().join(format!("tests/tests/all/{module}.rs")))?;
-        ensure!(code.contains(&format!("#[test]\nfn {function}()")), "tests/promises names {name}, which does not exist");
-    }
     Ok(())
 }
 

@@ -309,6 +309,7 @@ fn a_host_that_joins_or_fails_ends_the_freeze() -> Result {
 }
 
 #[test]
+#[ignore = "needs a build of the release with feature level 4: make test-release"]
 fn a_host_of_an_older_release_is_named_before_the_command_runs() -> Result {
     let Some(previous) = level_4_release() else { return Ok(()) };
     let mut cluster = Cluster::with("freeze-old", Setup { bytes: LUN_BYTES, slots: 4, hosts: 1, is_compatible: true, ..Setup::default() })?;

@@ -160,7 +160,7 @@ fn run_with(is_wanted: impl Fn(u32) -> bool, way: &str, other: &str) -> Result {
     match layers().into_iter().find(|(version, _)| is_wanted(*version)) {
         Some((_, layer)) => run_page(&layer, way, other),
         None => {
-            luna_prerequisite::missing("this version of libvirt in target/hosts", luna_prerequisite::RUN_SETUP);
+            luna_prerequisite::missing("this version of libvirt in target/hosts", "run 'make setup-older-libvirt' as root");
             Ok(())
         }
     }

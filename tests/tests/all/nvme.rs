@@ -30,63 +30,68 @@ fn controller_timeouts_and_lost_keys_are_noticed() -> Result {
     case(2, "settings", &[("SAN_size", "1G")])
 }
 
-#[test]
-fn one_of_three_hosts_is_fenced_and_rejoins() -> Result {
-    shared_case(3, "takeover", &[])
-}
+/// Cases that the iSCSI guest runs too. Each CI run takes two of them (`.ci/shards`).
+mod repeated {
+    use super::{Result, shared_case};
 
-#[test]
-fn a_queued_write_does_not_land_after_the_recovery() -> Result {
-    shared_case(2, "late-write", &[])
-}
+    #[test]
+    fn one_of_three_hosts_is_fenced_and_rejoins() -> Result {
+        shared_case(3, "takeover", &[])
+    }
 
-#[test]
-fn a_repair_that_lost_its_paths_is_fenced() -> Result {
-    shared_case(2, "repairs", &[])
-}
+    #[test]
+    fn a_queued_write_does_not_land_after_the_recovery() -> Result {
+        shared_case(2, "late-write", &[])
+    }
 
-#[test]
-fn one_dead_path_evicts_no_host() -> Result {
-    shared_case(2, "one-path", &[])
-}
+    #[test]
+    fn a_repair_that_lost_its_paths_is_fenced() -> Result {
+        shared_case(2, "repairs", &[])
+    }
 
-#[test]
-fn paths_and_the_target_fail_for_longer_than_the_lease() -> Result {
-    shared_case(2, "faults", &[("SAN_times", "14")])
-}
+    #[test]
+    fn one_dead_path_evicts_no_host() -> Result {
+        shared_case(2, "one-path", &[])
+    }
 
-#[test]
-fn a_host_loses_power_during_large_writes() -> Result {
-    shared_case(2, "power-loss", &[("SAN_size", "1G"), ("SAN_rounds", "1")])
-}
+    #[test]
+    fn paths_and_the_target_fail_for_longer_than_the_lease() -> Result {
+        shared_case(2, "faults", &[("SAN_times", "14")])
+    }
 
-#[test]
-fn foreign_keys_and_copies_are_noticed() -> Result {
-    shared_case(2, "trouble", &[])
-}
+    #[test]
+    fn a_host_loses_power_during_large_writes() -> Result {
+        shared_case(2, "power-loss", &[("SAN_size", "1G"), ("SAN_rounds", "1")])
+    }
 
-#[test]
-fn a_namespace_without_reservations_needs_a_watchdog() -> Result {
-    shared_case(2, "no-reservations", &[])
-}
+    #[test]
+    fn foreign_keys_and_copies_are_noticed() -> Result {
+        shared_case(2, "trouble", &[])
+    }
 
-#[test]
-fn a_host_withdraws_when_its_controllers_are_removed() -> Result {
-    shared_case(2, "removed", &[])
-}
+    #[test]
+    fn a_namespace_without_reservations_needs_a_watchdog() -> Result {
+        shared_case(2, "no-reservations", &[])
+    }
 
-#[test]
-fn hosts_register_and_unregister_simultaneously() -> Result {
-    shared_case(3, "together", &[("SAN_rounds", "2")])
-}
+    #[test]
+    fn a_host_withdraws_when_its_controllers_are_removed() -> Result {
+        shared_case(2, "removed", &[])
+    }
 
-/// With shorter pauses, the writers leave the move little of the emulated CPU.
-#[test]
-fn a_volume_moves_to_another_namespace_and_hosts_are_fenced_there() -> Result {
-    shared_case(2, "replace", &[("SAN_size", "4G"), ("SAN_file_size", "16M"), ("SAN_pause", "250")])
-}
+    #[test]
+    fn hosts_register_and_unregister_simultaneously() -> Result {
+        shared_case(3, "together", &[("SAN_rounds", "2")])
+    }
 
-#[test]
-fn paths_fail_below_an_attached_image() -> Result {
-    shared_case(2, "attach-paths", &[("SAN_rounds", "1")])
+    /// With shorter pauses, the writers leave the move little of the emulated CPU.
+    #[test]
+    fn a_volume_moves_to_another_namespace_and_hosts_are_fenced_there() -> Result {
+        shared_case(2, "replace", &[("SAN_size", "4G"), ("SAN_file_size", "16M"), ("SAN_pause", "250")])
+    }
+
+    #[test]
+    fn paths_fail_below_an_attached_image() -> Result {
+        shared_case(2, "attach-paths", &[("SAN_rounds", "1")])
+    }
 }

@@ -259,6 +259,7 @@ fn a_wiped_or_reused_lun_is_not_taken_back_unasked() -> Result {
 }
 
 #[test]
+#[ignore = "needs a build of the release with feature level 4: make test-release"]
 fn a_mount_protects_a_volume_that_an_older_release_is_using() -> Result {
     let Some(previous) = level_4_release() else { return Ok(()) };
     let cluster = volume_by(&previous, "protected", GIB, 2)?;

@@ -49,6 +49,7 @@ fn a_dry_run_fails_only_for_users_on_other_hosts() -> Result {
 }
 
 #[test]
+#[ignore = "needs a build of the release with feature level 4: make test-release"]
 fn a_host_of_an_older_release_is_not_taken_for_idle() -> Result {
     let Some(previous) = crate::upgrade::level_4_release() else { return Ok(()) };
     let mut cluster = Cluster::with("dry-run-old", Setup { hosts: 1, is_compatible: true, ..Setup::default() })?;

@@ -3,7 +3,7 @@
 use super::tidy::sources;
 use anyhow::{Context, ensure};
 use luna_tests::{Result, copied_machine::tree, run, run_in};
-use std::{fs, os::unix::fs::PermissionsExt, time::UNIX_EPOCH};
+use std::{collections::BTreeSet, fs, os::unix::fs::PermissionsExt, time::UNIX_EPOCH};
 
 fn read(path: &str) -> Result<String> {
     fs::read_to_string(tree().join(path)).with_context(|| format!("cannot read {path}"))
@@ -116,8 +116,8 @@ fn in_the_copy_for_ci_only_unchanged_files_look_old() -> Result {
     let copy = scratch.path().join("copy");
     for (root, text) in [(&source, "new"), (&copy, "old")] {
         fs::create_dir_all(root.join("target/debug"))?;
-        fs::create_dir(root.join("tests"))?;
-        let same = ["Cargo.lock", "Cargo.toml", "tests/earlier.sh", "tests/copy-dependencies.sh", "same"].map(|name| (name, ""));
+        fs::create_dir(root.join("target/earlier"))?;
+        let same = ["Cargo.lock", "same"].map(|name| (name, ""));
         let different = ["changed", text, "target/debug/luna", "target/results"].map(|name| (name, text));
         for (name, content) in same.into_iter().chain(different) {
             fs::write(root.join(name), content)?;
@@ -137,6 +137,75 @@ fn in_the_copy_for_ci_only_unchanged_files_look_old() -> Result {
 
     fs::write(source.join("Cargo.lock"), "other dependencies")?;
     update()?;
+    ensure!(copy.join("target/debug/luna").exists(), "another dependency has discarded the build");
+    fs::File::create(copy.join("target/debug/outdated"))?.set_len(13 << 30)?;
+    update()?;
     ensure!(!copy.join("target/debug").exists(), "outdated builds pile up");
+    ensure!(copy.join("target/earlier").exists(), "the previous release was discarded");
+    Ok(())
+}
+
+fn tests_of_this_program(options: &[&str]) -> Result<BTreeSet<String>> {
+    let list = run(&std::env::current_exe()?.to_string_lossy(), options)?.ok("listing the tests")?.out;
+    Ok(list.lines().filter_map(|line| line.strip_suffix(": test")).map(str::to_owned).collect())
+}
+
+/// A test that is renamed or marked as ignored would otherwise leave the gate unnoticed.
+#[test]
+fn promises_and_safety_properties_have_their_tests() -> Result {
+    let active = &tests_of_this_program(&["--list"])? - &tests_of_this_program(&["--list", "--ignored"])?;
+    for path in ["tests/promises", "tests/safety"] {
+        let list = read(path)?;
+        let names: Vec<&str> = list.lines().filter(|line| !line.is_empty() && !line.starts_with('#')).collect();
+        ensure!(names.len() >= 12, "{path} has only {} names", names.len());
+        for name in names {
+            let is_module = name.ends_with("::") && active.iter().any(|test| test.starts_with(name));
+            ensure!(is_module || active.contains(name), "{path} names {name}, which does not exist or is ignored");
+        }
+    }
+    Ok(())
+}
+
+/// Stands in for `tests/nextest.sh`, with 36 tests. Each shard advances the clock by one second, and exits with `$STATUS`.
+const NEXTEST: &str = r#"#!/bin/bash
+case $1 in
+outside-gate) printf '%s\n' mounts::{1..24} nvme::repeated::{1..12} ;;
+listed) sed 's/^/ran /' "$2"; echo >>clock; exit $STATUS ;;
+esac
+"#;
+
+/// Returns the tests that have run, after checking that exactly the others are named.
+fn run_shards(deadline: u32, sample: u32, shard_status: i32) -> Result<BTreeSet<String>> {
+    let scratch = tempfile::tempdir()?;
+    let dir = scratch.path();
+    let shards = read(".ci/shards")?;
+    let timed = read("tests/timed.sh")?;
+    let date = "#!/bin/sh\ntouch clock; wc -l <clock\n";
+    for (name, text) in [(".ci/shards", &*shards), ("tests/timed.sh", &timed), ("tests/nextest.sh", NEXTEST), ("bin/date", date)] {
+        fs::create_dir_all(dir.join(name).with_file_name(""))?;
+        fs::write(dir.join(name), text)?;
+        fs::set_permissions(dir.join(name), fs::Permissions::from_mode(0o755))?;
+    }
+    let command = format!("PATH=$0/bin:$PATH STATUS={shard_status} \"$0/.ci/shards\" {deadline} {sample}");
+    let output = run("sh", &["-c", &command, &dir.to_string_lossy()])?;
+    ensure!(output.code == shard_status, "{output:?}");
+    let (log, report) = output.out.split_once("== NOT RUN").with_context(|| format!("{output:?}"))?;
+    let ran: Vec<&str> = log.lines().filter_map(|line| line.strip_prefix("ran ")).collect();
+    let all: Vec<&str> = report.lines().filter(|line| line.contains("::")).chain(ran.iter().copied()).collect();
+    ensure!(all.len() == 36 && BTreeSet::from_iter(&all).len() == 36, "a test is missing or repeated: {output:?}");
+    Ok(ran.into_iter().map(str::to_owned).collect())
+}
+
+#[test]
+fn shards_end_at_the_deadline_or_a_failure_and_name_what_has_not_run() -> Result {
+    for (deadline, shard_status, expected) in [(0, 0, 0), (2, 0, 10), (99, 0, 26), (99, 100, 6)] {
+        let ran = run_shards(deadline, 4, shard_status)?;
+        ensure!(ran.len() == expected, "deadline {deadline}, status {shard_status}: {ran:?}");
+    }
+    let mut in_first_shards = BTreeSet::new();
+    for sample in 100..106 {
+        in_first_shards.extend(run_shards(1, sample, 0)?);
+    }
+    ensure!(in_first_shards.len() == 36, "some tests never come first: {in_first_shards:?}");
     Ok(())
 }

@@ -221,6 +221,7 @@ fn an_image_expires_after_the_host_that_deleted_it_has_left() -> Result {
 }
 
 #[test]
+#[ignore = "needs a build of the release with feature level 4: make test-release"]
 fn an_older_release_neither_mounts_nor_repairs_a_volume_that_retains_images() -> Result {
     let Some(previous) = crate::upgrade::level_4_release() else { return Ok(()) };
     let cluster = Cluster::with("undelete-old", setup(1))?;

@@ -6,7 +6,7 @@ use luna_prerequisite::{RUN_SETUP, missing};
 use luna_tests::{Result, have, run};
 
 /// Steps of other targets. They may change or disappear.
-const INTERNAL_TARGETS: [&str; 3] = ["built", "packages", "tests"];
+const INTERNAL_TARGETS: [&str; 5] = ["built", "clippy", "packages", "safety", "tests"];
 
 /// Whether `target` does anything. A name that is only left in `.PHONY` has an entry too, but neither prerequisites nor a recipe.
 fn has_rule(database: &str, target: &str) -> bool {

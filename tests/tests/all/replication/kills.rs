@@ -1,7 +1,7 @@
 //! `kill -9` of the sender, the receiver, `luna restore` or a daemon, at each system call with which the commands change a volume.
 //!
 //! Afterwards every listed recovery point must be right, the same command must succeed, on the other host if a daemon was killed, and
-//! nothing may be left over. CI tries a sample of the steps; `LUNA_SEED` selects another one.
+//! nothing may be left over. CI tries a sample of the steps; `LUNA_SAMPLE` selects it.
 
 use super::set::Set;
 use super::sites::{A, B, BLOCK, KIB, NEEDS_DECISION, Sites, expect_exit, luna, names_in, other, receiver, seed, setup, text};
@@ -140,7 +140,9 @@ impl<'a> Sweep<'a> {
         let mut steps = strace.steps();
         let step_count = steps.len();
         ensure!(step_count >= 8, "strace has found only the steps {steps:?}");
-        fastrand::Rng::with_seed(seed()).shuffle(&mut steps);
+        let sample_seed = std::env::var("LUNA_SAMPLE").map_or(Ok(seed()), |number| number.parse())?;
+        println!("LUNA_SAMPLE={sample_seed}");
+        fastrand::Rng::with_seed(sample_seed).shuffle(&mut steps);
         let mut reached = 0;
         for (index, step) in steps.iter().enumerate() {
             let mut set = self.prepare(index + 1)?;
