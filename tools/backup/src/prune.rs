@@ -4,13 +4,12 @@ use super::manifest::{Manifest, sequence_of};
 use super::pending_marks;
 use super::retention::Retention;
 use super::set::{self, BackupSet, DAMAGED_SUFFIX, MANIFEST_SUFFIX};
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use luna_client::escape::escaped;
 use luna_client::failure::one_line;
 use luna_client::progress;
 use serde::Serialize;
 use std::collections::BTreeSet;
-use std::path::Path;
 
 /// The settings of `luna backup prune`.
 #[derive(Clone, Copy, Debug, Default)]
@@ -32,10 +31,12 @@ pub struct Pruned {
     pub freed_bytes: u64,
 }
 
-/// Prunes the set in this directory.
-pub fn prune(directory: &Path, options: PruneOptions) -> Result<Pruned> {
-    let _lock = set::lock(directory)?;
-    let mut set = BackupSet::read(directory)?;
+/// Prunes a set that the selector has returned.
+pub fn prune(selected: &BackupSet, options: PruneOptions) -> Result<Pruned> {
+    let _lock = set::lock(&selected.directory)?;
+    let mut set = BackupSet::read(&selected.directory)?;
+    // A set that was unreadable when it was selected may turn out to belong to another volume.
+    ensure!(set.volume() == selected.volume(), "{} has changed while it was being read; try again", escaped(&set.directory));
     match set.backups.last().map_or(Ok(Vec::new()), pending_marks::find) {
         Ok(exports) => set.damaged.extend(exports),
         Err(error) => progress::warn(format!("cannot look on the volume for known damage: {}", one_line(&error))),

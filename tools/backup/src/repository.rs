@@ -2,12 +2,13 @@
 //!
 //! Invariant: a backup is written only where the marker file is. The mount point of a share that is not mounted lacks it.
 
-use super::set::{BackupSet, names_in};
-use anyhow::{Context, Result, bail, ensure};
+use super::set::{BackupSet, Placement, names_in};
+use anyhow::{Context, Result, ensure};
 use luna_client::escape::escaped;
 use luna_client::failure::one_line;
 use luna_client::jobs::{JobStore, short_hash};
 use luna_client::{fstab, mounts, paste};
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::Write;
 use std::os::unix::fs::MetadataExt;
@@ -103,18 +104,24 @@ impl Repository {
         self.path.join(format!("{label}.{}", short_hash(&[volume, source])))
     }
 
-    /// The sets of the VMs in or below `vm`, which is a path within its volume or the name of a set's directory. `None` selects all.
-    pub fn sets(&self, vm: Option<&Path>) -> Result<Vec<BackupSet>> {
+    /// The entry of the repository's directory that is this set, or contains it.
+    pub fn entry_of<'a>(&self, set: &'a BackupSet) -> &'a Path {
+        set.directory.ancestors().find(|above| above.parent() == Some(&self.path)).unwrap_or(&set.directory)
+    }
+
+    /// The sets of all volumes, with their copies. Commands get theirs from the selector.
+    pub(crate) fn sets(&self) -> Result<Vec<BackupSet>> {
         let mut sets = Vec::new();
         self.search(&self.path, 0, &mut sets)?;
         ensure!(!sets.is_empty() || self.has_marker()?, "{} has no backups; check the path, and that it is mounted", escaped(&self.path));
         sets.sort_by(|one, other| one.source.cmp(&other.source));
-        let Some(vm) = vm else { return Ok(sets) };
-        let on_volume = vm.is_absolute().then(|| JobStore::holding(vm).ok()).flatten();
-        let wanted = on_volume.map_or_else(|| vm.to_owned(), |(store, path)| store.relative(&path).into());
-        sets.retain(|set| Path::new(&set.source).starts_with(&wanted) || set.directory == self.path.join(vm));
-        if sets.is_empty() {
-            bail!("there is no backup of {}; 'luna backup list {}' shows the VMs", escaped(vm), paste::path(&self.path));
+        let directories: BTreeSet<PathBuf> = sets.iter().map(|set| set.directory.clone()).collect();
+        for set in sets.iter_mut().filter(|set| set.directory != self.path) {
+            let original = set.volume().map(|volume| self.set_directory(volume, &set.source));
+            if let Some(original) = original.filter(|original| *original != set.directory) {
+                let has_original = directories.contains(&original);
+                set.placement = if has_original { Placement::Copy } else { Placement::Elsewhere };
+            }
         }
         Ok(sets)
     }

@@ -178,7 +178,8 @@ impl Backup<'_> {
             Err(error) => finished.warnings.push(one_line(&error)),
         }
         if let Some(days) = self.keep_days.filter(|days| *days < retention.days) {
-            let command = format!("luna backup prune {} {} --keep {days}", paste::path(&self.repository.path), paste::path(&self.paths[0]));
+            // The path of the VM would also select the VMs below it, and may lead to another volume on another host.
+            let command = format!("luna backup prune {} --keep {days}", paste::path(&directory));
             finished.warnings.push(format!("the retention stays at {} days; to shorten it, run: {command}", retention.days));
         }
         Ok(finished)
@@ -224,9 +225,11 @@ impl Backup<'_> {
         }
         ensure!(
             !is_full(&saved),
-            "{} is full; enlarge it, or if it holds several full backups of a VM, shorten the retention with 'luna backup prune {} --keep DAYS'",
+            "{} is full; enlarge it, or if it holds several full backups of a VM, shorten the retention with \
+             'luna backup prune {} --volume {} --keep DAYS'",
             escaped(&self.repository.path),
-            paste::path(&self.repository.path)
+            paste::path(&self.repository.path),
+            manifest.volume
         );
         let manifest = saved?;
         // It exists only after the share was full.

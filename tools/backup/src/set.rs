@@ -15,6 +15,18 @@ pub(crate) const MANIFEST_SUFFIX: &str = ".json";
 pub(crate) const DAMAGED_SUFFIX: &str = ".damaged";
 const MAX_MANIFEST_BYTES: u64 = 16 << 20;
 
+/// Where a set lies in the repository that the user has specified.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Placement {
+    /// Where the backups of its VM are written.
+    #[default]
+    Original,
+    /// In a subdirectory or under another name, while the original exists too.
+    Copy,
+    /// Likewise, but without an original. It may have been archived, or belong to a nested repository.
+    Elsewhere,
+}
+
 /// The content of the directory when it was read.
 #[derive(Debug, Default)]
 pub struct BackupSet {
@@ -28,6 +40,8 @@ pub struct BackupSet {
     pub unreadable: Vec<String>,
     /// The script of earlier releases has made it. Such a set is never changed.
     pub is_from_script: bool,
+    /// Whether it is the original.
+    pub placement: Placement,
     pub(crate) names: BTreeSet<String>,
     /// The exports that have failed a verification.
     pub(crate) damaged: BTreeSet<String>,
@@ -90,6 +104,11 @@ impl BackupSet {
         let own_name = || directory.file_name().unwrap_or_default().to_string_lossy().into_owned();
         set.source = set.backups.last().map_or_else(own_name, |newest| newest.source.clone());
         Ok(set)
+    }
+
+    /// The UUID of the VM's volume. `None` if no manifest can be read, or if the script has made the set.
+    pub fn volume(&self) -> Option<&str> {
+        self.backups.last().filter(|_| !self.is_from_script).map(|newest| newest.volume.as_str())
     }
 
     /// Whether the newest backup may be among those that cannot be read.

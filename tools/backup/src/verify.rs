@@ -5,7 +5,7 @@
 use super::manifest::{Export, Manifest};
 use super::pending_marks;
 use super::qemu_img;
-use super::set::{BackupSet, DAMAGED_SUFFIX};
+use super::set::{BackupSet, DAMAGED_SUFFIX, Placement};
 use anyhow::{Context, Result, anyhow, ensure};
 use luna_client::escape::escaped;
 use luna_client::failure::one_line;
@@ -30,7 +30,8 @@ pub fn verify(set: &BackupSet, backups: &[Manifest]) -> Result<Vec<Result<()>>> 
         }
         damage.extend(result.err().map(|error| (export, one_line(&error))));
     }
-    if let Some(backup) = backups.last().filter(|_| !unmarked.is_empty())
+    // The exports of a copy have the same names as the originals, to which the pending marks apply.
+    if let Some(backup) = backups.last().filter(|_| !unmarked.is_empty() && set.placement != Placement::Copy)
         && let Err(error) = pending_marks::add(backup, &unmarked)
     {
         progress::warn(format!("cannot record the damage: {}; start a new chain with 'luna backup run --full'", one_line(&error)));
@@ -44,7 +45,10 @@ pub fn verify(set: &BackupSet, backups: &[Manifest]) -> Result<Vec<Result<()>>> 
 }
 
 /// Tells the job that has made this backup of its damage, if the volume is mounted here. Otherwise the hourly check of the service finds it.
-pub fn record_damage(backup: &Manifest, damage: &anyhow::Error) -> Result<()> {
+pub fn record_damage(set: &BackupSet, backup: &Manifest, damage: &anyhow::Error) -> Result<()> {
+    if set.placement == Placement::Copy {
+        return Ok(());
+    }
     let has_made_it = |record: &Record| record.newest.as_ref().is_some_and(|newest| newest.time_ms == backup.time_ms);
     let recorded = pending_marks::with_jobs(backup, |store, records| {
         let Some(Record { job, .. }) = records.into_iter().find(has_made_it) else { return Ok(()) };

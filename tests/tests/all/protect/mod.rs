@@ -5,4 +5,5 @@ pub(crate) mod lab;
 mod ninety_days;
 mod policies;
 mod service;
+mod shared_repository;
 mod surroundings;

@@ -33,7 +33,7 @@ pub enum Action {
     Verify(Selection),
     /// Restore VMs; no file is ever overwritten
     Restore(RestoreArgs),
-    /// Delete expired backups, or change the retention
+    /// Delete expired backups, or change the retention, for one volume at a time
     Prune(PruneArgs),
     /// Accept an empty directory as a repository, after its share was replaced
     Init {
@@ -74,8 +74,11 @@ pub struct RunArgs {
 pub struct Selection {
     /// The repository
     pub repository: PathBuf,
-    /// A VM as 'list' shows it, such as images/100, or a directory of VMs [default: all]
+    /// A VM as 'list' shows it, such as images/100, or a directory of VMs; an absolute path also selects its volume [default: all]
     pub vm: Option<PathBuf>,
+    /// Only the backups of this volume: its mount point, or at least the first 8 characters of its UUID
+    #[arg(long)]
+    pub volume: Option<PathBuf>,
     /// Print JSON
     #[arg(long)]
     pub json: bool,

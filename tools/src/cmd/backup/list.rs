@@ -4,12 +4,15 @@ use crate::output::print_json;
 use crate::output::table::{self, fitted, right};
 use anyhow::{Result, ensure};
 use luna_backup::manifest::Manifest;
-use luna_backup::set::BackupSet;
+use luna_backup::repository::Repository;
+use luna_backup::selector::mounted_volumes;
+use luna_backup::set::{BackupSet, Placement};
 use luna_client::escape::escaped;
 use luna_client::failure::one_line;
 use luna_client::local_time::from_unix_ms;
 use luna_client::size::human;
 use serde::Serialize;
+use std::collections::BTreeMap;
 
 /// How much of each backup is read.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -20,6 +23,8 @@ pub(super) enum Depth {
 
 #[derive(Serialize)]
 struct Row<'a> {
+    #[serde(skip)]
+    set: &'a BackupSet,
     vm: &'a str,
     volume: &'a str,
     backup: &'a str,
@@ -43,6 +48,7 @@ impl<'a> Row<'a> {
         let files =
             backup.files.iter().map(|file| FileJson { path: &file.path, size: file.size, export: set.top_of(file).display().to_string() });
         Self {
+            set,
             vm: &set.source,
             volume: &backup.volume,
             backup: &backup.name,
@@ -67,7 +73,29 @@ impl<'a> Row<'a> {
     }
 }
 
-pub(super) fn run(sets: &[BackupSet], depth: Depth, is_json: bool) -> Result<()> {
+/// Prints one table, or if the backups come from several volumes or archive directories, one with a heading for each.
+fn print_tables(repository: &Repository, rows: &[Row<'_>]) {
+    let columns = [fitted("VM"), fitted("BACKUP"), fitted("TAKEN"), fitted("TYPE"), right("FILES", 5), right("SIZE", 10), fitted("STATE")];
+    let mut groups = BTreeMap::<_, Vec<_>>::new();
+    for row in rows {
+        let archive = (row.set.placement != Placement::Original).then(|| repository.entry_of(row.set));
+        groups.entry((archive, row.set.volume())).or_default().push(row.cells());
+    }
+    if groups.len() <= 1 {
+        table::print(columns, groups.into_values().flatten());
+        return;
+    }
+    let mounted = mounted_volumes().unwrap_or_default();
+    for (index, ((archive, volume), cells)) in groups.into_iter().enumerate() {
+        let mut heading = vec![volume.map_or_else(|| "Backups of the luna-backup script".to_owned(), |uuid| format!("Volume {uuid}"))];
+        heading.extend(volume.and_then(|uuid| mounted.get(uuid)).map(|mount_point| format!("mounted on {}", mount_point.display())));
+        heading.extend(archive.map(|directory| format!("backups in {}", directory.display())));
+        println!("{}{}:", if index == 0 { "" } else { "\n" }, escaped(heading.join(", ")));
+        table::print(columns, cells);
+    }
+}
+
+pub(super) fn run(repository: &Repository, sets: &[BackupSet], depth: Depth, is_json: bool) -> Result<()> {
     let mut rows = Vec::new();
     for set in sets {
         let results = match depth {
@@ -79,7 +107,7 @@ pub(super) fn run(sets: &[BackupSet], depth: Depth, is_json: bool) -> Result<()>
         }
         if depth == Depth::Checksums
             && let Some((newest, Err(damage))) = set.backups.last().zip(results.last())
-            && let Err(error) = luna_backup::verify::record_damage(newest, damage)
+            && let Err(error) = luna_backup::verify::record_damage(set, newest, damage)
         {
             eprintln!("luna: 'luna status' does not know of this damage yet: {}", one_line(&error));
         }
@@ -88,9 +116,7 @@ pub(super) fn run(sets: &[BackupSet], depth: Depth, is_json: bool) -> Result<()>
     if is_json {
         print_json(&rows);
     } else {
-        let columns =
-            [fitted("VM"), fitted("BACKUP"), fitted("TAKEN"), fitted("TYPE"), right("FILES", 5), right("SIZE", 10), fitted("STATE")];
-        table::print(columns, rows.iter().map(Row::cells));
+        print_tables(repository, &rows);
     }
     let unreadable: Vec<&String> = sets.iter().flat_map(|set| &set.unreadable).collect();
     unreadable.iter().for_each(|error| eprintln!("luna: {error}"));

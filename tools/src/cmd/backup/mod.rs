@@ -12,29 +12,35 @@ use luna_backup::prune::{PruneOptions, Pruned};
 use luna_backup::repository::Repository;
 use luna_backup::restore::RestoredFile;
 use luna_backup::run::Backup;
+use luna_backup::selector::{Purpose, Selector, require_unambiguous};
 use luna_backup::set::BackupSet;
 use luna_client::escape::escaped;
 use luna_client::failure::one_line;
 use luna_client::local_time::from_unix_ms;
 use luna_client::lun_check::require_lun_of;
+use luna_client::progress;
 use luna_client::size::human;
-use luna_client::{paste, progress};
 use serde::Serialize;
 
 /// Runs the command.
 pub fn run(args: &BackupArgs) -> Result<()> {
     match &args.action {
         Action::Run(args) => back_up(args),
-        Action::List(selection) => list::run(&sets(selection)?, list::Depth::Headers, selection.json),
-        Action::Verify(selection) => list::run(&sets(selection)?, list::Depth::Checksums, selection.json),
+        Action::List(selection) => inspect(selection, list::Depth::Headers),
+        Action::Verify(selection) => inspect(selection, list::Depth::Checksums),
         Action::Restore(args) => restore(args),
         Action::Prune(args) => prune(args),
         Action::Init { repository } => Repository::at(repository)?.init(),
     }
 }
 
-fn sets(selection: &Selection) -> Result<Vec<BackupSet>> {
-    Repository::at(&selection.repository)?.sets(selection.vm.as_deref())
+fn sets(selection: &Selection, purpose: Purpose) -> Result<Vec<BackupSet>> {
+    let repository = Repository::at(&selection.repository)?;
+    Selector { repository: &repository, vm: selection.vm.as_deref(), volume: selection.volume.as_deref() }.select(purpose)
+}
+
+fn inspect(selection: &Selection, depth: list::Depth) -> Result<()> {
+    list::run(&Repository::at(&selection.repository)?, &sets(selection, Purpose::Inspect)?, depth, selection.json)
 }
 
 /// The outcome for one VM.
@@ -100,7 +106,7 @@ impl Outcome for BackedUp {
 fn back_up(args: &RunArgs) -> Result<()> {
     ensure!(rustix::process::geteuid().is_root(), "only root can run backups; other users can use 'luna export'");
     let _lun = require_lun_of(&args.paths[0], None)?;
-    let (store, vms) = luna_backup::select::vms(&args.paths)?;
+    let (store, vms) = luna_backup::sources::vms(&args.paths)?;
     let repository = Repository::at(&args.to)?;
     repository.init_if_new(&store)?;
     let results = vms.into_iter().map(|paths| {
@@ -144,13 +150,11 @@ impl Outcome for Restored {
 }
 
 fn restore(args: &RestoreArgs) -> Result<()> {
-    let mut sets = sets(&args.selection)?;
+    let mut sets = sets(&args.selection, Purpose::Restore)?;
     luna_backup::restore::sort_for_restore(&mut sets);
     ensure!(!sets.is_empty(), "{} has no backups yet", escaped(&args.selection.repository));
-    let restore_one = |set: &BackupSet| {
-        let namesakes = sets.iter().filter(|other| other.source == set.source).count();
-        let own_name = paste::path(&set.directory);
-        ensure!(namesakes == 1, "several volumes have a VM with this path; to choose this one, specify {own_name} as the VM");
+    let restore_one = |set: &BackupSet| -> Result<Restored> {
+        require_unambiguous(set, &sets)?;
         let backup = luna_backup::restore::choose(set, args.at.as_deref())?;
         let files = luna_backup::restore::restore(set, backup, &args.into, args.force)?;
         Ok(Restored { backup: backup.name.clone(), time_ms: backup.time_ms, files, missing: backup.missing.clone() })
@@ -176,8 +180,7 @@ impl Outcome for PruneOutcome {
 
 fn prune(args: &PruneArgs) -> Result<()> {
     let options = PruneOptions { keep_days: args.keep, drops_departed_disks: args.removed_disks, is_dry_run: args.dry_run };
-    let prunable = sets(&args.selection)?.into_iter().filter(|set| !set.is_from_script || args.selection.vm.is_some());
-    let prune_one =
-        |set: &BackupSet| luna_backup::prune::prune(&set.directory, options).map(|pruned| PruneOutcome { dry_run: args.dry_run, pruned });
-    report(prunable.map(|set| (set.source.clone(), prune_one(&set))), args.selection.json)
+    let sets = sets(&args.selection, Purpose::Prune)?;
+    let prune_one = |set: &BackupSet| luna_backup::prune::prune(set, options).map(|pruned| PruneOutcome { dry_run: args.dry_run, pruned });
+    report(sets.iter().map(|set| (set.source.clone(), prune_one(set))), args.selection.json)
 }
