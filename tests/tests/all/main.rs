@@ -33,6 +33,7 @@ mod full_volume;
 mod git;
 mod golden;
 mod golden_backups;
+mod golden_protection;
 mod golden_releases;
 mod grow;
 mod guests;

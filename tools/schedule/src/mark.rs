@@ -126,6 +126,24 @@ mod tests {
     use super::*;
 
     #[test]
+    fn golden_terms_lose_no_value_in_decoding() {
+        let releases = std::fs::read_dir("../../tests/golden/protection").expect("the golden copies").flatten();
+        let mut keys = std::collections::BTreeSet::new();
+        for release in releases.map(|entry| entry.path()).filter(|path| path.is_dir()) {
+            for line in std::fs::read_to_string(release.join("terms.jsonl")).expect("the golden terms").lines() {
+                let decoded: TermsJson = serde_json::from_str(line).expect("terms");
+                assert_eq!(decoded.keep.as_ref().map(|keep| keep.parse::<Policy>().expect("counts").to_string()), decoded.keep);
+                let encoded = serde_json::to_value(decoded).expect("JSON");
+                for (key, value) in serde_json::from_str::<serde_json::Map<_, _>>(line).expect("an object") {
+                    assert_eq!(encoded[&key], value, "{key} in {}", release.display());
+                    keys.insert(key);
+                }
+            }
+        }
+        assert_eq!(Vec::from_iter(keys), ["extra", "image", "keep"]);
+    }
+
+    #[test]
     fn only_the_exact_name_of_this_schedule_matches() {
         let parse = |name: &'static [u8]| parse_name(OsStr::from_bytes(name), OsStr::new("auto"));
         let time = Timestamp::constant(86_461, 0);

@@ -1,6 +1,8 @@
 //! `luna protect`: sets the policies of [`luna_protect`], runs their jobs, and reports on each VM.
 
 pub mod args;
+#[cfg(test)]
+mod golden;
 mod text;
 
 use crate::output::print_json;
