@@ -56,6 +56,15 @@ fn parse(args: &[OsString]) -> Result<Cli, clap::Error> {
     Cli::from_arg_matches(&help::with_groups(Cli::command()).try_get_matches_from(args)?)
 }
 
+/// Parses a `luna mount` command line and its mount options, without running it.
+fn check_mount_command(args: &[OsString]) -> anyhow::Result<()> {
+    match parse(args).map(|cli| cli.command) {
+        Ok(Command::Mount(mount)) => mount.settings().map(drop),
+        Ok(_) => anyhow::bail!("this is not a mount command"),
+        Err(error) => anyhow::bail!("{}", error.to_string().lines().next().unwrap_or_default().trim_start_matches("error: ")),
+    }
+}
+
 /// Parses and runs a `luna` command line. Returns the exit code.
 fn luna(args: &[OsString]) -> u8 {
     let cli = match parse(args) {
@@ -128,7 +137,7 @@ fn run(command: Command) -> anyhow::Result<()> {
         Command::GuestWatchdog { order } => luna_guests::watchdog::run(&order, std::io::stdin(), std::io::stdout()),
         Command::Restart(a) => cmd::restart::run(&a),
         Command::Supervise(a) => restart::supervisor::run(&a),
-        Command::RestartCheck { requirements } => restart::check::answer(&requirements),
+        Command::RestartCheck { requirements } => restart::check::answer(&requirements, check_mount_command),
         Command::OnEvict(a) => on_evict::run(&a),
         Command::LoopDevice(a) => {
             cmd::attach::make_loop_device(&a);

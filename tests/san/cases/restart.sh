@@ -1,6 +1,7 @@
 #!/bin/bash
 # The daemon is restarted under two attached images with FUSE bypass. Afterwards, it is still fenced like any other.
 #   SAN_rounds=30 san.sh run -n 2 -s 2G cases/restart.sh
+# With SAN_previous=PROGRAM, every other restart is a downgrade to that release.
 # shellcheck disable=SC1091,SC2034,SC2317
 . check
 . disks
@@ -28,9 +29,10 @@ printf '#!/bin/sh\necho compatible\n' >/run/broken
 chmod +x /run/broken
 rolls_back() { luna restart /mnt/h1 --program /run/broken 2>&1 | grep "has resumed"; }
 is "a rollback" "\[0\]" soon rolls_back
+programs=("${SAN_previous:-${SAN_luna:?}}" "$SAN_luna")
 for ((round = 0; round < ${SAN_rounds:-2} && !failed; round++)); do
     is "snapshot $round" "\[0\]" luna snapshot /mnt/h1/writes.raw --name "$round"
-    is "  restart" "now runs.*\[0\]" shown soon luna restart /mnt/h1
+    is "  restart" "now runs.*\[0\]" shown soon luna restart /mnt/h1 --program "${programs[round % 2]}"
     for image in reads writes; do
         is "  $image bypass FUSE again" "\[0\]" direct "${device[$image]}"
     done

@@ -226,7 +226,8 @@ fn a_path_without_a_key_returns_below_an_attached_image() -> Result {
 
 #[test]
 fn attached_images_survive_a_restart_of_their_daemon() -> Result {
-    case(2, "restart", &[("SAN_size", "2G")])
+    let Some(previous) = crate::upgrade::previous_release() else { return Ok(()) };
+    case(2, "restart", &[("SAN_size", "2G"), ("SAN_previous", &previous.canonicalize()?.to_string_lossy())])
 }
 
 #[test]

@@ -1,6 +1,8 @@
 //! What the daemon of a mount needs as a process: its log, signals, helper processes, and its link to systemd.
 
 pub mod abort;
+#[cfg(test)]
+mod golden_tests;
 pub mod guard;
 pub mod journald;
 pub mod log;

@@ -54,7 +54,7 @@ pub struct RunnerArgs {
     dir: PathBuf,
 }
 
-/// A line from the daemon to the runner.
+/// A line from the daemon to the runner, which may be of another release after a restart. It ignores lines that it does not know.
 #[derive(Debug, Deserialize, Serialize)]
 enum Message {
     Mounted { mount_device: String, device_owner: String },
@@ -199,4 +199,15 @@ fn watch_daemon(daemon: u32, sender: Sender<Message>) -> Result<()> {
     };
     std::thread::Builder::new().name("signals".into()).spawn(watch)?;
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Message;
+
+    #[test]
+    fn golden_messages_keep_their_bytes() {
+        let messages = crate::daemon::golden_tests::unchanged_messages("on_evict.jsonl");
+        assert!(matches!(messages[..], [Message::Unmounted, Message::Lost(_), Message::Mounted { .. }, ..]), "{messages:?}");
+    }
 }

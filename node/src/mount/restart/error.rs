@@ -12,7 +12,7 @@ pub enum RestartError {
     #[error("the volume has feature level {level}; once all hosts run this version, raise it with 'luna tune {dir} level={RESTART_LEVEL}'")]
     Level { level: u32, dir: std::path::PathBuf },
     #[error("the new version {0}; migrate the VMs, unmount the volume, and mount it with that version")]
-    Incompatible(&'static str),
+    Incompatible(String),
     #[error("the volume is being unmounted, or is no longer on its mount point")]
     Unmounted,
     #[error("the LUN is unreachable or full; see 'luna status'")]

@@ -1,6 +1,9 @@
 //! The state that a daemon passes to its successor, which may be a later release.
 //!
-//! Invariant: a new field needs a default. A change that an earlier reader must not ignore needs a new [`STATE_VERSION`].
+//! Invariants:
+//! - The names of all fields and variants, including those of nested types, are a stored format. `tests/golden/restart` pins them.
+//! - A new field needs a default. Earlier readers refuse it, unless it is below [`HINTS`].
+//! - Release 0.3.0 ignores unknown fields instead, so a change that it must not ignore needs a new [`STATE_VERSION`].
 
 use super::error::RestartError;
 use crate::cluster::router::Inheritance;
@@ -21,6 +24,10 @@ use luna_lun::{LunSpec, Watchdog};
 use serde::{Deserialize, Serialize};
 
 const STATE_VERSION: u32 = 1;
+/// Below this key, a later release may store what its successor can do without.
+const HINTS: &str = "hints";
+/// A state with every optional part. The real one exists only during the pause, when it is too late for a refusal.
+const TRIAL_STATE: &str = include_str!("saved/trial_state.json");
 
 /// The names of the descriptors.
 pub(super) const FUSE: &str = "fuse";
@@ -54,9 +61,18 @@ impl SavedMount {
         Ok(serde_json::to_vec(self)?)
     }
 
-    /// Reads the result of [`Self::encode`].
+    /// Reads the result of [`Self::encode`]. Fails rather than drop a field, which could be a reservation or a lock under another name.
     pub fn decode(bytes: &[u8]) -> std::io::Result<Self> {
-        Ok(serde_json::from_slice(bytes)?)
+        let mut json = serde_json::Deserializer::from_slice(bytes);
+        let mut unknown = None;
+        let saved = serde_ignored::deserialize(&mut json, |path| {
+            let field = path.to_string();
+            if field.split('.').next() != Some(HINTS) {
+                unknown.get_or_insert(field);
+            }
+        })?;
+        json.end()?;
+        unknown.map_or(Ok(saved), |field| Err(std::io::Error::other(format!("unknown field `{field}`"))))
     }
 }
 
@@ -66,23 +82,30 @@ pub struct Requirements {
     state_version: u32,
     feature_level: u32,
     wire_version: u16,
+    /// Release 0.3.0 neither sends nor checks this.
+    trial_state: Option<String>,
 }
 
 impl Requirements {
     pub(super) fn new(feature_level: u32) -> Self {
-        Self { state_version: STATE_VERSION, feature_level, wire_version: WIRE.min }
+        Self { state_version: STATE_VERSION, feature_level, wire_version: WIRE.min, trial_state: Some(TRIAL_STATE.into()) }
     }
 
     /// Fails unless this executable meets them.
     pub fn check(&self) -> Result<(), RestartError> {
+        const UNREADABLE: &str = "cannot read the state of the running daemon";
+        let incompatible = |cause: &str| RestartError::Incompatible(cause.to_owned());
         if self.state_version != STATE_VERSION {
-            return Err(RestartError::Incompatible("cannot read the state of the running daemon"));
+            return Err(incompatible(UNREADABLE));
         }
         if self.feature_level > FEATURE_LEVEL {
-            return Err(RestartError::Incompatible("does not support the feature level of the volume"));
+            return Err(incompatible("does not support the feature level of the volume"));
         }
         if !WIRE.meets(WireVersions { min: self.wire_version, max: self.wire_version }) {
-            return Err(RestartError::Incompatible("does not speak the protocol of the other hosts"));
+            return Err(incompatible("does not speak the protocol of the other hosts"));
+        }
+        if let Some(state) = &self.trial_state {
+            SavedMount::decode(state.as_bytes()).map_err(|error| incompatible(&format!("{UNREADABLE} ({error})")))?;
         }
         Ok(())
     }
@@ -99,3 +122,6 @@ pub(super) fn find_luns(saved: &[SavedLun]) -> Result<VolumeLuns, NodeError> {
     let (first, more) = specs.split_first().ok_or_else(|| NodeError::Refused("the saved state names no LUN".into()))?;
     Ok(luna_label::luns::find(first, more)?)
 }
+
+#[cfg(test)]
+mod tests;

@@ -1,6 +1,8 @@
 //! Failures between the exit of the old daemon and the first request of the new one (`docs/internals/restart.md`).
 
-use super::kit::{HeldRestart, Image, LIMIT, expect_failure, log_of, restart, restart_with, rival_gets_lock, successor, two_hosts};
+use super::kit::{
+    HeldRestart, Image, LIMIT, ROLLED_BACK, expect_failure, log_of, restart, restart_with, rival_gets_lock, successor, two_hosts,
+};
 use anyhow::ensure;
 use luna_tests::copied_machine::tree;
 use luna_tests::io::{direct, expect};
@@ -9,7 +11,6 @@ use rustix::process::Signal;
 use std::fs::{self, File};
 use std::time::Duration;
 
-const ROLLED_BACK: &str = "has resumed and VMs keep running";
 const LOST: &str = "this host has lost the volume";
 
 /// Checks that host 0 has ended as after a crash, without losing the acknowledged write.

@@ -76,14 +76,17 @@ impl Guest {
     }
 }
 
-fn restart_and_snapshot(cluster: &Cluster, restarts: usize) -> Result {
+/// Restarts the daemon of host 0 in the round with this number.
+type Restart<'a> = &'a dyn Fn(&Cluster, usize) -> Result;
+
+fn restart_and_snapshot(cluster: &Cluster, restarts: usize, restart: Restart<'_>) -> Result {
     for round in 0..restarts {
         let image = cluster.path(round % 2, ENGINES[round % 3]).display().to_string();
         cluster.luna(&["snapshot", &image, "--name", &round.to_string()])?.ok("snapshot")?;
         if round >= 6 {
             fs::remove_file(format!("{image}@{}", round - 6))?;
         }
-        restart(cluster, 0).with_context(|| format!("restart {round}"))?;
+        restart(cluster, round).with_context(|| format!("restart {round}"))?;
     }
     Ok(())
 }
@@ -103,6 +106,10 @@ fn rival(cluster: &Cluster, is_over: &AtomicBool) -> Result<u64> {
 
 fn restart_under_qemu(restarts: usize) -> Result {
     let cluster = Cluster::with("rs-qemu", Setup { time_limit: Duration::from_secs(300 + 3 * restarts as u64), ..two_hosts() })?;
+    run_under_qemu(cluster, restarts, &|cluster, _| restart(cluster, 0).map(drop))
+}
+
+pub(super) fn run_under_qemu(cluster: Cluster, restarts: usize, restart: Restart<'_>) -> Result {
     let mut guests = ENGINES.iter().map(|engine| Guest::start(&cluster.path(0, engine), engine)).collect::<Result<Vec<_>>>()?;
     let is_over = &AtomicBool::new(false);
     let work = |guest: &mut Guest, seed| {
@@ -112,7 +119,7 @@ fn restart_under_qemu(restarts: usize) -> Result {
     let counts = std::thread::scope(|scope| {
         let mut threads: Vec<_> = guests.iter_mut().zip(0..).map(|(guest, seed)| scope.spawn(move || work(guest, seed))).collect();
         threads.push(scope.spawn(|| rival(&cluster, is_over)));
-        let restarted = restart_and_snapshot(&cluster, restarts);
+        let restarted = restart_and_snapshot(&cluster, restarts, restart);
         is_over.store(true, Ordering::Relaxed);
         restarted.and(threads.into_iter().map(|thread| thread.join().expect("no panic")).collect::<Result<Vec<_>>>())
     })?;

@@ -12,6 +12,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 pub(super) const LIMIT: Duration = Duration::from_secs(90);
+pub(super) const ROLLED_BACK: &str = "has resumed and VMs keep running";
 
 pub(super) fn two_hosts() -> Setup {
     Setup { hosts: 2, bytes: 2 << 30, ..Setup::default() }
@@ -36,7 +37,7 @@ pub(super) fn try_restart(dir: &Path, program: &Path) -> Result<Output> {
     run_long(&luna_bin().to_string_lossy(), &[Path::new("restart"), dir, Path::new("--json"), Path::new("--program"), program])
 }
 
-pub(super) fn restart_with(cluster: &Cluster, program: &Path) -> Result<Output> {
+pub(crate) fn restart_with(cluster: &Cluster, program: &Path) -> Result<Output> {
     restart_when_healthy(&cluster.hosts[0].dir, program)
 }
 

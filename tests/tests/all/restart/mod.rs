@@ -6,4 +6,5 @@ mod guests;
 pub(crate) mod kit;
 mod processes;
 mod refusals;
+mod releases;
 mod state;

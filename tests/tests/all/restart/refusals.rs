@@ -26,7 +26,7 @@ fn an_unsuitable_program_or_feature_level_is_refused() -> Result {
     expect_failure(&restart_with(&cluster, Path::new("/bin/true"))?, "not a version of Luna")?;
     expect_failure(&restart_with(&cluster, &cluster.path(0, "image"))?, "on the volume itself")?;
     for (key, message) in [("state_version", "cannot read the state"), ("feature_level", "feature level"), ("wire_version", "protocol")] {
-        let program = script(&cluster, "other", &format!(r#"exec "$luna" "$1" "$(echo "$2" | sed 's/"{key}":/&9/')""#))?;
+        let program = script(&cluster, "other", &format!(r#"exec "$luna" "$1" "$(printf %s "$2" | sed 's/"{key}":/&9/')""#))?;
         expect_failure(&restart_with(&cluster, &program)?, message)?;
     }
     expect_same_daemon(&cluster)?;

@@ -1,6 +1,9 @@
 //! The messages between a supervisor and its daemons.
 //!
-//! Invariant: a supervisor is never upgraded, so every later release must keep speaking this protocol. The saved state is opaque to it.
+//! Invariants:
+//! - A supervisor is never upgraded, so every later release must keep speaking this protocol. The saved state is opaque to it.
+//! - Both sides ignore unknown messages, except in release 0.3.0, where one ends the mount. A daemon therefore sends newer messages only
+//!   if [`PROTOCOL_VARIABLE`] is set, and a supervisor only in reply to one.
 
 use luna_node::Descriptors;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -23,6 +26,10 @@ pub(super) const STATE: &str = "state";
 pub(super) const METRICS: &str = "metrics";
 pub(super) const ON_EVICT: &str = "on_evict";
 
+/// A supervisor passes [`PROTOCOL_VERSION`] to its daemons in this environment variable. That of release 0.3.0 does not set it.
+pub(super) const PROTOCOL_VARIABLE: &str = "LUNA_SUPERVISOR_PROTOCOL";
+pub(super) const PROTOCOL_VERSION: &str = "2";
+
 /// The kernel's `SCM_MAX_FD`.
 const MAX_DESCRIPTORS: usize = 253;
 const MAX_MESSAGE_BYTES: usize = 256 << 10;
@@ -33,6 +40,27 @@ pub(super) struct Order {
     pub(super) arguments: Vec<OsString>,
     pub(super) previous_version: String,
     pub(super) paused_at_ms: u64,
+}
+
+/// How long a supervisor waits for a successor.
+#[derive(Clone, Copy, Debug, Deserialize, Serialize)]
+pub(super) struct TimeLimits {
+    /// Between two messages.
+    pub(super) silence_ms: u64,
+    /// From its start until [`Message::Ready`].
+    pub(super) total_ms: u64,
+}
+
+impl TimeLimits {
+    /// The silence leaves half of the lease for a rollback. The total covers a path failover, or the eviction of another host.
+    pub(super) const UPGRADE: Self = Self { silence_ms: 4_000, total_ms: 120_000 };
+    /// A rollback waits for the LUN as long as a mount waits for an NBD server.
+    pub(super) const ROLLBACK: Self = Self { silence_ms: 600_000, total_ms: 600_000 };
+
+    pub(super) fn extend_to(&mut self, needed: Self) {
+        self.silence_ms = self.silence_ms.max(needed.silence_ms);
+        self.total_ms = self.total_ms.max(needed.total_ms);
+    }
 }
 
 #[derive(Debug, Deserialize, Serialize)]
@@ -51,6 +79,11 @@ pub(super) enum Message {
     Committed,
     /// A successor accepts commands and signals.
     Serving { version: String },
+    /// A successor needs at least this much time. Since protocol version 2.
+    Needs(TimeLimits),
+    /// Stands for any message of a later release.
+    #[serde(skip)]
+    Unknown,
 }
 
 /// One end of a socket pair.
@@ -92,6 +125,16 @@ impl Channel {
         retry_on_intr(|| poll(&mut [PollFd::new(&self.0, PollFlags::IN)], limit.as_ref())) != Ok(0)
     }
 
+    /// Waits for the next message that this release knows.
+    pub(super) fn receive_known(&self) -> io::Result<(Message, Descriptors)> {
+        loop {
+            match self.receive()? {
+                (Message::Unknown, _) => {}
+                known => return Ok(known),
+            }
+        }
+    }
+
     /// Fails if the other process has exited.
     pub(super) fn receive(&self) -> io::Result<(Message, Descriptors)> {
         let mut bytes = vec![0; MAX_MESSAGE_BYTES];
@@ -100,10 +143,43 @@ impl Channel {
         let received = retry_on_intr(|| net::recvmsg(&self.0, &mut [IoSliceMut::new(&mut bytes)], &mut control, RecvFlags::CMSG_CLOEXEC))?;
         let rights = control.drain().filter_map(|part| if let RecvAncillaryMessage::ScmRights(files) = part { Some(files) } else { None });
         let files: Vec<OwnedFd> = rights.flatten().collect();
-        let (message, names): (Message, Vec<String>) = serde_json::from_slice(&bytes[..received.bytes])?;
+        if received.bytes == 0 {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        let Ok((message, names)) = serde_json::from_slice::<(Message, Vec<String>)>(&bytes[..received.bytes]) else {
+            return Ok((Message::Unknown, Descriptors::default()));
+        };
         if files.len() != names.len() {
             return Err(io::Error::other("there are too many open files"));
         }
         Ok((message, Descriptors(names.into_iter().zip(files).collect())))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::daemon::golden_tests::unchanged_messages;
+
+    #[test]
+    fn golden_messages_keep_their_bytes() {
+        let messages: Vec<(Message, Vec<String>)> = unchanged_messages("supervisor.jsonl");
+        let kinds: std::collections::HashSet<_> = messages.iter().map(|(message, _)| std::mem::discriminant(message)).collect();
+        assert!(kinds.len() >= 7, "{messages:?}");
+        for name in [CLIENT, OLD_PROGRAM, NEW_PROGRAM, STATE, METRICS, ON_EVICT] {
+            assert!(messages.iter().flat_map(|(_, names)| names).any(|golden| golden == name), "the descriptor '{name}' was renamed");
+        }
+    }
+
+    #[test]
+    fn unknown_messages_are_skipped_but_an_exit_is_noticed() -> io::Result<()> {
+        let (ours, theirs) = Channel::pair()?;
+        for text in [r#"["Progress",[]]"#, r#"[{"Progress":{"step":1}},[],3]"#, r#"["Committed",[]]"#] {
+            rustix::io::write(&theirs.0, text.as_bytes())?;
+        }
+        drop(theirs);
+        assert!(matches!(ours.receive_known()?, (Message::Committed, _)));
+        assert!(ours.receive_known().is_err());
+        Ok(())
     }
 }

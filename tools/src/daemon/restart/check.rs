@@ -2,7 +2,10 @@
 
 use super::supervisor;
 use anyhow::{Result, bail};
-use luna_node::mount::restart::Requirements;
+use luna_client::failure::one_line;
+use luna_node::mount::restart::{Requirements, RestartError};
+use serde::{Deserialize, Serialize};
+use std::ffi::OsString;
 use std::fs::File;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
@@ -13,10 +16,34 @@ const COMPATIBLE: &str = "compatible";
 const MAX_CHECK_TIME: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
+/// Fails unless this executable accepts the command line of a daemon.
+type CheckCommandLine = fn(&[OsString]) -> Result<()>;
+
+/// What the running daemon asks. Every release ignores the fields that it does not know.
+#[derive(Deserialize, Serialize)]
+pub(super) struct Question {
+    #[serde(flatten)]
+    requirements: Requirements,
+    /// How the successor will be started. Release 0.3.0 neither sends nor checks this.
+    command_line: Option<Vec<OsString>>,
+}
+
+impl Question {
+    pub(super) fn new(requirements: Requirements, arguments: &[OsString]) -> Self {
+        Self { requirements, command_line: Some([&["luna".into()], arguments, &[supervisor::SUCCESSOR_FLAG.into()]].concat()) }
+    }
+
+    fn check(&self, check_command_line: CheckCommandLine) -> Result<(), RestartError> {
+        self.requirements.check()?;
+        let accepted = self.command_line.as_deref().map_or(Ok(()), check_command_line);
+        accepted.map_err(|error| RestartError::Incompatible(format!("does not accept the mount options ({})", one_line(&error))))
+    }
+}
+
 /// Asks the new executable whether it meets the requirements.
-pub(super) fn ask(program: &File, requirements: &str) -> Result<()> {
+pub(super) fn ask(program: &File, question: &Question) -> Result<()> {
     let mut command = supervisor::command(program);
-    command.args([COMMAND, requirements]).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
+    command.args([COMMAND, &serde_json::to_string(question)?]).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
     let mut child = command.spawn()?;
     let begun = Instant::now();
     while child.try_wait()?.is_none() {
@@ -34,8 +61,21 @@ pub(super) fn ask(program: &File, requirements: &str) -> Result<()> {
 }
 
 /// Prints whether this executable can take over a mount.
-pub fn answer(requirements: &str) -> Result<()> {
-    let verdict = serde_json::from_str::<Requirements>(requirements)?.check();
+pub fn answer(question: &str, check_command_line: CheckCommandLine) -> Result<()> {
+    let verdict = serde_json::from_str::<Question>(question)?.check(check_command_line);
     println!("{}", verdict.map_or_else(|error| error.to_string(), |()| COMPATIBLE.into()));
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn golden_requirements_are_met() -> Result<()> {
+        for line in crate::daemon::golden_tests::lines("check.jsonl") {
+            serde_json::from_str::<Question>(&line)?.check(|_| Ok(()))?;
+        }
+        Ok(())
+    }
 }

@@ -86,8 +86,8 @@ impl Restartable {
 
     fn restart(&self, request: &RestartRequest) -> Result<Infallible> {
         let program = self.open_program(&request.program)?;
-        let requirements = serde_json::to_string(&self.restarter.requirements())?;
-        check::ask(&program, &requirements).with_context(|| format!("{} cannot take over", escaped(&request.program)))?;
+        let question = check::Question::new(self.restarter.requirements(), &self.process.arguments);
+        check::ask(&program, &question).with_context(|| format!("{} cannot take over", escaped(&request.program)))?;
         let log = self.process.log.as_deref().map(log::open).transpose()?;
         tracing::info!(program = %request.program.display(), "restarting the daemon");
         let exit = |saved: &SavedMount, mut descriptors: Descriptors| {

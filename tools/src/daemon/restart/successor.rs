@@ -1,6 +1,6 @@
 //! The new daemon's side of a restart.
 
-use super::channel::{Channel, METRICS, Message, ON_EVICT, STATE};
+use super::channel::{Channel, METRICS, Message, ON_EVICT, PROTOCOL_VARIABLE, STATE, TimeLimits};
 use super::predecessor::Process;
 use anyhow::{Context, Result};
 use luna_node::mount::restart::{SavedMount, resume};
@@ -23,6 +23,9 @@ pub fn take_over(options: MountOptions, process: &mut Process) -> Result<Mounted
     rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::KILL))?;
     rustix::thread::set_name(c"luna")?;
     let channel = Channel::from_stdin()?;
+    if std::env::var_os(PROTOCOL_VARIABLE).is_some() {
+        channel.send(&Message::Needs(TimeLimits::UPGRADE))?;
+    }
     let (working, finished) = mpsc::channel::<()>();
     let copy = Channel(channel.0.try_clone()?);
     std::thread::Builder::new().name("luna-restart".into()).spawn(move || report_progress(&copy, &finished))?;
@@ -50,7 +53,7 @@ fn report_progress(supervisor: &Channel, finished: &Receiver<()>) {
 }
 
 fn resume_from(channel: &Channel, options: MountOptions, process: &mut Process) -> Result<MountedHost> {
-    let (_, mut descriptors) = channel.receive().context("there is no supervisor")?;
+    let (_, mut descriptors) = channel.receive_known().context("there is no supervisor")?;
     let state: File = descriptors.require(STATE)?;
     let mut bytes = vec![0; usize::try_from(state.metadata()?.len())?];
     state.read_exact_at(&mut bytes, 0)?;
@@ -59,7 +62,7 @@ fn resume_from(channel: &Channel, options: MountOptions, process: &mut Process) 
     process.on_evict = descriptors.take(ON_EVICT);
     let commit = || {
         channel.send(&Message::Ready)?;
-        match channel.receive()? {
+        match channel.receive_known()? {
             (Message::Committed, _) => Ok(()),
             (other, _) => Err(io::Error::other(format!("the supervisor has sent {other:?}"))),
         }

@@ -5,7 +5,7 @@
 //! - After a commit, the saved state is never used again. If that daemon dies, the supervisor exits, and the guard and the `on_evict` runner
 //!   act as after any crash.
 
-use super::channel::{CLIENT, Channel, Message, NEW_PROGRAM, OLD_PROGRAM, Order};
+use super::channel::{CLIENT, Channel, Message, NEW_PROGRAM, OLD_PROGRAM, Order, PROTOCOL_VARIABLE, PROTOCOL_VERSION, TimeLimits};
 use crate::daemon::log::{self, LogFile};
 use crate::daemon::{oom, signals, systemd};
 use anyhow::{Context, Result, anyhow, bail, ensure};
@@ -29,12 +29,8 @@ use std::time::{Duration, Instant};
 
 /// The hidden `luna` subcommand that calls [`run`].
 pub const COMMAND: &str = luna_client::daemon::SUPERVISOR_COMMAND;
-/// A successor that sends nothing for this long is rolled back. That leaves half of the lease for the rollback.
-const MAX_SILENCE: Duration = Duration::from_secs(4);
-/// A successor may have to wait for a path failover, or for the eviction of another host.
-const MAX_UPGRADE_TIME: Duration = Duration::from_secs(120);
-/// A rollback waits for the LUN as long as a mount waits for an NBD server.
-const MAX_ROLLBACK_TIME: Duration = Duration::from_secs(600);
+/// Follows the arguments of the mount.
+pub(super) const SUCCESSOR_FLAG: &str = "--successor";
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// A killed daemon keeps its channel open while one of its threads is stuck in the kernel.
 const LIVENESS_INTERVAL: Duration = Duration::from_millis(500);
@@ -142,7 +138,7 @@ fn replace(order: &Order, mut descriptors: Descriptors) -> Result<Daemon> {
 fn upgrade_or_roll_back(order: &Order, mut descriptors: Descriptors) -> Result<(Daemon, String)> {
     let new_program = descriptors.require(NEW_PROGRAM)?;
     let old_program = descriptors.require(OLD_PROGRAM)?;
-    let (daemon, failure) = match Daemon::start(&new_program, order, &descriptors, MAX_SILENCE, MAX_UPGRADE_TIME) {
+    let (daemon, failure) = match Daemon::start(&new_program, order, &descriptors, TimeLimits::UPGRADE) {
         Ok(daemon) => (daemon, None),
         Err(Failure { reason, .. }) => {
             tracing::error!(reason, "the new daemon has failed; rolling back");
@@ -164,8 +160,8 @@ fn upgrade_or_roll_back(order: &Order, mut descriptors: Descriptors) -> Result<(
 fn roll_back(program: &File, order: &Order, descriptors: &Descriptors) -> Result<Daemon> {
     let begun = Instant::now();
     loop {
-        match Daemon::start(program, order, descriptors, MAX_ROLLBACK_TIME, MAX_ROLLBACK_TIME) {
-            Err(failure) if failure.may_be_outage && begun.elapsed() < MAX_ROLLBACK_TIME => {
+        match Daemon::start(program, order, descriptors, TimeLimits::ROLLBACK) {
+            Err(failure) if failure.may_be_outage && begun.elapsed() < Duration::from_millis(TimeLimits::ROLLBACK.total_ms) => {
                 tracing::warn!(reason = failure.reason, "the rollback waits for the LUN");
                 std::thread::sleep(RETRY_DELAY);
             }
@@ -176,18 +172,20 @@ fn roll_back(program: &File, order: &Order, descriptors: &Descriptors) -> Result
 
 impl Daemon {
     /// Starts a successor and waits until it is ready to commit. After a failure, it has been reaped.
-    fn start(program: &File, order: &Order, descriptors: &Descriptors, max_silence: Duration, limit: Duration) -> Result<Self, Failure> {
+    fn start(program: &File, order: &Order, descriptors: &Descriptors, mut limits: TimeLimits) -> Result<Self, Failure> {
         let (channel, theirs) = Channel::pair()?;
         channel.send_with(&Message::Resume, descriptors)?;
-        let mut process = command(program).args(&order.arguments).arg("--successor").stdin(theirs.0).spawn()?;
+        let mut process =
+            command(program).args(&order.arguments).arg(SUCCESSOR_FLAG).env(PROTOCOL_VARIABLE, PROTOCOL_VERSION).stdin(theirs.0).spawn()?;
         let begun = Instant::now();
         let failure = loop {
-            if !channel.wait(max_silence) || begun.elapsed() > limit {
+            if !channel.wait(Duration::from_millis(limits.silence_ms)) || begun.elapsed() > Duration::from_millis(limits.total_ms) {
                 break Some("it does not respond".into());
             }
             match channel.receive() {
                 Ok((Message::Ready, _)) => return Ok(Self { process, channel }),
                 Ok((Message::Failed { reason, may_be_outage }, _)) => break Some(Failure { reason, may_be_outage }),
+                Ok((Message::Needs(needed), _)) => limits.extend_to(needed),
                 Ok(_) => {}
                 Err(_) => break None,
             }
