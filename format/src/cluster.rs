@@ -658,7 +658,7 @@ pub fn newest_record<'a>(
 pub struct MailHead {
     /// 64: incarnation of the sender.
     pub incarnation: u64,
-    /// 72: number of this block, from 1 in each incarnation. It is stored at position `number % mail_blocks` of the sender's ring.
+    /// 72: number of this block, consecutive in each incarnation. It is stored at position `number % mail_blocks` of the sender's ring.
     pub number: u64,
     /// 80: for each slot: greatest number of that slot's mailbox blocks that the sender has read.
     pub acks: [u64; MAX_SLOTS as usize],

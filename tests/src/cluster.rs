@@ -270,15 +270,19 @@ impl Cluster {
 
     /// The mount command of host `n`, for tests that change it.
     pub fn mount_command(&self, n: usize, name: &str) -> Command {
+        self.mount_command_of(&luna_bin(), n, name)
+    }
+
+    fn mount_command_of(&self, luna: &Path, n: usize, name: &str) -> Command {
         let host = &self.hosts[n];
         let mut command = match self.setup.namespaces.get(host.number) {
             Some(namespace) => {
                 let mut c = Command::new("nsenter");
                 // `ip netns exec` would create another mount namespace, so the mount would not be visible here.
-                c.arg(format!("--net=/run/netns/{namespace}")).arg(luna_bin());
+                c.arg(format!("--net=/run/netns/{namespace}")).arg(luna);
                 c
             }
-            None => Command::new(luna_bin()),
+            None => Command::new(luna),
         };
         let listen = self.setup.listen.replace("{}", &(n + 1).to_string());
         command.arg("mount").arg(self.own_addresses.get(&n).cloned().unwrap_or_else(|| self.lun())).arg(&host.dir).args(["--name", name]);
@@ -310,8 +314,7 @@ impl Cluster {
 
     /// Mounts host `n` with another `luna` binary.
     pub fn mount_by(&self, n: usize, luna: &Path) -> Result {
-        let mut command = Command::new(luna);
-        command.args(self.mount_command(n, &self.hosts[n].name).get_args());
+        let mut command = self.mount_command_of(luna, n, &self.hosts[n].name);
         finish(&mut command, "luna mount")?.ok(&format!("mounting {} by {}", self.hosts[n].name, luna.display()))?;
         let pid = self.daemon_pid(n)?;
         let _ = self.pids.lock().map(|mut p| p.insert(n, pid));

@@ -2,6 +2,7 @@
 //!
 //! Heartbeats have their own connection and threads, so they never wait for file data.
 
+use crate::areas::{read_around_errors, read_by};
 use crate::cluster::host::{DiskJob, Host, RouterInput, now_ms};
 use crate::cluster::write_mark::WriteMark;
 use crossbeam_channel::Receiver;
@@ -24,10 +25,6 @@ pub const LANES: usize = 18;
 const REGISTER_RETRY: Duration = Duration::from_millis(250);
 /// Time limit for these repetitions while the lease is valid.
 const REGISTER_MS: u64 = 10_000;
-/// Stands for a block that cannot be read. No block of Luna looks like this, so it counts as damaged.
-const UNREADABLE: Block = Block([0xff; BLOCK_U64 as usize]);
-/// With more blocks of one area that cannot be read, the LUN counts as away.
-const MAX_UNREADABLE: usize = 4;
 
 /// The connection for the cluster's blocks (heartbeats, Paxos registers, log). After JOIN it is replaced once: the first connection has no
 /// client name, so the target could not fence it; the second one has the name of this host's slot.
@@ -98,8 +95,6 @@ impl ClusterDisk {
 enum BlockError {
     #[error("the lease expired before the write was sent")]
     LeaseExpired,
-    #[error("no block of this area can be read")]
-    AllUnreadable,
     #[error(transparent)]
     Lun(#[from] luna_lun::LunError),
 }
@@ -115,10 +110,8 @@ pub fn serve_disk(host: &Arc<Host>, cluster_disk: &ClusterDisk, jobs: &Receiver<
                 // a host that looks only for its own heartbeat needs no other LUN for that
                 let is_beats = count > 1 && cluster_disk.beats.contains(&start);
                 let from = |buf: &mut [u8], at| if is_beats { disk.read_everywhere(buf, at) } else { disk.read_at(buf, at) };
-                let mut result = read_by(from, start, count).map_err(BlockError::Lun);
-                if result.is_err() && (is_beats || count > 1 && cluster_disk.registers.contains(&start)) {
-                    result = read_each(from, start, count);
-                }
+                let is_per_slot = is_beats || count > 1 && cluster_disk.registers.contains(&start);
+                let result = if is_per_slot { read_around_errors(from, start, count) } else { read_by(from, start, count) };
                 Input::ReadDone { token, result: result.map_err(|error| error.to_string()) }
             }
             DiskJob::Write(token, block, bytes, forced) => {
@@ -187,59 +180,4 @@ fn write_register(
 /// Reads `count` blocks from the address `start`.
 pub(crate) fn read(disk: &dyn Disk, start: u64, count: u64) -> luna_lun::Result<Vec<Block>> {
     read_by(|buf, at| disk.read_at(buf, at), start, count)
-}
-
-fn read_by(from: impl Fn(&mut [u8], u64) -> luna_lun::Result<()>, start: u64, count: u64) -> luna_lun::Result<Vec<Block>> {
-    let mut bytes = vec![0; (count * BLOCK_U64) as usize];
-    from(&mut bytes, start * BLOCK_U64)?;
-    Ok(bytes.chunks_exact(BLOCK_U64 as usize).filter_map(Block::from_slice).collect())
-}
-
-/// Reads the blocks one by one: a bad sector in the area of one slot must not hide those of all others. Fails if too many cannot be read.
-fn read_each(from: impl Fn(&mut [u8], u64) -> luna_lun::Result<()>, start: u64, count: u64) -> Result<Vec<Block>, BlockError> {
-    let mut blocks = Vec::new();
-    let mut unreadable = 0;
-    for at in start..start + count {
-        match read_by(&from, at, 1) {
-            Ok(block) => blocks.extend(block),
-            Err(e) => {
-                unreadable += 1;
-                if unreadable > MAX_UNREADABLE || count == 1 {
-                    return Err(e.into());
-                }
-                blocks.push(UNREADABLE);
-            }
-        }
-    }
-    if unreadable == blocks.len() { Err(BlockError::AllUnreadable) } else { Ok(blocks) }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use luna_lun::faulty::{FaultyDisk, Operation, Verdict};
-    use luna_lun::memory::MemoryDisk;
-
-    /// Regression test: with a bad sector in the heartbeat or the register of one slot, no host could read any of them.
-    #[test]
-    fn a_bad_sector_hides_only_one_slot() {
-        let disk = |bad: std::ops::Range<u64>| {
-            let memory = Arc::new(MemoryDisk::new(1 << 20));
-            let is_bad = move |offset: u64, len: u64| bad.start * BLOCK_U64 < offset + len && offset < bad.end * BLOCK_U64;
-            let rule = move |_: u64, operation: Operation| match operation {
-                Operation::Read { offset, len } if is_bad(offset, len) => Verdict::Fail,
-                _ => Verdict::Pass,
-            };
-            FaultyDisk::new(memory, Box::new(rule))
-        };
-        let read = |bad| {
-            let disk = disk(bad);
-            assert!(read(&disk, 8, 16).is_err());
-            read_each(|buf, at| disk.read_at(buf, at), 8, 16)
-        };
-        let blocks = read(11..12).expect("the others can be read");
-        assert_eq!(blocks.iter().map(Block::is_zero).filter(|zero| !zero).count(), 1);
-        assert!(luna_format::cluster::read_paxos(&blocks[3], [1; 16], 11, 3).is_err(), "it must not look like an unused block");
-        assert!(read(0..64).is_err(), "the LUN is away");
-    }
 }

@@ -1,26 +1,26 @@
 //! Mail: messages through the LUN to hosts without a TCP connection.
 //!
-//! Each host has a ring of numbered blocks on the LUN, its mailbox. Only this host writes it; the other hosts read it. A slow reader misses
+//! Each host has a ring of numbered blocks on the LUN, its mailbox (`ring`). Only this host writes it; the other hosts read it. A slow reader misses
 //! blocks that were overwritten; `link` then sends the unacknowledged messages again. While all peers have TCP connections, the thread does
 //! no I/O.
 //!
-//! A host that can write a mailbox can also write the volume, so its messages are trusted. But no content of a mailbox makes this host
-//! panic or allocate memory without limit.
+//! A host that can write a mailbox can also write the volume, so its messages are trusted.
+//!
+//! Invariant: what is known about a peer belongs to its incarnation, because message numbers start again with each one.
 
 use crate::links::noise::versions;
-use crate::links::peers::Peers;
+use crate::links::peers::{MemberId, Outgoing, Peers};
 use crate::links::refusal::{Reason, Refused};
+use crate::links::ring::{RingReader, RingWriter, Rings};
 use crate::links::wire::{self, Frame, FrameRef};
 use luna_cluster::WireVersions;
-use luna_format::cluster::MailHead;
 use luna_format::superblock::Superblock;
-use luna_format::{BLOCK_U64, Block, Incarnation, MAX_SLOTS, Slot, VolumeId, cluster as fc};
-use luna_lun::{Disk, Durability, LeaseGate};
+use luna_format::{Incarnation, Slot, VolumeId, cluster as fc};
+use luna_lun::{Disk, LeaseGate};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
-use zerocopy::FromZeros;
 
 /// Delay between two rounds while a peer has no TCP connection.
 const ROUND: Duration = Duration::from_millis(10);
@@ -30,48 +30,9 @@ const IDLE: Duration = Duration::from_millis(100);
 const BURST: usize = 24;
 /// Messages that are not acknowledged within this time are written again.
 const RESEND: Duration = Duration::from_millis(500);
-/// Limit for a message that is assembled from several frames.
-const MAX_MESSAGE: usize = HEADER_BYTES + 4 + wire::MAX_FRAME;
 /// A message begins with these bytes, then its wire version and the incarnations of receiver and sender.
 const MAGIC: [u8; 2] = *b"lm";
 const HEADER_BYTES: usize = 20;
-
-/// Read position in the ring of a peer.
-#[derive(Default)]
-struct RingCursor {
-    incarnation: Incarnation,
-    /// Number of the next block.
-    next: u64,
-    /// The message whose end was not read yet.
-    partial: Vec<u8>,
-    /// This message is too long: drop its remaining frames.
-    skipping: bool,
-}
-
-impl RingCursor {
-    /// Adds the frames of one block. Returns the messages that are complete.
-    fn collect(&mut self, me: Slot, head: &MailHead, frames: &[fc::Frame]) -> Vec<Vec<u8>> {
-        if self.incarnation != head.incarnation || self.next != head.number {
-            self.partial = Vec::new();
-            self.skipping = false;
-            self.incarnation = head.incarnation;
-        }
-        self.next = head.number.saturating_add(1);
-        let mut complete = Vec::new();
-        for f in frames.iter().filter(|f| f.to == me) {
-            self.skipping |= self.partial.len() + f.bytes.len() > MAX_MESSAGE;
-            if self.skipping {
-                self.partial = Vec::new();
-            } else {
-                self.partial.extend_from_slice(&f.bytes);
-            }
-            if !f.more && !std::mem::take(&mut self.skipping) {
-                complete.push(std::mem::take(&mut self.partial));
-            }
-        }
-        complete
-    }
-}
 
 /// What was written for one peer.
 #[derive(Default)]
@@ -83,18 +44,37 @@ struct Written {
     since: Option<Instant>,
 }
 
+impl Written {
+    /// Adds the frames for the messages that are new, or whose acknowledgement is overdue.
+    fn add_frames(&mut self, outgoing: &Outgoing, sender: Incarnation, frames: &mut Vec<fc::Frame>) {
+        let encode =
+            |frame: &FrameRef<'_>| fc::frames_of(outgoing.slot, &with_header(outgoing.incarnation, sender, &wire::encode_frame(frame)));
+        let oldest = outgoing.messages.first().map_or(u64::MAX, |(seq, _)| *seq);
+        if oldest != self.oldest || self.since.is_none_or(|since| since.elapsed() > RESEND) {
+            // All messages are written again. The first frame carries only the acknowledgement.
+            *self = Self { upto: oldest.saturating_sub(1), oldest, since: Some(Instant::now()) };
+            frames.extend(encode(&FrameRef::Ack(outgoing.ack)));
+        }
+        for (seq, payload) in &outgoing.messages {
+            if *seq > self.upto && frames.len() <= BURST {
+                self.upto = *seq;
+                frames.extend(encode(&FrameRef::Data { seq: *seq, ack: outgoing.ack, payload }));
+            }
+        }
+    }
+}
+
 /// The thread that writes this host's mailbox and reads those of the peers.
 pub struct Mail {
-    disk: Arc<dyn Disk>,
-    sb: Superblock,
-    volume: VolumeId,
-    me: (Slot, Incarnation),
+    rings: Rings,
+    slots: u32,
+    me: MemberId,
     peers: Arc<Peers>,
     gate: Arc<LeaseGate>,
-    /// Number of the last block written.
-    number: u64,
-    cursors: BTreeMap<Slot, RingCursor>,
-    written: BTreeMap<Slot, Written>,
+    /// `None` until the mailbox is first needed.
+    writer: Option<RingWriter>,
+    readers: BTreeMap<MemberId, RingReader>,
+    written: BTreeMap<MemberId, Written>,
 }
 
 impl Mail {
@@ -107,7 +87,8 @@ impl Mail {
         peers: Arc<Peers>,
         gate: Arc<LeaseGate>,
     ) -> Self {
-        Self { disk, sb, volume, me, peers, gate, number: 0, cursors: BTreeMap::new(), written: BTreeMap::new() }
+        let rings = Rings { disk, volume, start: sb.mail_start, blocks_per_slot: sb.mail_blocks };
+        Self { rings, slots: sb.slots, me, peers, gate, writer: None, readers: BTreeMap::new(), written: BTreeMap::new() }
     }
 
     /// Runs until `stop` is set. `pause` sleeps for the given time, or for longer as long as all peers are connected.
@@ -115,9 +96,9 @@ impl Mail {
         let mut has_failed = false;
         while !stop.load(Ordering::Acquire) {
             let silent = self.peers.silent();
+            self.readers.retain(|peer, _| silent.contains(peer));
+            self.written.retain(|peer, _| silent.contains(peer));
             if silent.is_empty() {
-                self.cursors.clear();
-                self.written.clear();
                 pause(IDLE);
                 continue;
             }
@@ -133,117 +114,40 @@ impl Mail {
         }
     }
 
-    fn round(&mut self, silent: &[Slot]) -> luna_lun::Result<()> {
-        if self.gate.is_open() {
-            self.write()?;
+    /// An error in one mailbox does not keep the others from being read.
+    fn round(&mut self, silent: &[MemberId]) -> luna_lun::Result<()> {
+        let mut result = self.write();
+        for peer in silent {
+            result = result.and(self.read(*peer));
         }
-        for slot in silent {
-            self.read(*slot)?;
-        }
-        Ok(())
-    }
-
-    fn block_of(&self, slot: Slot, number: u64) -> u64 {
-        self.sb.mail_start + u64::from(slot) * self.sb.mail_blocks + number % self.sb.mail_blocks.max(1)
+        result
     }
 
     /// Writes the unacknowledged messages of all peers without a connection.
     fn write(&mut self) -> luna_lun::Result<()> {
-        let mut frames = Vec::new();
-        for o in self.peers.outgoing() {
-            let w = self.written.entry(o.slot).or_default();
-            let oldest = o.messages.first().map_or(u64::MAX, |m| m.0);
-            if oldest != w.oldest {
-                w.oldest = oldest;
-                w.since = None;
-            }
-            let now = Instant::now();
-            if w.since.is_none_or(|t| now.duration_since(t) > RESEND) {
-                // first time, or not acknowledged: write all messages again. The first frame carries only the acknowledgement
-                w.since = Some(now);
-                w.upto = oldest.saturating_sub(1);
-                let ack = wire::encode_frame(&FrameRef::Ack(o.ack));
-                frames.extend(fc::frames_of(o.slot, &with_header(o.incarnation, self.me.1, &ack)));
-            }
-            for (seq, payload) in &o.messages {
-                if *seq <= w.upto {
-                    continue;
-                }
-                if frames.len() > BURST {
-                    break;
-                }
-                w.upto = *seq;
-                let data = wire::encode_frame(&FrameRef::Data { seq: *seq, ack: o.ack, payload });
-                frames.extend(fc::frames_of(o.slot, &with_header(o.incarnation, self.me.1, &data)));
-            }
+        if self.writer.is_none() {
+            self.writer = Some(RingWriter::open(&self.rings, self.me)?);
         }
-        let mut rest = &frames[..];
-        while !rest.is_empty() {
-            self.number += 1;
-            let mut head = MailHead::new_zeroed();
-            head.incarnation = self.me.1;
-            head.number = self.number;
-            let at = self.block_of(self.me.0, self.number);
-            let (block, packed) = fc::seal_mail(&head, rest, self.volume, at, self.me.0, 0);
-            self.disk.write_at(&block.0, at * BLOCK_U64, Durability::Plain)?;
-            rest = &rest[packed.max(1).min(rest.len())..];
-        }
-        Ok(())
+        let Some(writer) = self.writer.as_mut().filter(|_| self.gate.is_open()) else { return Ok(()) };
+        writer.write(&self.rings, || {
+            let mut frames = Vec::new();
+            for outgoing in self.peers.outgoing() {
+                self.written.entry((outgoing.slot, outgoing.incarnation)).or_default().add_frames(&outgoing, self.me.1, &mut frames);
+            }
+            frames
+        })
     }
 
     /// Reads what a peer has written since the last round.
-    fn read(&mut self, slot: Slot) -> luna_lun::Result<()> {
-        if slot >= MAX_SLOTS || u32::from(slot) >= self.sb.slots {
+    fn read(&mut self, peer @ (slot, _): MemberId) -> luna_lun::Result<()> {
+        if u32::from(slot) >= self.slots {
             return Ok(());
         }
-        let known = self.cursors.get(&slot).map(|c| c.next);
-        let found = match known {
-            Some(next) if next > 0 => self.read_from(slot, next)?,
-            _ => self.read_ring(slot)?,
-        };
-        for (head, frames) in found {
-            self.deliver_complete(slot, &head, &frames);
-        }
-        Ok(())
-    }
-
-    /// The blocks from number `next` on that are written already.
-    fn read_from(&self, slot: Slot, next: u64) -> luna_lun::Result<Vec<(MailHead, Vec<fc::Frame>)>> {
-        let mut out = Vec::new();
-        let mut b = Block::zeroed();
-        for number in next..next.saturating_add(self.sb.mail_blocks) {
-            let at = self.block_of(slot, number);
-            self.disk.read_at(&mut b.0, at * BLOCK_U64)?;
-            match fc::read_mail(&b, self.volume, at, slot) {
-                Ok(Some((head, frames))) if head.number == number => out.push((head, frames)),
-                // the writer has overwritten unread blocks: continue with all blocks in the ring
-                Ok(Some((head, _))) if head.number > number => return self.read_ring(slot),
-                _ => break,
-            }
-        }
-        Ok(out)
-    }
-
-    /// All blocks in the ring, oldest first.
-    fn read_ring(&self, slot: Slot) -> luna_lun::Result<Vec<(MailHead, Vec<fc::Frame>)>> {
-        let start = self.block_of(slot, 0);
-        let mut blocks = Block::zeroed_vec(self.sb.mail_blocks as usize);
-        for (i, b) in blocks.iter_mut().enumerate() {
-            self.disk.read_at(&mut b.0, (start + i as u64) * BLOCK_U64)?;
-        }
-        let each = blocks.iter().enumerate().filter_map(|(i, b)| fc::read_mail(b, self.volume, start + i as u64, slot).ok().flatten());
-        let mut all: Vec<_> = each.collect();
-        let newest = all.iter().map(|(h, _)| h.incarnation).max().unwrap_or(0);
-        all.retain(|(h, _)| h.incarnation == newest);
-        all.sort_by_key(|(h, _)| h.number);
-        Ok(all)
-    }
-
-    fn deliver_complete(&mut self, slot: Slot, head: &MailHead, frames: &[fc::Frame]) {
-        let complete = self.cursors.entry(slot).or_default().collect(self.me.0, head, frames);
-        for m in complete {
-            self.deliver(slot, &m);
-        }
+        let mut messages = Vec::new();
+        let reader = self.readers.entry(peer).or_insert_with(|| RingReader::new(peer));
+        let result = reader.read(&self.rings, self.me.0, luna_lun::boottime_ms(), &mut messages);
+        messages.iter().for_each(|message| self.deliver(slot, message));
+        result
     }
 
     fn deliver(&self, slot: Slot, message: &[u8]) {
@@ -291,25 +195,6 @@ fn split_header(m: &[u8]) -> Result<(Incarnation, Incarnation, &[u8]), Refused> 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    /// A message without an end, and block numbers at the limit: memory is bounded, there is no panic, and the next message is read.
-    #[test]
-    fn invalid_rings_are_read_with_bounded_memory() {
-        let mut b = RingCursor::default();
-        let mut head = MailHead::new_zeroed();
-        let chunk = |more, n: usize| fc::Frame { to: 1, more, bytes: vec![5; n] };
-        for number in 1..=(MAX_MESSAGE / (1 << 20) + 9) as u64 {
-            head.number = number;
-            assert!(b.collect(1, &head, &[chunk(true, 1 << 20)]).is_empty());
-            assert!(b.partial.len() <= MAX_MESSAGE);
-        }
-        assert!(b.skipping);
-        head.number += 1;
-        assert_eq!(b.collect(1, &head, &[chunk(false, 3), chunk(false, 2)]), [vec![5; 2]]);
-        head.number = u64::MAX;
-        assert_eq!(b.collect(1, &head, &[chunk(false, 1)]).len(), 1);
-        assert_eq!(b.collect(1, &head, &[chunk(false, 1)]).len(), 1);
-    }
 
     /// Regression test: hosts without a common version have no TCP connection and use mail, and this host decoded messages of the other
     /// version wrongly.

@@ -2,7 +2,7 @@
 //!
 //! | modules | job |
 //! |---|---|
-//! | [`peers`], [`link`], [`conn`], [`wire`], [`mail`] | the messages, and the ways that they take |
+//! | [`peers`], [`link`], [`conn`], [`wire`], [`mail`], `ring` | the messages, and the ways that they take |
 //! | [`network`], `listener`, `dial`, `admission`, `polling` | the thread that runs all connections: accepts, opens and authenticates them |
 //! | [`noise`], [`refusal`] | encrypt connections, count the refused ones |
 //! | `question` | asks a host for its last heartbeat, before this one joins |
@@ -19,4 +19,5 @@ pub mod peers;
 mod polling;
 pub(crate) mod question;
 pub mod refusal;
+mod ring;
 pub mod wire;

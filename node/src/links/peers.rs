@@ -277,9 +277,9 @@ impl Peers {
     }
 
     /// The peers that need the mailboxes.
-    pub fn silent(&self) -> Vec<Slot> {
+    pub fn silent(&self) -> Vec<MemberId> {
         let table = self.table.lock();
-        table.iter().filter(|(_, p)| p.link.needs_mailbox(self.now())).map(|(s, _)| *s).collect()
+        table.iter().filter(|(_, p)| p.link.needs_mailbox(self.now())).map(|(slot, p)| (*slot, p.incarnation)).collect()
     }
 
     /// The messages to write into this host's mailbox.

@@ -1,7 +1,7 @@
 //! Hosts in separate network namespaces. They communicate over veth interfaces, and find each other only through the LUN.
 
 use anyhow::{Context, ensure};
-use luna_tests::{Cluster, Result, Setup, io, net::Net, wait_until};
+use luna_tests::{Cluster, Result, Setup, io, luna_bin, net::Net, tool, wait_until};
 use rustix::process::Signal;
 use std::{
     fs,
@@ -139,6 +139,31 @@ fn no_network_at_all() -> Result {
         ensure!(fs::read_to_string(c.path(r, format!("f{round}")))? == round.to_string(), "round {round}");
     }
     c.finish()
+}
+
+/// Each release replaces the daemon of host 0, while a host of the other one reads its mailbox.
+#[test]
+fn a_new_daemon_is_heard_after_a_long_time_without_a_network() -> Result {
+    let Some(previous) = crate::upgrade::previous_release() else { return Ok(()) };
+    let current = luna_bin();
+    for (writer, reader) in [(&previous, &current), (&current, &previous)] {
+        let net = Net::new(2)?;
+        net.cut(0)?;
+        let setup = Setup { namespaces: net.namespaces.clone(), listen: "10.77.0.{}:7700", ..Setup::default() };
+        let mut cluster = Cluster::without_volume("mail", setup)?;
+        tool(&previous.to_string_lossy(), &["mkfs", &cluster.lun(), "--slots", "4", "--yes"])?;
+        for (host, program) in [writer, reader].into_iter().enumerate() {
+            cluster.add_host()?;
+            cluster.mount_by(host, program)?;
+        }
+        // An idle daemon needs longer for this many mailbox blocks than its supervisor waits.
+        (0..150).try_for_each(|round| fs::write(cluster.path(round % 2, "file"), round.to_string()))?;
+        crate::restart::kit::restart_with(&cluster, writer)?.ok("restart")?;
+        fs::write(cluster.path(1, "file"), "after")?;
+        ensure!(fs::read_to_string(cluster.path(0, "file"))? == "after");
+        cluster.finish()?;
+    }
+    Ok(())
 }
 
 /// One side of a switch has jumbo frames. Short messages pass, so the hosts stay connected; the long ones must pass as well.
