@@ -63,6 +63,7 @@ lint | test-all)
     want shellcheck shellcheck
     want perlcritic libperl-critic-perl
     want npm npm
+    want pip3 python3-pip
     ;;
 esac
 case $what in
