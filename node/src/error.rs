@@ -98,6 +98,9 @@ pub enum NodeError {
          then try again"
     )]
     JoinTimeout(u64),
+    /// The reservation key at this LUN was removed before this host had joined.
+    #[error("could not join: this host lost its reservation key at {0}, probably to another host that is recovering the volume; try again")]
+    FencedWhileJoining(String),
     /// The journal could not be opened.
     #[error("{0}")]
     Journal(#[from] luna_journal::JournalError),

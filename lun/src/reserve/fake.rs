@@ -98,11 +98,38 @@ pub(super) struct State {
 pub(super) struct Array {
     kind: Kind,
     pub(super) state: Mutex<State>,
+    interruption: Mutex<Option<Interruption>>,
+}
+
+/// An event that occurs between two requests to the array.
+struct Interruption {
+    requests_before: usize,
+    event: Box<dyn FnOnce() + Send>,
 }
 
 impl Array {
     pub(super) fn new(kind: Kind) -> Arc<Self> {
-        Arc::new(Self { kind, state: Mutex::default() })
+        Arc::new(Self { kind, state: Mutex::default(), interruption: Mutex::default() })
+    }
+
+    /// Lets this many commands, surveys and waits for writes pass, and runs `event` just before the next one.
+    pub(super) fn interrupt_after(&self, requests_before: usize, event: impl FnOnce() + Send + 'static) {
+        *self.interruption.lock() = Some(Interruption { requests_before, event: Box::new(event) });
+    }
+
+    /// Returns whether the event was still waiting for its turn.
+    pub(super) fn cancel_interruption(&self) -> bool {
+        self.interruption.lock().take().is_some()
+    }
+
+    fn begin_request(&self) {
+        let mut interruption = self.interruption.lock();
+        if let Some(due) = interruption.take_if(|waiting| waiting.requests_before == 0) {
+            drop(interruption);
+            (due.event)();
+        } else if let Some(waiting) = &mut *interruption {
+            waiting.requests_before -= 1;
+        }
     }
 
     /// A process of the host registers and reserves.
@@ -287,6 +314,7 @@ impl Paths for Initiator {
     }
 
     fn survey(&self, _: Duration) -> Survey {
+        self.array.begin_request();
         if self.array.kind == Kind::Simple {
             return Survey { reports: Vec::new(), errors: vec![io::ErrorKind::Unsupported.into()] };
         }
@@ -306,6 +334,7 @@ impl Paths for Initiator {
 
     fn run(&self, path: &Path, command: PrCommand) -> PrOutcome {
         let path = path.to_str().and_then(|name| name.parse().ok()).expect("one of `all`");
+        self.array.begin_request();
         command.run(&OnePath { array: &self.array, nexus: (self.host, path) })
     }
 
@@ -324,6 +353,7 @@ impl Paths for Initiator {
     }
 
     fn write_time(&self) -> Duration {
+        self.array.begin_request();
         WRITE_TIME
     }
 

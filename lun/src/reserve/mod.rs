@@ -15,6 +15,9 @@
 //! A host is removed from the log before its key is removed. So either step 4 finds the eviction, or the
 //! fence comes later and removes the new registration.
 //!
+//! The log says nothing about a tool, or about a *claimant*: a host that fences all others before it has joined. Their key is their only
+//! proof that no rival has fenced them, so they register only while one path, the *witness*, still has it.
+//!
 //! | file | job |
 //! |---|---|
 //! | `take`, `watch` | the first registration; noticing that a key is missing, and registering again |
@@ -38,7 +41,7 @@ mod watch;
 mod writes;
 
 use crate::{FenceOutcome, LunError, Result};
-use fence::{Fence, Registration, remove_key};
+use fence::{Fence, Registration, Removal, remove_key};
 use known_paths::KnownPaths;
 use order::{PrCommand, PrOutcome};
 use parking_lot::Mutex;
@@ -65,8 +68,19 @@ const UNUSED: u64 = PARKED + 1;
 /// How long to wait for this host's writes in flight before registering. On a failed path, a write ends only when the kernel gives it up.
 const DRAIN_TIME: Duration = Duration::from_secs(2);
 
-/// Reads the membership log: whether it still lists this host. An error if the log cannot be read.
-pub type StillListed = Box<dyn Fn() -> Result<bool> + Send + Sync>;
+/// What the membership log says about this host.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Listing {
+    /// It has not been given a slot yet.
+    NotJoined,
+    /// It owns a slot.
+    Member,
+    /// It was evicted, or has left.
+    Removed,
+}
+
+/// Looks this host up in the membership log. Returns an error if the log cannot be read.
+pub type StillListed = Box<dyn Fn() -> Result<Listing> + Send + Sync>;
 
 /// Why the LUN could not be reserved.
 #[derive(Debug, thiserror::Error)]
@@ -148,6 +162,11 @@ pub struct Reservation {
     generation: AtomicU64,
     /// Registered again, but the membership is not confirmed yet. All writes fail.
     is_unconfirmed: AtomicBool,
+    /// This process has called [`Self::fence_others`].
+    is_claimant: AtomicBool,
+    /// The witness of a registration, until it confirms that it still has the key. The other paths may have been registered just after a
+    /// fence, so their keys prove nothing until then.
+    pending_witness: Mutex<Option<PathBuf>>,
     /// Set when this host may never write again: it was fenced, or it has left.
     end_reason: OnceLock<String>,
     still_listed: Mutex<Option<StillListed>>,
@@ -171,6 +190,8 @@ impl Reservation {
             has_registered: AtomicBool::new(false),
             generation: AtomicU64::new(0),
             is_unconfirmed: AtomicBool::new(false),
+            is_claimant: AtomicBool::new(false),
+            pending_witness: Mutex::default(),
             end_reason: OnceLock::new(),
             still_listed: Mutex::default(),
         }
@@ -277,27 +298,56 @@ impl Reservation {
     }
 
     /// Fences all other hosts that ever registered. Only for a caller with exclusive use of the volume. A running host that mounts the
-    /// volume later registers again.
+    /// volume later registers again. A caller whose own key a rival has removed stays fenced, and gets an [`Self::end_reason`].
     pub fn fence_others(&self) -> FenceOutcome {
-        let Some(alone) = self.writes.stop(DRAIN_TIME) else {
-            return FenceOutcome::MayStillRun("a write of this host is still in flight".into());
+        let outcome = match self.remove_other_keys() {
+            Ok(removal) => removal.wait(self.registration()),
+            Err(why) => FenceOutcome::MayStillRun(why),
         };
-        // Registering below would leave a key that nothing removes any more.
+        if outcome != FenceOutcome::Fenced {
+            return outcome;
+        }
+        // A rival may have registered and removed all other keys during the wait.
+        if !self.has_confirmed_key() {
+            self.check();
+            return FenceOutcome::MayStillRun(self.end_reason().unwrap_or("the LUN does not confirm the key of this host").into());
+        }
+        self.confirm_on_all_paths()
+    }
+
+    /// The error is the reason for [`FenceOutcome::MayStillRun`].
+    fn remove_other_keys(&self) -> std::result::Result<Removal, String> {
+        let _alone = self.writes.stop(DRAIN_TIME).ok_or("a write of this host is still in flight")?;
         if let Some(why) = self.end_reason() {
-            return FenceOutcome::MayStillRun(why.into());
+            return Err(why.into());
+        }
+        self.is_claimant.store(true, Ordering::Release);
+        // A key that was registered just after a rival's fence must not be used to fence that rival.
+        if self.is_unconfirmed.load(Ordering::Acquire) {
+            self.register_as_claimant()?;
         }
         let removed = Fence::default().remove(self.registration(), ALL_KEYS);
-        // that has also removed the key from the other paths of this host
-        let registered = self.register(None).map(drop);
-        drop(alone);
-        match (removed, registered) {
-            (Err(error), _) => FenceOutcome::MayStillRun(error.to_string()),
-            (_, Err(error)) => FenceOutcome::MayStillRun(error.to_string()),
-            (Ok(removal), Ok(())) => match removal.wait(self.registration()) {
-                FenceOutcome::Fenced => self.confirm_on_all_paths(),
-                outcome => outcome,
-            },
-        }
+        // That has also removed the key from the other paths of this host.
+        self.register_as_claimant()?;
+        removed.map_err(|error| error.to_string())
+    }
+
+    /// Writes must be stopped. They fail afterwards unless a witness has confirmed the key.
+    fn register_as_claimant(&self) -> std::result::Result<(), String> {
+        self.is_unconfirmed.store(true, Ordering::Release);
+        self.register_without_log().map_err(|error| error.to_string())?.ok_or_else(|| self.end_as_fenced())?;
+        self.is_unconfirmed.store(false, Ordering::Release);
+        Ok(())
+    }
+
+    fn has_confirmed_key(&self) -> bool {
+        let pending_witness = self.pending_witness.lock();
+        pending_witness.is_none() && self.paths.survey(SURVEY_TIME).lists(self.key)
+    }
+
+    /// Forbids all further writes and registrations, and returns the reason.
+    fn end_as_fenced(&self) -> String {
+        self.end_reason.get_or_init(|| format!("this host was fenced: {} refuses its writes", self.device.display())).clone()
     }
 
     /// Runs a write if this host may write; else fails with EBADE, like a reservation conflict. The number is the generation of the

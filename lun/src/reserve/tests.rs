@@ -20,8 +20,19 @@ fn member(array: &Arc<Array>, host: usize, key: u64) -> (Arc<Reservation>, Arc<A
     let reservation = array.take(host, key, &Keys::default()).expect("reservable");
     let is_listed = Arc::new(AtomicBool::new(true));
     let flag = Arc::clone(&is_listed);
-    reservation.listed_by(Box::new(move || Ok(flag.load(Ordering::Acquire))));
+    reservation.listed_by(Box::new(move || Ok(listing(flag.load(Ordering::Acquire)))));
     (reservation, is_listed)
+}
+
+fn listing(is_listed: bool) -> Listing {
+    if is_listed { Listing::Member } else { Listing::Removed }
+}
+
+/// A mount that has no slot yet.
+fn joining(array: &Arc<Array>, host: usize, key: u64) -> Arc<Reservation> {
+    let reservation = array.take(host, key, &Keys::default()).expect("reservable");
+    reservation.listed_by(Box::new(|| Ok(Listing::NotJoined)));
+    reservation
 }
 
 fn is_registration(call: &Call) -> bool {
@@ -179,6 +190,87 @@ fn writes_that_are_not_aborted_get_time_to_end() {
     }
 }
 
+/// Lets host 1 fence all others before each request in turn that host 0 sends to do the same. The paths `down` fail at that moment, and
+/// return later.
+fn preempt_at_each_request(kind: Kind, down: &'static [usize]) {
+    for requests in 0.. {
+        let array = Array::new(kind);
+        let loser = joining(&array, 0, A);
+        let shared = Arc::clone(&array);
+        let (sender, rival) = std::sync::mpsc::channel();
+        array.interrupt_after(requests, move || {
+            let winner = joining(&shared, 1, B);
+            let outcome = winner.fence_others();
+            shared.set_down(down);
+            sender.send((winner, outcome)).expect("the test waits");
+        });
+        let outcome = loser.fence_others();
+        if array.cancel_interruption() {
+            assert_eq!(outcome, FenceOutcome::Fenced, "{kind:?} without a rival");
+            return;
+        }
+        let case = format!("{kind:?} after {requests} requests");
+        let (_winner, rival_outcome) = rival.recv().expect("the rival has run");
+        assert_eq!(rival_outcome, FenceOutcome::Fenced, "{case}");
+        assert_ne!(outcome, FenceOutcome::Fenced, "{case}");
+        loser.check();
+        assert!(!loser.may_write(), "{case}");
+        assert_ne!(loser.fence_others(), FenceOutcome::Fenced, "{case}");
+        array.set_down(&[]);
+        loser.check();
+        assert!(loser.end_reason().is_some(), "{case}");
+        assert!(array.serves(1) && !array.keys().contains(&A), "{case}: {:x?}", array.keys());
+    }
+}
+
+#[test]
+fn only_one_of_two_rivals_fences_the_others() {
+    for kind in RESERVABLE {
+        preempt_at_each_request(kind, &[]);
+    }
+}
+
+#[test]
+fn a_key_that_was_registered_after_a_fence_is_no_witness() {
+    preempt_at_each_request(Kind::Scsi, &[0]);
+}
+
+#[test]
+fn a_preempted_claimant_does_not_get_its_key_back() {
+    for kind in RESERVABLE {
+        let array = Array::new(kind);
+        let first = joining(&array, 0, A);
+        let second = joining(&array, 1, B);
+        assert_eq!(first.fence_others(), FenceOutcome::Fenced, "{kind:?}");
+        second.check();
+        assert!(array.serves(1), "{kind:?}: a host that only waits for admission registers again");
+        assert_eq!(second.fence_others(), FenceOutcome::Fenced, "{kind:?}");
+        first.check();
+        assert!(first.end_reason().is_some() && !array.keys().contains(&A), "{kind:?}: {:x?}", array.keys());
+    }
+}
+
+#[test]
+fn a_claimant_that_has_joined_survives_the_loss_of_all_keys() {
+    let array = Array::new(Kind::Scsi);
+    let host = joining(&array, 0, A);
+    assert_eq!(host.fence_others(), FenceOutcome::Fenced);
+    host.listed_by(Box::new(|| Ok(Listing::Member)));
+    array.state.lock().gateways[0] = Gateway::default();
+    host.check();
+    assert!(host.may_write() && array.serves(0) && !array.serves(1));
+}
+
+#[test]
+fn the_loser_at_one_lun_leaves_the_next_lun_to_the_winner() {
+    let arrays = [Array::new(Kind::Scsi), Array::new(Kind::Scsi)];
+    let winner = arrays.each_ref().map(|array| joining(array, 0, A));
+    let loser = arrays.each_ref().map(|array| joining(array, 1, B));
+    assert_eq!(winner[0].fence_others(), FenceOutcome::Fenced);
+    assert_ne!(crate::span::all_fenced(loser.iter().map(|lun| lun.fence_others())), FenceOutcome::Fenced);
+    assert_eq!(winner[1].fence_others(), FenceOutcome::Fenced);
+}
+
 #[test]
 fn hosts_with_one_initiator_are_found() {
     for kind in RESERVABLE {
@@ -330,7 +422,7 @@ fn a_host_that_is_evicted_while_it_registers_removes_its_key_again() {
     let (victim, is_listed) = member(&array, 0, A);
     let (other, _) = member(&array, 1, B);
     assert_eq!(other.fence(A), FenceOutcome::Fenced);
-    victim.listed_by(Box::new(move || Ok(is_listed.swap(false, Ordering::AcqRel))));
+    victim.listed_by(Box::new(move || Ok(listing(is_listed.swap(false, Ordering::AcqRel)))));
     assert!(matches!(victim.examine(0), FenceCheck::Fenced(_)));
     assert_eq!(array.keys(), [B, B]);
 }

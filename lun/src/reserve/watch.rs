@@ -7,7 +7,7 @@ use super::fence::remove_key;
 use super::known_paths::{Sharing, Step, separate_keys};
 use super::order::{PrCommand, PrOutcome};
 use super::paths::{Report, SURVEY_TIME, Survey};
-use super::{DRAIN_TIME, FenceCheck, Reservation, reserved_by_others};
+use super::{DRAIN_TIME, FenceCheck, Listing, Reservation, reserved_by_others};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -119,7 +119,7 @@ impl Reservation {
 
     /// Registers the key over all reachable paths except `but`, and returns the paths that accepted it. Waits for each command: a
     /// registration that took effect later could undo a fence.
-    pub(super) fn register(&self, but: Option<&Path>) -> Result<Vec<PathBuf>, RegisterError> {
+    fn register(&self, but: Option<&Path>) -> Result<Vec<PathBuf>, RegisterError> {
         let shown = self.device.display();
         let mut survey = self.survey();
         if survey.has_other_reservation() {
@@ -195,7 +195,7 @@ impl Reservation {
         }
         self.is_unconfirmed.store(true, Ordering::Release);
         let result = match &*self.still_listed.lock() {
-            Some(is_listed) => self.register_as_member(is_listed),
+            Some(read_listing) => self.register_with_log(read_listing),
             None => self.register_without_log(),
         };
         match result {
@@ -207,19 +207,20 @@ impl Reservation {
                 tracing::warn!(%lun, paths, "the LUN had lost this host's registration on some path; it is registered again");
                 FenceCheck::NotFenced
             }
-            Ok(None) => {
-                let why = format!("this host was fenced: {} refuses its writes", self.device.display());
-                FenceCheck::Fenced(self.end_reason.get_or_init(|| why).clone())
-            }
+            Ok(None) => FenceCheck::Fenced(self.end_as_fenced()),
             Ok(Some(_)) | Err(_) => FenceCheck::Unknown,
         }
     }
 
-    /// Returns the registered paths, or `None` if the membership log no longer lists this host.
-    fn register_as_member(&self, is_listed: &dyn Fn() -> crate::Result<bool>) -> Result<Option<Vec<PathBuf>>, RegisterError> {
-        if is_listed()? {
+    /// Returns the registered paths, or `None` if this host was fenced.
+    fn register_with_log(&self, read_listing: &dyn Fn() -> crate::Result<Listing>) -> Result<Option<Vec<PathBuf>>, RegisterError> {
+        let listing = read_listing()?;
+        if listing == Listing::NotJoined && self.is_claimant.load(Ordering::Acquire) {
+            return self.register_without_log();
+        }
+        if listing != Listing::Removed {
             let registered = self.register(None)?;
-            if is_listed()? {
+            if read_listing()? != Listing::Removed {
                 return Ok(Some(registered));
             }
         }
@@ -227,17 +228,25 @@ impl Reservation {
         Ok(None)
     }
 
-    /// Like [`Self::register_as_member`], for a program that is not a member, so the log does not list it. A fence removes the key from all
+    /// Like [`Self::register_with_log`], for a tool or a claimant, which the log does not list. A fence removes the key from all
     /// paths. So if one path still has the key, this process was not fenced, and may register on the other paths. If only an unreachable path
     /// has it, the result is unknown.
-    fn register_without_log(&self) -> Result<Option<Vec<PathBuf>>, RegisterError> {
+    pub(super) fn register_without_log(&self) -> Result<Option<Vec<PathBuf>>, RegisterError> {
+        let mut pending_witness = self.pending_witness.lock();
         let survey = self.paths.survey(SURVEY_TIME);
         if !survey.reports.is_empty() && !survey.lists(self.key) {
             return Ok(None);
         }
-        let witness = survey.paths().into_iter().find(|path| self.has_key(path)).ok_or(RegisterError::NoWitness)?;
-        let _ = self.register(Some(&witness));
+        let witness = match pending_witness.clone() {
+            Some(witness) => witness,
+            None => {
+                let witness = survey.paths().into_iter().find(|path| self.has_key(path)).ok_or(RegisterError::NoWitness)?;
+                let _ = self.register(Some(&witness));
+                pending_witness.insert(witness).clone()
+            }
+        };
         if self.is_registered_as(&witness, self.key).ok_or(RegisterError::SilentWitness)? {
+            *pending_witness = None;
             return Ok(Some(vec![witness]));
         }
         self.withdraw_key();

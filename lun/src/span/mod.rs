@@ -490,12 +490,16 @@ impl Disk for Span {
 }
 
 /// The result of fencing a client at several LUNs: the weakest one.
+///
+/// Stops at the first [`FenceOutcome::MayStillRun`]. A process that has lost one LUN to a rival would otherwise fence that rival at the
+/// next LUN, and neither could continue.
 pub fn all_fenced(all: impl Iterator<Item = FenceOutcome>) -> FenceOutcome {
     let mut worst = FenceOutcome::Fenced;
     for one in all {
-        match (&worst, &one) {
-            (_, FenceOutcome::Fenced) | (FenceOutcome::MayStillRun(_), _) => {}
-            _ => worst = one,
+        match one {
+            FenceOutcome::Fenced => {}
+            FenceOutcome::CannotFence(_) => worst = one,
+            FenceOutcome::MayStillRun(_) => return one,
         }
     }
     worst

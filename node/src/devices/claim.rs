@@ -21,7 +21,7 @@ use luna_cluster as cluster;
 use luna_format::cluster::*;
 use luna_format::superblock::Superblock;
 use luna_format::{Block, Slot, VolumeId};
-use luna_lun::reserve::{Keys, NoReservation, Policy, SavedReservation};
+use luna_lun::reserve::{Keys, Listing, NoReservation, Policy, SavedReservation};
 use luna_lun::{Claim, Disk, LunSpec, Reservation, Watchdog, device};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -243,7 +243,7 @@ impl Attachment {
         if let Some(reservation) = &self.reservation {
             let h = Arc::clone(host);
             let disk = Arc::clone(disk);
-            reservation.listed_by(Box::new(move || is_listed(&h, &*disk.span(), at)));
+            reservation.listed_by(Box::new(move || read_listing(&h, &*disk.span(), at)));
             // the volume may leave the LUN before the host stops
             let r = Arc::downgrade(reservation);
             let h = Arc::clone(host);
@@ -346,13 +346,17 @@ fn without_reservation(
     Ok(None)
 }
 
-/// Whether the log on the LUN lists this host as a member. Also true before it has joined.
-fn is_listed(host: &Host, disk: &dyn Disk, at: ClusterContext) -> luna_lun::Result<bool> {
+/// Looks this host up in the membership log on the LUN.
+fn read_listing(host: &Host, disk: &dyn Disk, at: ClusterContext) -> luna_lun::Result<Listing> {
     // check this before reading the log: if the host joins after the read, the log cannot list it yet
     let has_joined = host.inspect(|c, _, _| c.me()).is_some();
     let log = blocks::read(disk, at.layout.log_start, at.layout.log_blocks)?;
     let newest = cluster::newest_record(&at.layout, &log);
-    Ok(newest.and_then(|r| cluster::owns_slot(&r, at.nonce)).unwrap_or(!has_joined))
+    Ok(match newest.and_then(|r| cluster::owns_slot(&r, at.nonce)) {
+        Some(true) => Listing::Member,
+        None if !has_joined => Listing::NotJoined,
+        Some(false) | None => Listing::Removed,
+    })
 }
 
 /// Runs `work` at this interval until the host stops.

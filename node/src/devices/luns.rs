@@ -310,6 +310,12 @@ impl HeldLuns {
         self.all().iter().any(|lun| lun.attachment.reservation.is_some())
     }
 
+    /// A LUN at which this mount has lost its reservation key for good.
+    pub(crate) fn fenced_lun(&self) -> Option<LunSpec> {
+        let is_fenced = |lun: &Arc<HeldLun>| lun.attachment.reservation.as_ref().is_some_and(|held| held.end_reason().is_some());
+        self.in_use().into_iter().find(is_fenced).map(|lun| lun.spec.clone())
+    }
+
     /// Whether this host holds the LUN with this address.
     pub(crate) fn has(&self, spec: &LunSpec) -> bool {
         self.all().iter().any(|lun| lun.spec == *spec)
@@ -387,8 +393,8 @@ impl FenceTarget for HeldLuns {
 
     fn fence_others(&self) -> Option<FenceOutcome> {
         let luns = self.in_use();
-        let all: Vec<FenceOutcome> = luns.iter().filter_map(|lun| lun.target.fence_others()).collect();
-        (!all.is_empty() && all.len() == luns.len()).then(|| all_fenced(all.into_iter()))
+        let outcome = all_fenced(luns.iter().filter_map(|lun| lun.target.fence_others()));
+        (self.method() == FenceMethod::Reservation).then_some(outcome)
     }
 
     fn method(&self) -> FenceMethod {

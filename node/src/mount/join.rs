@@ -33,7 +33,7 @@ use parking_lot::Mutex;
 use std::net::TcpListener;
 use std::sync::atomic::{AtomicBool, AtomicU32};
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// How long the first mount of a volume waits until its feature level is stored.
 const LEVEL_MS: u64 = 2000;
@@ -41,6 +41,7 @@ const LEVEL_MS: u64 = 2000;
 const JOIN_SLACK: Duration = Duration::from_secs(60);
 /// If joining takes longer, the user is told why.
 const REPORT_AFTER: Duration = Duration::from_secs(2);
+const KEY_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 pub(super) type Started = (Arc<MountState>, Receiver<JoinResult>, Receiver<()>);
 
@@ -167,13 +168,27 @@ pub(super) fn join(mount: &MountState, joined: &Receiver<JoinResult>, settings: 
             (mount.options.report)(&format!("{names} did not unmount; waiting up to {seconds} s, until they can no longer write"));
         }
     }
-    match early.or_else(|_| joined.recv_timeout(timeout)) {
-        Ok(JoinResult::Joined(slot, incarnation)) => {
+    match early.or_else(|_| wait_for_result(mount, joined, timeout))? {
+        JoinResult::Joined(slot, incarnation) => {
             let _ = mount.member_id.set((slot, incarnation));
             Ok((slot, incarnation))
         }
-        Ok(JoinResult::Refused(reason)) => Err(NodeError::Join(reason)),
-        Err(_) => Err(NodeError::JoinTimeout(timeout.as_secs())),
+        JoinResult::Refused(reason) => Err(NodeError::Join(reason)),
+    }
+}
+
+/// Gives up early if a rival has fenced this host, which can then neither keep its claim nor ask for admission.
+fn wait_for_result(mount: &MountState, joined: &Receiver<JoinResult>, timeout: Duration) -> Result<JoinResult, NodeError> {
+    let begun = Instant::now();
+    loop {
+        if let Some(lun) = mount.luns.fenced_lun() {
+            return Err(NodeError::FencedWhileJoining(lun.to_string()));
+        }
+        match joined.recv_timeout(KEY_POLL_INTERVAL) {
+            Ok(result) => return Ok(result),
+            Err(error) if error.is_timeout() && begun.elapsed() < timeout => {}
+            Err(_) => return Err(NodeError::JoinTimeout(timeout.as_secs())),
+        }
     }
 }
 

@@ -5,7 +5,7 @@
 
 use crate::error::{CertifyError, Result};
 use crate::mark;
-use luna_lun::reserve::{Keys, NoReservation};
+use luna_lun::reserve::{Keys, Listing, NoReservation};
 use luna_lun::{Claim, Disk, LunSpec, Reservation, device};
 use parking_lot::Mutex;
 use std::path::PathBuf;
@@ -75,7 +75,7 @@ impl Registration {
             let key = new_key();
             match Reservation::take(device, Arc::clone(claim), key, &known) {
                 Ok(reservation) => {
-                    reservation.listed_by(Box::new(|| Ok(true)));
+                    reservation.listed_by(Box::new(|| Ok(Listing::Member)));
                     *self.held.lock() = Some((key, reservation));
                     return Ok(());
                 }
