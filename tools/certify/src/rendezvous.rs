@@ -79,6 +79,7 @@ impl Rendezvous<'_> {
         let begun = Instant::now();
         let mut last_arrival = Instant::now();
         let mut max_joined = 1;
+        let mut mismatch_since = None;
         loop {
             self.own.counter += 1;
             if control.renew(|| mark::is_set(self.disk))? {
@@ -89,6 +90,15 @@ impl Rendezvous<'_> {
             }
             control.sleep(HEARTBEAT_INTERVAL)?;
             let live = self.scan()?;
+            if let Some(host) = self.host_of_other_version() {
+                // That host may notice the mismatch only while this one is alive, and would otherwise go on waiting for it.
+                let is_waiting = live.iter().any(|(_, slot)| slot.version != STEPS_VERSION);
+                if !is_waiting || mismatch_since.get_or_insert_with(Instant::now).elapsed() > WRITE_LEASE {
+                    return Err(CertifyError::VersionMismatch { host });
+                }
+                self.own.roster.clear();
+                continue;
+            }
             let roster: Vec<(u32, u64)> = live.iter().map(|(index, slot)| (*index, slot.id)).collect();
             if let Some(participants) = self.agreed(&live)? {
                 return Ok(participants);
@@ -122,7 +132,9 @@ impl Rendezvous<'_> {
     fn scan(&mut self) -> Result<Vec<(u32, Slot)>> {
         let mut is_taken = false;
         for (index, slot) in rendezvous_area::read_all(self.disk)?.into_iter().filter(|(_, slot)| slot.id != self.own.id) {
-            if self.seen.get(&index).is_none_or(|(old, _)| (old.id, old.counter) != (slot.id, slot.counter)) {
+            // A host that leaves during the rendezvous does not increment its counter.
+            let state = |slot: &Slot| (slot.id, slot.counter, slot.exit_reason.is_some());
+            if self.seen.get(&index).is_none_or(|(old, _)| state(old) != state(&slot)) {
                 is_taken |= index == self.index;
                 self.seen.insert(index, (slot, Some(Instant::now())));
             }
@@ -135,13 +147,15 @@ impl Rendezvous<'_> {
         live.sort_by(|(_, a), (_, b)| (&a.name, a.id).cmp(&(&b.name, b.id)));
         // A host that has moved may have been seen in two slots.
         live.dedup_by_key(|(_, slot)| slot.id);
-        if let Some((_, other)) = live.iter().find(|(_, slot)| slot.version != STEPS_VERSION) {
-            return Err(CertifyError::VersionMismatch { host: other.name.clone() });
-        }
         if live.len() > MAX_HOSTS {
             return Err(CertifyError::TooManyHosts { max: MAX_HOSTS });
         }
         Ok(live)
+    }
+
+    /// A host with other steps that has written during this rendezvous. It may have seen this host first, and have left already.
+    fn host_of_other_version(&self) -> Option<String> {
+        self.seen.values().find(|(slot, changed)| changed.is_some() && slot.version != STEPS_VERSION).map(|(slot, _)| slot.name.clone())
     }
 
     fn live(&self) -> impl Iterator<Item = (u32, &Slot)> {
@@ -173,5 +187,44 @@ impl Rendezvous<'_> {
         members[me].slot.roster = roster.clone();
         members[me].slot.has_started = true;
         Ok(Some(Participants { members, me }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use luna_lun::memory::MemoryDisk;
+
+    /// Runs a rendezvous beside a host of version 1, which leaves after it has seen this many heartbeats.
+    fn meet_other_version(heartbeats: u64) -> Result<()> {
+        let disk = MemoryDisk::new(8 << 20);
+        mark::set(&disk)?;
+        let other = Slot { version: 1, id: 1, name: "other".into(), ..Slot::default() };
+        let seen = BTreeMap::from([(1, (other.clone(), None))]);
+        let other = Slot { counter: heartbeats, ..other };
+        let left = Slot { exit_reason: Some("a different version".into()), ..other.clone() };
+        rendezvous_area::write(&disk, 1, if heartbeats == 0 { &left } else { &other }, Durability::Plain)?;
+        let own = Slot { version: STEPS_VERSION, id: 2, expected_hosts: Some(1), ..Slot::default() };
+        let mut rendezvous = Rendezvous { disk: &disk, index: 0, own, seen };
+        std::thread::scope(|scope| {
+            let host = scope.spawn(|| rendezvous.wait(&Control::new(WRITE_LEASE), &Registration::default()));
+            while rendezvous_area::read(&disk, 0)?.map_or(0, |slot| slot.counter) < heartbeats {
+                assert!(!host.is_finished(), "this host has left before the other one could notice it");
+                std::thread::sleep(HEARTBEAT_INTERVAL / 8);
+            }
+            rendezvous_area::write(&disk, 1, &left, Durability::Plain)?;
+            assert!(matches!(host.join(), Ok(Err(CertifyError::VersionMismatch { host })) if host == "other"));
+            Ok(())
+        })
+    }
+
+    #[test]
+    fn another_version_is_reported_even_if_its_host_has_left_first() -> Result<()> {
+        meet_other_version(0)
+    }
+
+    #[test]
+    fn a_host_of_another_version_gets_time_to_notice_this_one() -> Result<()> {
+        meet_other_version(3)
     }
 }
