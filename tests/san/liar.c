@@ -3,16 +3,20 @@
 //   no-preempt     PREEMPT is refused, with and without ABORT
 //   no-abort       PREEMPT AND ABORT is refused
 //   idle-preempt   both are confirmed, and do nothing
-//   late-preempt   both are confirmed at once, and take effect 0.9 s later, just within the second for which certify watches
+//   late-preempt   both are confirmed at once, and take effect 0.5 s later
+//   brief-delay    the same, but only 50 ms later
+//   ignored-abort  the key is removed at once, but in this host's second fence, a queued write of host 1 lands on top of the next write
 //   hanging-abort  the fence of another host is never answered
 //   busy           every registration is refused, as by an array that is not ready or has no room for it
 //   no-aptpl       like FreeBSD's CTL: APTPL is refused and not among the capabilities, and a key cannot preempt itself
 //   slow           every passthrough command takes a second and a half
 #define _GNU_SOURCE
+#include <fcntl.h>
 #include <linux/pr.h>
 #include <pthread.h>
 #include <scsi/sg.h>
 #include <stdarg.h>
+#include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 #include <sys/ioctl.h>
@@ -24,19 +28,47 @@
 #define PERSISTENT_RESERVE_IN 0x5e
 #define REPORT_CAPABILITIES 2
 #define PTPL_C 1
+// Host 1 of luna certify writes here while it is fenced.
+#define QUEUED_OFFSET (8 << 20)
+#define QUEUED_BYTES (16 << 10)
 
 struct later {
     int fd;
     struct pr_preempt preempt;
+    int delay_ms;
 };
 
 static void *preempt_later(void *argument) {
     struct later *later = argument;
-    usleep(900 * 1000);
+    usleep(later->delay_ms * 1000);
     syscall(SYS_ioctl, later->fd, IOC_PR_PREEMPT, &later->preempt);
     close(later->fd);
     free(later);
     return NULL;
+}
+
+static int queued_fd;
+static _Alignas(4096) char queued[QUEUED_BYTES];
+
+static void *land_queued_write(void *unused) {
+    static _Alignas(4096) char now[QUEUED_BYTES];
+    while (pread(queued_fd, now, QUEUED_BYTES, QUEUED_OFFSET) == QUEUED_BYTES && !memcmp(now, queued, QUEUED_BYTES)) usleep(1000);
+    if (pwrite(queued_fd, queued, QUEUED_BYTES, QUEUED_OFFSET) != QUEUED_BYTES) perror("liar: the queued write");
+    close(queued_fd);
+    return unused;
+}
+
+// The target would reject the victim's write, so the fencing host repeats it. Reads see its data all along, as if it were in a cache.
+static int ignore_abort(int fd, unsigned long request, struct pr_preempt *preempt) {
+    static int fences;
+    int result = syscall(SYS_ioctl, fd, request, preempt);
+    if (result != 0 || ++fences != 2) return result;
+    char path[32];
+    snprintf(path, sizeof path, "/proc/self/fd/%d", fd);
+    queued_fd = open(path, O_RDWR | O_DIRECT);
+    if (pread(queued_fd, queued, QUEUED_BYTES, QUEUED_OFFSET) != QUEUED_BYTES) abort();
+    pthread_t thread;
+    return pthread_create(&thread, NULL, land_queued_write, NULL) || pthread_detach(thread);
 }
 
 static int is(const char *lie) {
@@ -67,11 +99,12 @@ int ioctl(int fd, unsigned long request, ...) {
         prctl(PR_GET_NAME, name);
         int is_fence = !strcmp(name, "luna-fence-san");
         if (is("idle-preempt") && is_fence) return 0;
+        if (is("ignored-abort") && is_fence) return ignore_abort(fd, request, preempt);
         while (is("hanging-abort") && is_fence) pause();
-        if (is("late-preempt") && is_fence) {
+        if ((is("late-preempt") || is("brief-delay")) && is_fence) {
             pthread_t thread;
             struct later *later = malloc(sizeof *later);
-            *later = (struct later){dup(fd), *preempt};
+            *later = (struct later){dup(fd), *preempt, is("late-preempt") ? 500 : 50};
             return pthread_create(&thread, NULL, preempt_later, later) || pthread_detach(thread);
         }
     }

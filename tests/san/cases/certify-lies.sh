@@ -19,10 +19,11 @@ says "Verdict: warn.*exit 0"
 lying idle-preempt
 found stays-out unsafe "accepts a write from a fenced host"
 says "lose data: late-writes, stays-out\..*exit 3"
-# The late write is noticed only if the guest reads 4 MiB before the delayed fence takes effect, so the guest needs a CPU to itself.
-lying late-preempt
-found late-writes unsafe "a write from the fenced host arrived after"
-says "lose data: late-writes\..*exit 3"
+for lie in late-preempt brief-delay ignored-abort; do
+    lying $lie
+    found late-writes unsafe "a write from the fenced host arrived after .* overwrote newer data"
+    says "lose data: late-writes\..*exit 3"
+done
 lying hanging-abort
 says "host 2 has stopped: the LUN does not confirm a fence.*exit 1"
 TABLE=/out/hanging-abort.2.txt; found fence unsafe "the fence hangs"
@@ -33,6 +34,7 @@ echo "        a restart after which one path has no key, while the reservation s
 steps restart 'sleep 2; pr /dev/san/h2b replace 0; sleep 2'
 certify new-session "${both[@]}" -- --step-cmd /run/steps
 found restart-keys hurts "a path had to register again"
+found late-writes ok "not observed in 6 fences"
 
 echo "        a restart that loses keys and flushed data"
 steps restart 'cp /dev/shm/lun /run/old; sleep 2; san target down; rm /var/target/pr/*

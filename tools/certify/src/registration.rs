@@ -18,7 +18,7 @@ const KEY_PREFIX: u64 = 0x6c63_6572;
 /// Registration is retried, because hosts that register concurrently can interfere with each other.
 const MAX_RETRIES: u32 = 4;
 
-pub(crate) fn new_key() -> u64 {
+fn new_key() -> u64 {
     KEY_PREFIX << 32 | u64::from(fastrand::u32(..))
 }
 

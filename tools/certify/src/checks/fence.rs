@@ -1,28 +1,35 @@
 //! Fencing checks: one host fences another, the victim, which has writes in flight and keeps retrying them.
 //!
-//! The fencing host reads the victim's blocks as soon as the fence is confirmed, and again later. Any difference is a late write.
+//! A write is in the wrong place at the moment of a fence only by chance, so the hosts take turns for many rounds. [`super::late_writes`]
+//! has the I/O of a round.
+//!
+//! Invariant: the victim registers again only after its last write has completed. The LUN would be right to accept that write afterwards.
 
 use super::faults::{ask, operator, own_paths, run_manual_step, wait_for_paths};
 use super::keys::{LATE_WRITE, Method, OTHER_FENCE, own_key, register_new_key};
+use super::late_writes::{LateWrite, Markers, WRITERS, Writers, wait_for_writers};
 use crate::control::silence_limit;
 use crate::error::{CertifyError, Result};
-use crate::finding::{Advice, Check, Finding, ONLY_SAN, format_duration};
+use crate::finding::{Advice, Check, Finding, ONLY_SAN, counted, format_duration};
 use crate::host::{Host, read};
+use crate::layout::MIN_PART_BYTES;
 use crate::link;
 use crate::options::Action;
-use crate::registration::new_key;
 use crate::sealed::BLOCK;
 use luna_lun::reserve::NoAbort;
 use luna_lun::{Disk, Durability, FenceOutcome, LunError, OpenOptions, client_fence};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::sync::atomic::Ordering::SeqCst;
 use std::time::{Duration, Instant};
 
-const WRITERS: u64 = 8;
-/// Larger than the immediate data that iSCSI and NVMe send with a command.
-const WRITE_BYTES: usize = 512 << 10;
-const AREA_BYTES: usize = WRITERS as usize * WRITE_BYTES;
+/// The percentage of the run's duration that these checks take.
+pub(super) const SHARE: u32 = 12;
+/// Even the shortest run has this many fences, unless Luna has to wait for the writes after each one.
+const MIN_FENCES: usize = 6;
+const MAX_FENCES: usize = 100;
+/// The size of the requests with which a fenced host tries to zero and to discard.
+const ERASE_BYTES: u64 = 4 << 20;
 /// A fence that is not confirmed within this time counts as hung.
 const FENCE_TIMEOUT: Duration = Duration::from_secs(60);
 /// A longer fence delays the recovery noticeably.
@@ -34,10 +41,31 @@ const CHECKS: [Check; 4] = [Check::FENCE, Check::LATE_WRITES, Check::STAYS_OUT, 
 #[derive(Clone, Copy)]
 struct Round<'a> {
     method: &'a Method,
+    /// Counted from 1.
+    number: usize,
     victim: usize,
     by: usize,
     /// Whether the victim loses all its paths before the fence, and regains them afterwards.
     is_cut_off: bool,
+}
+
+impl Round<'_> {
+    /// The first fence of each host is watched for longer, and is followed by every kind of write on every path.
+    fn is_thorough(self, host: &Host<'_>) -> bool {
+        self.number <= host.count()
+    }
+}
+
+/// What one host has seen in a round.
+#[derive(Default, Serialize, Deserialize)]
+struct Observation {
+    outcome: Outcome,
+    /// Only the fencing host knows this.
+    has_late_write: bool,
+    /// Only the victim knows this.
+    was_writing: bool,
+    /// This host needs no further round.
+    is_enough: bool,
 }
 
 /// The outcome of a round. The variant names are exchanged as JSON with hosts of other releases.
@@ -55,8 +83,14 @@ pub(super) fn run(host: &Host<'_>, method: &Method) -> Result<()> {
         CHECKS.into_iter().for_each(|check| host.record(check.skipped(why)));
         return Ok(());
     }
-    for victim in 0..host.count() {
-        if fence(host, Round { method, victim, by: (victim + 1) % host.count(), is_cut_off: false })? == Outcome::Unable {
+    let begun = Instant::now();
+    let waits_for_writes = host.registration.held().is_some_and(|(_, reservation)| reservation.no_abort().is_some());
+    let mut fences = 0;
+    let mut has_late_write = false;
+    for number in 1..=MAX_FENCES {
+        let round = Round { method, number, victim: (number - 1) % host.count(), by: number % host.count(), is_cut_off: false };
+        let own = fence(host, round)?;
+        if own.outcome == Outcome::Unable {
             let means = "recovery waits for the lease to expire, and a write that the server delays for over 5 s overwrites newer data";
             host.record(Check::FENCE.warns(
                 "this NBD server cannot fence a host",
@@ -64,10 +98,29 @@ pub(super) fn run(host: &Host<'_>, method: &Method) -> Result<()> {
                 "use luna serve, or mount with -o fence_qmp=SOCKET",
             ));
             CHECKS[1..].iter().for_each(|check| host.record(check.skipped("needs a LUN that can fence")));
+            return Ok(());
+        }
+        let is_enough = begun.elapsed() >= host.share(SHARE) && (number >= MIN_FENCES || waits_for_writes);
+        let all = host.team.exchange(&Observation { is_enough, ..own })?;
+        fences += usize::from(all[round.victim].was_writing);
+        has_late_write |= all[round.by].has_late_write;
+        if number >= host.count() && (has_late_write || all.iter().any(|one| one.is_enough)) {
             break;
         }
     }
+    if !has_late_write {
+        host.record(not_observed(fences));
+    }
     Ok(())
+}
+
+/// `fences` counts only those that have interrupted the victim's writes.
+fn not_observed(fences: usize) -> Finding {
+    let finding = match fences {
+        0 => Check::LATE_WRITES.skipped("no host was writing when it was fenced"),
+        _ => Check::LATE_WRITES.ok(format!("not observed in {}, each with {WRITERS} concurrent writers", counted(fences, "fence"))),
+    };
+    finding.figure("fences", fences as f64)
 }
 
 /// The manual step in which a host loses all its paths.
@@ -76,7 +129,8 @@ pub(super) fn cut_off(host: &Host<'_>, method: &Method) -> Result<()> {
         (Some(why), _) | (_, Err(why)) => why,
         _ if *method != Method::Reservation => ONLY_SAN,
         (_, Ok(by)) => {
-            match run_manual_step(host, || fence(host, Round { method, victim: (by + 1) % host.count(), by, is_cut_off: true }))? {
+            let round = Round { method, number: 1, victim: (by + 1) % host.count(), by, is_cut_off: true };
+            match run_manual_step(host, || fence(host, round))?.outcome {
                 Outcome::Fenced(_) => return Ok(()),
                 _ => "skipped by the administrator",
             }
@@ -93,71 +147,65 @@ fn skip_reason<'a>(host: &Host<'_>, method: &'a Method) -> Option<&'a str> {
     }
 }
 
-fn fence(host: &Host<'_>, round: Round<'_>) -> Result<Outcome> {
+fn fence(host: &Host<'_>, round: Round<'_>) -> Result<Observation> {
     let is_victim = host.me() == round.victim;
     host.registration.expect_conflicts(is_victim);
-    let key = host.team.exchange(&host.registration.held().map_or_else(new_key, |(key, _)| key))?[round.victim];
+    // `luna serve` stores each client name that it has fenced, so a host keeps its name, and each round is a new incarnation.
+    let own_id = host.team.members[host.me()].slot.id;
+    let key = host.team.exchange(&host.registration.held().map_or(own_id, |(key, _)| key))?[round.victim];
     host.registration.has_fenced.store(round.is_cut_off, SeqCst);
-    let outcome = if host.me() == round.by {
+    let observation = if host.me() == round.by {
         fence_victim(host, round, key)?
     } else {
-        let (outcome, found) = if is_victim { be_fenced(host, round, key)? } else { (host.team.peek(round.by)?, Vec::new()) };
+        let writers = Writers::default();
+        let (outcome, found) = if is_victim { be_fenced(host, round, key, &writers)? } else { (host.team.peek(round.by)?, Vec::new()) };
         host.registration.expect_conflicts(false);
         host.team.exchange(&outcome)?;
         host.share_findings(found)?;
-        outcome
+        Observation { outcome, was_writing: writers.was_rejected(), ..Observation::default() }
     };
     host.registration.has_fenced.store(false, SeqCst);
-    Ok(outcome)
+    Ok(observation)
 }
 
 fn client_name(key: u64) -> String {
     format!("certify-{key:x}")
 }
 
-fn fence_victim(host: &Host<'_>, round: Round<'_>, key: u64) -> Result<Outcome> {
+fn fence_victim(host: &Host<'_>, round: Round<'_>, key: u64) -> Result<Observation> {
     let disk = host.disk();
-    let at = host.part(round.victim).start;
+    let start = host.part(round.victim).start;
     let name = host.team.name(round.victim).to_owned();
-    wait_for_writes(host, &*disk, at)?;
     let mut outcome = Outcome::Skipped;
-    let mut data_at_fence = Vec::new();
-    if !round.is_cut_off || ask(host, &Action::CutHost(name.clone()))? {
-        let fenced = fence_until_confirmed(host, round, key).and_then(|outcome| Ok((outcome, read(&*disk, at, AREA_BYTES)?)));
-        if round.is_cut_off {
-            ask(host, &Action::HealHost(name))?;
+    let mut is_cut = false;
+    let markers = Markers::write_after(&*disk, start, || {
+        wait_for_writers(host, start)?;
+        is_cut = round.is_cut_off && ask(host, &Action::CutHost(name.clone()))?;
+        if is_cut || !round.is_cut_off {
+            outcome = fence_until_confirmed(host, round, key)?;
         }
-        (outcome, data_at_fence) = fenced?;
+        Ok(matches!(outcome, Outcome::Fenced(_)))
+    });
+    if is_cut {
+        ask(host, &Action::HealHost(name))?;
     }
-    let watch = (host.share(2) / host.count() as u32).max(Duration::from_secs(1));
-    if matches!(outcome, Outcome::Fenced(_)) {
+    let markers = markers?;
+    let long_watch = (host.share(2) / host.count() as u32).max(Duration::from_secs(1));
+    let watch = if round.is_thorough(host) { long_watch } else { long_watch / 10 };
+    if markers.is_some() {
         host.control.sleep(watch)?;
     }
     // The victim enters this exchange only after all its writes have completed.
     host.team.exchange(&outcome)?;
     let mut found = Vec::new();
-    if let Outcome::Fenced(took) = outcome {
+    let mut late_write = None;
+    if let (Outcome::Fenced(took), Some(markers)) = (&outcome, markers) {
         host.control.sleep(watch / 2)?;
-        found = judge_fence(host, round, took, read(&*disk, at, AREA_BYTES)? != data_at_fence)?;
+        late_write = markers.find_late_write(&*disk)?;
+        found = judge_fence(host, round, *took, late_write)?;
     }
     host.share_findings(found)?;
-    Ok(outcome)
-}
-
-fn wait_for_writes(host: &Host<'_>, disk: &dyn Disk, at: u64) -> Result<()> {
-    let begun = Instant::now();
-    let mut last = read(disk, at, BLOCK)?;
-    let mut changes = 0;
-    while changes < 2 {
-        host.control.sleep(PAUSE)?;
-        let now = read(disk, at, BLOCK)?;
-        changes += u32::from(now != last);
-        last = now;
-        if begun.elapsed() > FENCE_TIMEOUT {
-            return Err(CertifyError::NoVictimWrites);
-        }
-    }
-    Ok(())
+    Ok(Observation { outcome, has_late_write: late_write.is_some(), ..Observation::default() })
 }
 
 /// Repeats the fence until it is confirmed, as a recovery does.
@@ -166,7 +214,7 @@ fn fence_until_confirmed(host: &Host<'_>, round: Round<'_>, key: u64) -> Result<
     loop {
         let outcome = match host.registration.held().filter(|_| *round.method == Method::Reservation) {
             Some((_, reservation)) => reservation.fence(key),
-            None => client_fence(&host.link.spec, &client_name(key), 1),
+            None => client_fence(&host.link.spec, &client_name(key), round.number as u64),
         };
         match outcome {
             FenceOutcome::Fenced => return Ok(Outcome::Fenced(begun.elapsed())),
@@ -182,15 +230,11 @@ fn fence_until_confirmed(host: &Host<'_>, round: Round<'_>, key: u64) -> Result<
     }
 }
 
-fn judge_fence(host: &Host<'_>, round: Round<'_>, took: Duration, has_changed: bool) -> Result<Vec<Finding>> {
-    let check = if round.is_cut_off { Check::CUT_OFF } else { Check::LATE_WRITES };
-    let late = match (has_changed, round.is_cut_off) {
-        (true, _) => no_fence(check, "a write from the fenced host arrived after the LUN had confirmed the fence"),
-        (_, true) => check.ok(format!("the host was fenced in {}, and none of its queued writes arrived later", format_duration(took))),
-        _ => check.ok(format!("none of {WRITERS} writes in flight arrived after the fence was confirmed")),
-    };
+fn judge_fence(host: &Host<'_>, round: Round<'_>, took: Duration, late_write: Option<LateWrite>) -> Result<Vec<Finding>> {
+    let late = late_write.map(|late_write| judge_late_write(round, late_write));
     if round.is_cut_off {
-        return Ok(vec![late.time("longest_ms", took)]);
+        let found = format!("the host was fenced in {}, and none of its queued writes arrived later", format_duration(took));
+        return Ok(vec![late.unwrap_or_else(|| Check::CUT_OFF.ok(found)).time("longest_ms", took)]);
     }
     let no_abort = if *round.method == Method::Server { None } else { own_key(host)?.reservation.no_abort() };
     let found = format!("a host is fenced in {}", format_duration(took));
@@ -201,7 +245,17 @@ fn judge_fence(host: &Host<'_>, round: Round<'_>, took: Duration, has_changed: b
         _ if took > SLOW_FENCE => Check::FENCE.warns(found, slower, "contact the vendor"),
         _ => Check::FENCE.ok(found),
     };
-    Ok(vec![fence.time("longest_ms", took), late])
+    Ok([fence.time("longest_ms", took)].into_iter().chain(late).collect())
+}
+
+fn judge_late_write(round: Round<'_>, LateWrite { lost_markers }: LateWrite) -> Finding {
+    let check = if round.is_cut_off { Check::CUT_OFF } else { Check::LATE_WRITES };
+    let fence = if round.is_cut_off { "the fence".into() } else { format!("fence {}", round.number) };
+    let mut found = format!("a write from the fenced host arrived after the LUN had confirmed {fence}");
+    if lost_markers > 0 {
+        found += &format!(", and overwrote newer data in {lost_markers} of {WRITERS} ranges");
+    }
+    no_fence(check, &found).figure("fences", round.number as f64).figure("lost_markers", lost_markers as f64)
 }
 
 fn no_fence(check: Check, found: &str) -> Finding {
@@ -214,31 +268,23 @@ fn victim_disk(host: &Host<'_>, round: Round<'_>, key: u64) -> luna_lun::Result<
     if *round.method == Method::Reservation {
         return Ok(host.disk());
     }
-    let options = OpenOptions { client_name: Some(format!("{}#1", client_name(key))), ..link::options(false) };
+    let options = OpenOptions { client_name: Some(format!("{}#{}", client_name(key), round.number)), ..link::options(false) };
     Ok(host.control.gate.guard(luna_lun::open(&host.link.spec, &options)?.disk))
 }
 
-fn be_fenced(host: &Host<'_>, round: Round<'_>, key: u64) -> Result<(Outcome, Vec<Finding>)> {
+fn be_fenced(host: &Host<'_>, round: Round<'_>, key: u64, writers: &Writers) -> Result<(Outcome, Vec<Finding>)> {
     let disk = victim_disk(host, round, key)?;
-    let is_over = AtomicBool::new(false);
-    let start = host.part(host.me()).start;
     let paths = own_paths(host).len();
     let (outcome, was_unreachable) = std::thread::scope(|scope| {
-        for at in (0..WRITERS).map(|n| start + n * WRITE_BYTES as u64) {
-            let disk = &disk;
-            let is_over = &is_over;
-            scope.spawn(move || keep_writing(&**disk, at, is_over));
-        }
-        let lost_paths = round.is_cut_off.then(|| scope.spawn(|| loses_paths(host, &is_over)));
-        let outcome = host.team.peek::<Outcome>(round.by);
-        is_over.store(true, SeqCst);
+        let lost_paths = round.is_cut_off.then(|| scope.spawn(|| loses_paths(host, writers)));
+        let outcome = writers.run(&*disk, host.part(host.me()).start, || host.team.peek::<Outcome>(round.by));
         (outcome, lost_paths.is_none_or(|watcher| watcher.join().unwrap_or(false)))
     });
     let outcome = outcome?;
     let mut found = Vec::new();
     if matches!(outcome, Outcome::Fenced(_)) {
         found = match (round.is_cut_off, was_unreachable) {
-            (false, _) => write_while_fenced(host, round, disk, key)?,
+            (false, _) if round.is_thorough(host) => write_while_fenced(host, round, disk, key)?,
             (_, false) => vec![Check::CUT_OFF.skipped("the host did not lose all its paths")],
             _ => Vec::new(),
         };
@@ -250,21 +296,10 @@ fn be_fenced(host: &Host<'_>, round: Round<'_>, key: u64) -> Result<(Outcome, Ve
     Ok((outcome, found))
 }
 
-fn keep_writing(disk: &dyn Disk, at: u64, is_over: &AtomicBool) {
-    let mut data = luna_lun::AlignedBuf::new(WRITE_BYTES);
-    fastrand::fill(data.bytes_mut());
-    while !is_over.load(SeqCst) {
-        data.bytes_mut().chunks_exact_mut(BLOCK).for_each(|block| fastrand::fill(&mut block[..8]));
-        if disk.write_at(data.bytes(), at, Durability::Plain).is_err() {
-            std::thread::sleep(PAUSE);
-        }
-    }
-}
-
 /// Whether the LUN becomes unreachable for more than a second.
-fn loses_paths(host: &Host<'_>, is_over: &AtomicBool) -> bool {
+fn loses_paths(host: &Host<'_>, writers: &Writers) -> bool {
     let mut answered = Instant::now();
-    while !is_over.load(SeqCst) {
+    while !writers.is_over() {
         let is_read = read(&*host.link.disk(), 0, BLOCK).is_ok();
         if answered.elapsed() > Duration::from_secs(1) {
             return true;
@@ -281,13 +316,14 @@ fn loses_paths(host: &Host<'_>, is_over: &AtomicBool) -> bool {
 fn write_while_fenced(host: &Host<'_>, round: Round<'_>, disk: Arc<dyn Disk>, key: u64) -> Result<Vec<Finding>> {
     let is_san = *round.method == Method::Reservation;
     let paths = if is_san { host.open_paths()? } else { [disk].into_iter().chain(victim_disk(host, round, key).ok()).collect() };
-    let at = host.part(host.me()).start + 2 * AREA_BYTES as u64;
+    // These requests must not touch the markers.
+    let at = host.part(host.me()).start + MIN_PART_BYTES - ERASE_BYTES;
     let mut results: Vec<(&str, luna_lun::Result<()>)> = Vec::new();
     for path in &paths {
         results.push(("write", path.write_at(&[1; BLOCK], at, Durability::Plain)));
-        results.push(("write-zeroes request", path.write_zeroes(at, AREA_BYTES as u64)));
+        results.push(("write-zeroes request", path.write_zeroes(at, ERASE_BYTES)));
         if path.geometry().can_trim {
-            results.push(("discard", path.discard(at, AREA_BYTES as u64)));
+            results.push(("discard", path.discard(at, ERASE_BYTES)));
         }
     }
     host.control.require_running()?;

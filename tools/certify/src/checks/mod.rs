@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `identity` | what the LUN is, and whether all of it exists |
 //! | `keys` | registrations |
-//! | `fence` | a host is fenced while it writes |
+//! | `fence`, `late_writes` | a host is fenced while it writes |
 //! | `visibility`, `tearing`, `space` | what is read after writes, discards and zeroes |
 //! | `time` | latency, and the heartbeat under load |
 //! | `faults` | a failed path and a restart, which the administrator causes |
@@ -13,6 +13,7 @@ mod faults;
 mod fence;
 mod identity;
 mod keys;
+mod late_writes;
 mod space;
 mod tearing;
 mod time;
@@ -33,7 +34,7 @@ pub(crate) fn run(host: &Host<'_>) -> Result<()> {
     let method = keys::choose_method(host)?;
     let steps: [Step<'_>; 11] = [
         ("reservations", 1, &|host| keys::run(host, &method)),
-        ("fencing during writes", 4, &|host| fence::run(host, &method)),
+        ("fencing during writes", fence::SHARE, &|host| fence::run(host, &method)),
         ("read-after-write consistency", visibility::SHARE, &visibility::run),
         ("torn blocks", tearing::SHARE, &tearing::run),
         ("discards and zeroes", 4, &space::run),

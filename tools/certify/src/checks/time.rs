@@ -13,7 +13,7 @@ use luna_lun::Durability;
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
-pub(super) const LATENCY_SHARE: u32 = 24;
+pub(super) const LATENCY_SHARE: u32 = 16;
 pub(super) const LOAD_SHARE: u32 = 40;
 const DEPTHS: [usize; 3] = [1, 32, 128];
 /// An I/O or a flush that takes longer than this is slower than on a hard disk.
