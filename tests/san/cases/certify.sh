@@ -14,9 +14,9 @@ certify honest /dev/san/h1 /dev/san/h2 -- --step-cmd /run/steps
 cat "$TABLE"
 are ok same-lun initiators whole-lun paths multipath sectors addresses registration second-registration key-list write-exclusive new-path stays-out cut-off
 are ok visibility torn-blocks neighbours zeroes errors restart-data registrations
-found late-writes ok "not observed in [0-9]+ fences"
+is "the report counts the fences" '"fences": [1-9]' cat /out/honest.json
 # these depend on the speed of the test host
-are '(ok|warn)' discard latency flush heartbeat path-failure queue-depth busy fence
+are '(ok|warn)' late-writes discard latency flush heartbeat path-failure queue-depth busy fence
 if [ -n "${SAN_nvme:-}" ]; then
     found restart-keys unsafe "lost its keys"
     says "Verdict: unsafe. VMs can lose data: restart-keys\..*exit 3"

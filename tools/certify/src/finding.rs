@@ -6,6 +6,8 @@ use std::time::Duration;
 
 /// The reason for skipping a check that does not apply to this kind of LUN. The table compares other hosts' findings with this text.
 pub const ONLY_SAN: &str = "only for SCSI and NVMe disks";
+/// The name of the figure that counts the fences of a check.
+pub(crate) const FENCES: &str = "fences";
 
 /// The result of a check, from the best to the worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -203,7 +205,10 @@ impl Finding {
         let rank = |one: &Self| (one.result, one.figures.get("longest_ms").copied().unwrap_or(0.0));
         let advice = self.advice.and(other.advice);
         if rank(&other) > rank(self) {
-            *self = other;
+            // A warning from a later step must not hide how many fences were tried.
+            if let Some(fences) = std::mem::replace(self, other).figures.remove(FENCES) {
+                self.figures.entry(FENCES.into()).or_insert(fences);
+            }
         }
         self.advice = advice;
     }
@@ -222,4 +227,16 @@ pub(crate) fn format_duration(time: Duration) -> String {
 /// `1 path`, `2 paths`.
 pub(crate) fn counted(number: usize, what: &str) -> String {
     format!("{number} {what}{}", if number == 1 { "" } else { "s" })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_later_warning_keeps_the_number_of_fences() {
+        let mut finding = Check::LATE_WRITES.ok("").figure(FENCES, 6.0);
+        finding.merge(Check::LATE_WRITES.warns("", "", ""));
+        assert_eq!((finding.result, finding.figures.get(FENCES)), (Grade::Hurts, Some(&6.0)));
+    }
 }

@@ -10,7 +10,7 @@ use super::keys::{LATE_WRITE, Method, OTHER_FENCE, own_key, register_new_key};
 use super::late_writes::{LateWrite, Markers, WRITERS, Writers, wait_for_writers};
 use crate::control::silence_limit;
 use crate::error::{CertifyError, Result};
-use crate::finding::{Advice, Check, Finding, ONLY_SAN, counted, format_duration};
+use crate::finding::{Advice, Check, FENCES, Finding, ONLY_SAN, counted, format_duration};
 use crate::host::{Host, read};
 use crate::layout::MIN_PART_BYTES;
 use crate::link;
@@ -120,7 +120,7 @@ fn not_observed(fences: usize) -> Finding {
         0 => Check::LATE_WRITES.skipped("no host was writing when it was fenced"),
         _ => Check::LATE_WRITES.ok(format!("not observed in {}, each with {WRITERS} concurrent writers", counted(fences, "fence"))),
     };
-    finding.figure("fences", fences as f64)
+    finding.figure(FENCES, fences as f64)
 }
 
 /// The manual step in which a host loses all its paths.
@@ -255,7 +255,7 @@ fn judge_late_write(round: Round<'_>, LateWrite { lost_markers }: LateWrite) -> 
     if lost_markers > 0 {
         found += &format!(", and overwrote newer data in {lost_markers} of {WRITERS} ranges");
     }
-    no_fence(check, &found).figure("fences", round.number as f64).figure("lost_markers", lost_markers as f64)
+    no_fence(check, &found).figure(FENCES, round.number as f64).figure("lost_markers", lost_markers as f64)
 }
 
 fn no_fence(check: Check, found: &str) -> Finding {
