@@ -5,7 +5,7 @@
 
 use crate::error::{CertifyError, Result};
 use crate::mark;
-use luna_lun::reserve::{Keys, NoReservation};
+use luna_lun::reserve::{Keys, Listing, NoReservation};
 use luna_lun::{Claim, Disk, LunSpec, Reservation, device};
 use parking_lot::Mutex;
 use std::path::PathBuf;
@@ -18,7 +18,7 @@ const KEY_PREFIX: u64 = 0x6c63_6572;
 /// Registration is retried, because hosts that register concurrently can interfere with each other.
 const MAX_RETRIES: u32 = 4;
 
-pub(crate) fn new_key() -> u64 {
+fn new_key() -> u64 {
     KEY_PREFIX << 32 | u64::from(fastrand::u32(..))
 }
 
@@ -75,7 +75,7 @@ impl Registration {
             let key = new_key();
             match Reservation::take(device, Arc::clone(claim), key, &known) {
                 Ok(reservation) => {
-                    reservation.listed_by(Box::new(|| Ok(true)));
+                    reservation.listed_by(Box::new(|| Ok(Listing::Member)));
                     *self.held.lock() = Some((key, reservation));
                     return Ok(());
                 }
