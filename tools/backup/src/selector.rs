@@ -21,8 +21,10 @@ const MIN_UUID_PREFIX_CHARS: usize = 8;
 /// What the command does with the sets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Purpose {
-    /// It lists or verifies them.
-    Inspect,
+    /// It lists them.
+    List,
+    /// It vouches for them.
+    Verify,
     /// It restores them.
     Restore,
     /// It deletes backups, or changes the retention.
@@ -91,7 +93,7 @@ impl Selector<'_> {
             ensure!(!sets.is_empty(), "there is no backup of {}; {} shows the VMs", escaped(vm), self.list_command());
         }
         match purpose {
-            Purpose::Inspect => {}
+            Purpose::List | Purpose::Verify => {}
             Purpose::Restore => self.prefer_originals(&mut sets),
             Purpose::Prune => self.keep_prunable(&mut sets, &known_volumes),
         }
@@ -127,9 +129,10 @@ impl Selector<'_> {
             sets.retain(is_below);
             return Ok(());
         }
+        let may_use_others = matches!(purpose, Purpose::List | Purpose::Restore);
         let volume = match identify(&store) {
             Ok(volume) => volume,
-            Err(error) if purpose == Purpose::Prune => bail!("{}; specify its UUID with --volume", one_line(&error)),
+            Err(error) if !may_use_others => bail!("{}; specify its UUID with --volume", one_line(&error)),
             // Backups are needed most when the mount has failed.
             Err(error) => {
                 progress::warn(format!("{}; using the backups of all volumes", one_line(&error)));
@@ -140,15 +143,14 @@ impl Selector<'_> {
         // A set without a readable manifest can be recognized only by the name of its directory.
         let own_directory = self.repository.set_directory(&volume, &source);
         sets.retain(|set| is_below(set) || set.directory == own_directory);
-        let mut others = keep_volume(sets, Some(&volume));
-        others.retain(|other| sets.iter().all(|own| own.source != other.source));
+        let others = keep_volume(sets, Some(&volume));
         // After the loss of a volume, its replacement has the same mount point, but another UUID.
-        let uses_others = sets.is_empty() && purpose != Purpose::Prune;
+        let uses_others = sets.is_empty() && may_use_others;
         for other in volumes_of(&others).iter().map(escaped) {
             if uses_others {
                 progress::warn(format!("{} has no backups from its own volume; using those of the volume {other}", escaped(vm)));
-            } else if purpose != Purpose::Prune {
-                progress::notice(format!("the volume {other} has backups of other VMs at this path; select them with --volume"));
+            } else if may_use_others || sets.is_empty() {
+                progress::warn(format!("leaving out the backups of another volume at this path; to select them, add --volume {other}"));
             }
         }
         if uses_others {

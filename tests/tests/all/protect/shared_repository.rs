@@ -79,7 +79,8 @@ fn list_verify_and_restore_tell_volumes_apart() -> Result {
     }
     ensure!(lab.ok("backup list SHARE")?.out.contains(&lab.expand(&format!("Volume {other}, mounted on REMOTE:"))));
     lab.fails("backup restore SHARE images/100 --into VOLUME/test", &format!("--volume {other}"))?;
-    lab.ok("backup restore SHARE VOLUME/images/100 --into VOLUME/own")?;
+    lab.fails("backup verify SHARE VOLUME/images/101", "there is no backup of")?;
+    ensure!(lab.ok("backup restore SHARE VOLUME/images/100 --into VOLUME/own")?.err.contains(&format!("--volume {other}")));
     compare(&lab.path("own/images/100/disk.raw"), &lab.path("images/100/disk.raw"))?;
     lab.ok(&format!("backup restore SHARE VOLUME/images/100 --volume {other} --into VOLUME/other"))?;
     compare(&lab.path("other/images/100/disk.raw"), lab.expand("REMOTE/images/100/disk.raw").as_ref())?;

@@ -40,7 +40,8 @@ fn sets(selection: &Selection, purpose: Purpose) -> Result<Vec<BackupSet>> {
 }
 
 fn inspect(selection: &Selection, depth: list::Depth) -> Result<()> {
-    list::run(&Repository::at(&selection.repository)?, &sets(selection, Purpose::Inspect)?, depth, selection.json)
+    let purpose = if depth == list::Depth::Checksums { Purpose::Verify } else { Purpose::List };
+    list::run(&Repository::at(&selection.repository)?, &sets(selection, purpose)?, depth, selection.json)
 }
 
 /// The outcome for one VM.
