@@ -68,6 +68,14 @@ const UNUSED: u64 = PARKED + 1;
 /// How long to wait for this host's writes in flight before registering. On a failed path, a write ends only when the kernel gives it up.
 const DRAIN_TIME: Duration = Duration::from_secs(2);
 
+/// A path that had the key before the others were registered.
+#[derive(Clone)]
+struct Witness {
+    path: PathBuf,
+    /// If it is still silent at this time, the key is given up. The path may never return, and no write passes meanwhile.
+    deadline: std::time::Instant,
+}
+
 /// What the membership log says about this host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Listing {
@@ -166,7 +174,7 @@ pub struct Reservation {
     is_claimant: AtomicBool,
     /// The witness of a registration, until it confirms that it still has the key. The other paths may have been registered just after a
     /// fence, so their keys prove nothing until then.
-    pending_witness: Mutex<Option<PathBuf>>,
+    pending_witness: Mutex<Option<Witness>>,
     /// Set when this host may never write again: it was fenced, or it has left.
     end_reason: OnceLock<String>,
     still_listed: Mutex<Option<StillListed>>,

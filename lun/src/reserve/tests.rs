@@ -236,6 +236,27 @@ fn a_key_that_was_registered_after_a_fence_is_no_witness() {
 }
 
 #[test]
+fn a_claimant_gives_up_if_its_witness_never_returns() {
+    let mut silent_witnesses = 0;
+    for requests in 0.. {
+        let array = Array::new(Kind::Scsi);
+        let host = joining(&array, 0, A);
+        let shared = Arc::clone(&array);
+        array.interrupt_after(requests, move || shared.set_down(&[0]));
+        let _ = host.fence_others();
+        if array.cancel_interruption() {
+            break;
+        }
+        let Some(witness) = host.pending_witness.lock().clone() else { continue };
+        silent_witnesses += 1;
+        *host.pending_witness.lock() = Some(Witness { deadline: std::time::Instant::now(), ..witness });
+        host.check();
+        assert!(host.end_reason().is_some(), "after {requests} requests");
+    }
+    assert!(silent_witnesses > 0);
+}
+
+#[test]
 fn a_preempted_claimant_does_not_get_its_key_back() {
     for kind in RESERVABLE {
         let array = Array::new(kind);

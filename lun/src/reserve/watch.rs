@@ -7,12 +7,14 @@ use super::fence::remove_key;
 use super::known_paths::{Sharing, Step, separate_keys};
 use super::order::{PrCommand, PrOutcome};
 use super::paths::{Report, SURVEY_TIME, Survey};
-use super::{DRAIN_TIME, FenceCheck, Listing, Reservation, reserved_by_others};
+use super::{DRAIN_TIME, FenceCheck, Listing, Reservation, Witness, reserved_by_others};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+const MAX_WITNESS_SILENCE: Duration = Duration::from_secs(60);
 use std::sync::mpsc::channel;
-use std::time::Duration;
 
 /// How often the paths are asked again if they disagree. The keys may have changed between two replies, or not have reached a controller yet.
 const MAX_RESURVEYS: u32 = 3;
@@ -242,12 +244,16 @@ impl Reservation {
             None => {
                 let witness = survey.paths().into_iter().find(|path| self.has_key(path)).ok_or(RegisterError::NoWitness)?;
                 let _ = self.register(Some(&witness));
-                pending_witness.insert(witness).clone()
+                pending_witness.insert(Witness { path: witness, deadline: Instant::now() + MAX_WITNESS_SILENCE }).clone()
             }
         };
-        if self.is_registered_as(&witness, self.key).ok_or(RegisterError::SilentWitness)? {
+        let has_key = self.is_registered_as(&witness.path, self.key);
+        if has_key.is_none() && Instant::now() < witness.deadline {
+            return Err(RegisterError::SilentWitness);
+        }
+        if has_key == Some(true) {
             *pending_witness = None;
-            return Ok(Some(vec![witness]));
+            return Ok(Some(vec![witness.path]));
         }
         self.withdraw_key();
         Ok(None)

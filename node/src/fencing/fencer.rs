@@ -265,6 +265,7 @@ impl Fencer {
         }
         let (key, is_member) = self.host.inspect(|c, _, _| (c.nonce_of(slot, incarnation), c.me().is_some()));
         let others = if is_member || !is_proof { None } else { self.target.fence_others() };
+        let is_only_victim = others.is_none();
         let mut lost = None;
         let mut is_fenced_until_restart = false;
         match others.unwrap_or_else(|| self.target.fence(slot, incarnation, key)) {
@@ -272,7 +273,7 @@ impl Fencer {
             FenceOutcome::Fenced if is_proof && self.program.is_some() && self.target.forgets_fences() => is_fenced_until_restart = true,
             FenceOutcome::Fenced if is_proof => return Ok(if lasts { self.target.method() } else { FenceMethod::Reservation }),
             // the host itself reported that none of its requests is in flight, and removed its registration
-            FenceOutcome::MayStillRun(_) if self.host.inspect(|c, _, _| c.has_withdrawn(slot, incarnation)) => {
+            FenceOutcome::MayStillRun(_) if is_only_victim && self.host.inspect(|c, _, _| c.has_withdrawn(slot, incarnation)) => {
                 return Ok(FenceMethod::Lease);
             }
             // no weaker method: a request inside the target may take effect after the lease has expired or the host is off. The core
