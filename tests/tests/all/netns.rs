@@ -149,7 +149,8 @@ fn a_new_daemon_is_heard_after_a_long_time_without_a_network() -> Result {
     for (writer, reader) in [(&previous, &current), (&current, &previous)] {
         let net = Net::new(2)?;
         net.cut(0)?;
-        let setup = Setup { namespaces: net.namespaces.clone(), listen: "10.77.0.{}:7700", ..Setup::default() };
+        let time_limit = Duration::from_secs(330);
+        let setup = Setup { namespaces: net.namespaces.clone(), listen: "10.77.0.{}:7700", time_limit, ..Setup::default() };
         let mut cluster = Cluster::without_volume("mail", setup)?;
         tool(&previous.to_string_lossy(), &["mkfs", &cluster.lun(), "--slots", "4", "--yes"])?;
         for (host, program) in [writer, reader].into_iter().enumerate() {
@@ -157,7 +158,7 @@ fn a_new_daemon_is_heard_after_a_long_time_without_a_network() -> Result {
             cluster.mount_by(host, program)?;
         }
         // An idle daemon needs longer for this many mailbox blocks than its supervisor waits.
-        (0..150).try_for_each(|round| fs::write(cluster.path(round % 2, "file"), round.to_string()))?;
+        (0..700).try_for_each(|round| fs::write(cluster.path(round % 2, "file"), round.to_string()))?;
         crate::restart::kit::restart_with(&cluster, writer)?.ok("restart")?;
         fs::write(cluster.path(1, "file"), "after")?;
         ensure!(fs::read_to_string(cluster.path(0, "file"))? == "after");
