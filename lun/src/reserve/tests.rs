@@ -249,9 +249,9 @@ fn a_claimant_gives_up_if_its_witness_never_returns() {
         }
         let Some(witness) = host.pending_witness.lock().clone() else { continue };
         silent_witnesses += 1;
-        *host.pending_witness.lock() = Some(Witness { deadline: std::time::Instant::now(), ..witness });
-        host.check();
-        assert!(host.end_reason().is_some(), "after {requests} requests");
+        assert!(matches!(host.examine(0), FenceCheck::Unknown), "after {requests} requests");
+        *host.pending_witness.lock() = Some(Witness { deadline: Instant::now(), ..witness });
+        assert!(matches!(host.examine(0), FenceCheck::Fenced(_)), "after {requests} requests");
     }
     assert!(silent_witnesses > 0);
 }
