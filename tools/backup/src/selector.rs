@@ -38,7 +38,7 @@ pub struct Selector<'a> {
     pub repository: &'a Repository,
     /// A VM or a directory of VMs, either absolute or relative to the root of its volume, or the directory of one set.
     pub vm: Option<&'a Path>,
-    /// A mount point, a UUID, or a prefix of one. It takes precedence over the volume of an absolute path.
+    /// A mount point, a UUID, or a prefix of one. It takes precedence over the volume of an absolute path, except for pruning.
     pub volume: Option<&'a Path>,
 }
 
@@ -105,7 +105,11 @@ impl Selector<'_> {
     }
 
     fn resolve_volume(&self, name: &Path, known: &BTreeSet<String>) -> Result<String> {
-        let prefix = if name.is_absolute() { identify(&JobStore::holding(name)?.0)? } else { name.to_string_lossy().to_ascii_lowercase() };
+        let prefix = if name.is_absolute() || name.is_dir() {
+            identify(&JobStore::holding(&std::path::absolute(name)?)?.0)?
+        } else {
+            name.to_string_lossy().replace('-', "").to_ascii_lowercase()
+        };
         let shown = escaped(name);
         ensure!(
             prefix.len() >= MIN_UUID_PREFIX_CHARS,
@@ -126,6 +130,13 @@ impl Selector<'_> {
         let source = store.relative(&path);
         let is_below = |set: &BackupSet| Path::new(&set.source).starts_with(&source);
         if self.volume.is_some() {
+            let contradicts = || identify(&store).is_ok_and(|own| !volumes_of(sets).contains(&own));
+            ensure!(
+                purpose != Purpose::Prune || !contradicts(),
+                "{} is not on the volume that --volume names; omit --volume, or specify the VM as {} shows it",
+                escaped(vm),
+                self.list_command()
+            );
             sets.retain(is_below);
             return Ok(());
         }
@@ -144,18 +155,19 @@ impl Selector<'_> {
         let own_directory = self.repository.set_directory(&volume, &source);
         sets.retain(|set| is_below(set) || set.directory == own_directory);
         let others = keep_volume(sets, Some(&volume));
-        // After the loss of a volume, its replacement has the same mount point, but another UUID.
-        let uses_others = sets.is_empty() && may_use_others;
-        for other in volumes_of(&others).iter().map(escaped) {
-            if uses_others {
-                progress::warn(format!("{} has no backups from its own volume; using those of the volume {other}", escaped(vm)));
-            } else if may_use_others || sets.is_empty() {
-                progress::warn(format!("leaving out the backups of another volume at this path; to select them, add --volume {other}"));
+        let has_own = !sets.is_empty();
+        // The replacement of a lost volume has the same mount point, but another UUID. A volume that is mounted here is not lost.
+        let mounted = (!has_own && may_use_others).then(|| mounted_volumes().unwrap_or_default());
+        let may_be_lost = |other: &str| mounted.as_ref().is_some_and(|mounted| !mounted.contains_key(other));
+        for other in volumes_of(&others) {
+            let shown = escaped(&other);
+            if may_be_lost(&other) {
+                progress::warn(format!("{} has no backups from its own volume; using those of the volume {shown}", escaped(vm)));
+            } else if may_use_others || !has_own {
+                progress::warn(format!("leaving out the backups of another volume at this path; to select them, add --volume {shown}"));
             }
         }
-        if uses_others {
-            *sets = others;
-        }
+        sets.extend(others.into_iter().filter(|set| set.volume().is_some_and(may_be_lost)));
         Ok(())
     }
 
@@ -178,6 +190,9 @@ impl Selector<'_> {
         }
         let mounted = mounted_volumes().inspect_err(|error| progress::warn(one_line(error)));
         let implied = mounted.ok().and_then(|mounted| implied_volume(volumes_of(sets), known_volumes, &mounted));
+        if let Some(volume) = &implied {
+            progress::notice(format!("pruning the backups of the volume {}", escaped(volume)));
+        }
         for other in volumes_of(&keep_volume(sets, implied.as_deref())).iter().map(escaped) {
             progress::warn(format!("skipping the volume {other}, because the repository has several; to prune it, add --volume {other}"));
         }

@@ -47,6 +47,7 @@ fn a_prune_stays_within_one_volume() -> Result {
     }
     lab.fails("backup prune SHARE VOLUME/images/101 --keep 1", "there is no backup of")?;
     lab.fails(&format!("backup prune SHARE --volume {} --keep 1", &other[..3]), "does not identify a volume")?;
+    lab.fails("backup prune SHARE VOLUME/images/100 --volume REMOTE --keep 1", "is not on the volume that --volume names")?;
     lab.fails("backup prune SHARE --volume no-such-volume --keep 1", "there is no backup of the volume")?;
     fs::remove_dir_all(lab.path("images/100"))?;
     expect_counts(&lab, "backup prune SHARE VOLUME/images/100 --keep 3", &sets, &[3, 5, 5])?;
@@ -67,7 +68,7 @@ fn a_prune_stays_within_one_volume() -> Result {
 
 #[test]
 fn list_verify_and_restore_tell_volumes_apart() -> Result {
-    let lab = Lab::new("backup-namesakes", 1)?.with_second_site()?;
+    let mut lab = Lab::new("backup-namesakes", 1)?.with_second_site()?;
     let own_set = back_up(&lab, "VOLUME/images/100", 1)?;
     let other = uuid_of(&lab, &back_up(&lab, "REMOTE/images/100", 2)?)?;
     back_up(&lab, "REMOTE/images/101", 3)?;
@@ -79,15 +80,20 @@ fn list_verify_and_restore_tell_volumes_apart() -> Result {
     }
     ensure!(lab.ok("backup list SHARE")?.out.contains(&lab.expand(&format!("Volume {other}, mounted on REMOTE:"))));
     lab.fails("backup restore SHARE images/100 --into VOLUME/test", &format!("--volume {other}"))?;
-    lab.fails("backup verify SHARE VOLUME/images/101", "there is no backup of")?;
+    lab.ok(&format!("backup list SHARE --volume {}-{}", &other[..8], &other[8..]))?;
     ensure!(lab.ok("backup restore SHARE VOLUME/images/100 --into VOLUME/own")?.err.contains(&format!("--volume {other}")));
     compare(&lab.path("own/images/100/disk.raw"), &lab.path("images/100/disk.raw"))?;
     lab.ok(&format!("backup restore SHARE VOLUME/images/100 --volume {other} --into VOLUME/other"))?;
     compare(&lab.path("other/images/100/disk.raw"), lab.expand("REMOTE/images/100/disk.raw").as_ref())?;
 
+    lab.fails("backup restore SHARE VOLUME/images/101 --into VOLUME", "there is no backup of")?;
+
     // This is how a VM returns to the replacement of a lost volume.
+    fs::copy(lab.expand("REMOTE/images/101/disk.raw"), lab.path("expected"))?;
+    lab.remote.take().context("no second volume")?.finish()?;
+    lab.fails("backup verify SHARE VOLUME/images/101", "there is no backup of")?;
     ensure!(lab.ok("backup restore SHARE VOLUME/images/101 --into VOLUME")?.err.contains(&other));
-    compare(&lab.path("images/101/disk.raw"), lab.expand("REMOTE/images/101/disk.raw").as_ref())?;
+    compare(&lab.path("images/101/disk.raw"), &lab.path("expected"))?;
     files(&own_set, "json")?.iter().try_for_each(|manifest| fs::write(manifest, "damaged"))?;
     lab.fails("backup restore SHARE VOLUME/images/100 --into VOLUME/test", "cannot read")?;
     ensure!(!lab.path("test").exists(), "the VM of the other volume was restored instead");
