@@ -211,6 +211,7 @@ pub struct Core {
     fence_flags: u32,
     /// The bits of `Beat::flags`.
     beat_flags: u64,
+    is_read_only: bool,
     /// When the heartbeats began to announce a restart.
     restart_announced_ms: Option<Ms>,
     /// This process has replaced another one, and its RESTART is not chosen yet.
@@ -272,6 +273,7 @@ impl Core {
             names: BTreeMap::new(),
             fence_flags: 0,
             beat_flags: 0,
+            is_read_only: false,
             restart_announced_ms: None,
             awaits_restart: false,
             leave_requested: false,
@@ -516,6 +518,7 @@ impl Core {
             }
             Input::WatchdogRuns => self.fence_flags |= FENCED_BY_WATCHDOG,
             Input::EvictWhenCutOff => self.beat_flags |= EVICT_WHEN_CUT_OFF,
+            Input::ReadOnly => self.is_read_only = true,
             Input::Doubts(doubts) => self.doubts = doubts,
             Input::LeaveRequested => {
                 self.leave_requested = true;

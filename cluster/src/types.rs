@@ -440,8 +440,10 @@ pub enum Input {
     /// A watchdog resets this host when its lease ends. Send it before [`Input::Start`].
     WatchdogRuns,
     /// This host stops its VMs when it is evicted, so that they can restart elsewhere. From its next heartbeat on, it asks to be evicted
-    /// if it loses the LUN for the path failover timeout while another member keeps it, even if no host needs its locks.
+    /// if it loses the LUN for the path failover timeout while a writable member keeps it, even if no host needs its locks.
     EvictWhenCutOff,
+    /// This mount is read-only, so it cannot take over the VMs of another host.
+    ReadOnly,
     /// The LUN may be a copy. Send it before [`Input::Start`].
     Doubts(Doubts),
     /// Whether this host is about to replace its daemon. The other hosts then wait longer for its heartbeats.

@@ -63,3 +63,17 @@ fn a_host_that_does_not_return_from_a_common_outage_is_evicted() {
     assert!(evicted_after(&mut world, &[0, 1], 2 * FAILOVER_MS).is_empty(), "{}", world.tail());
     assert_eq!(evicted_after(&mut world, &[0], FAILOVER_MS + 15_000).len(), 1, "{}", world.tail());
 }
+
+/// Each host takes a turn as the read-only one, so that the coordinator is among them.
+#[test]
+fn only_a_host_that_could_take_over_the_vms_evicts() {
+    for read_only in 0..3 {
+        let mut world = cluster(3, 3);
+        world.give(read_only, Input::ReadOnly);
+        let hypervisors = [(read_only + 1) % 3, (read_only + 2) % 3];
+        let (slot, _) = world.hosts[hypervisors[0]].joined.unwrap();
+        assert!(evicted_after(&mut world, &hypervisors, 3 * FAILOVER_MS).is_empty(), "{}", world.tail());
+        assert!(evicted_after(&mut world, &hypervisors[..1], FAILOVER_MS - 2000).is_empty(), "{}", world.tail());
+        assert_eq!(evicted_after(&mut world, &hypervisors[..1], 15_000), [slot], "{}", world.tail());
+    }
+}

@@ -108,6 +108,9 @@ pub(super) fn start_cluster(
     });
     let (joined, left) = start_threads(&mount, disk_rx, notice_rx)?;
     host.post(RouterInput::Cluster(cluster::Input::TimeOfDay(crate::state::activity::unix_ms())));
+    if mount.options.read_only {
+        host.post(RouterInput::Cluster(cluster::Input::ReadOnly));
+    }
     Ok((mount, joined, left))
 }
 
