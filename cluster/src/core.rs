@@ -519,6 +519,7 @@ impl Core {
             Input::WatchdogRuns => self.fence_flags |= FENCED_BY_WATCHDOG,
             Input::EvictWhenCutOff => self.beat_flags |= EVICT_WHEN_CUT_OFF,
             Input::ReadOnly => self.is_read_only = true,
+            Input::Addresses(addresses) => self.cfg.addresses = addresses,
             Input::Doubts(doubts) => self.doubts = doubts,
             Input::LeaveRequested => {
                 self.leave_requested = true;

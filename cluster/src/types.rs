@@ -444,6 +444,8 @@ pub enum Input {
     EvictWhenCutOff,
     /// This mount is read-only, so it cannot take over the VMs of another host.
     ReadOnly,
+    /// Replaces [`Config::addresses`] from the next heartbeat on.
+    Addresses(Vec<String>),
     /// The LUN may be a copy. Send it before [`Input::Start`].
     Doubts(Doubts),
     /// Whether this host is about to replace its daemon. The other hosts then wait longer for its heartbeats.

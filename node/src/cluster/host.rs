@@ -385,6 +385,10 @@ impl Events for Host {
         self.inspect(|core, _, _| core.last_written_heartbeat_ms())
     }
 
+    fn own_addresses_changed(&self, addresses: Vec<String>) {
+        self.post(RouterInput::Cluster(cluster::Input::Addresses(addresses)));
+    }
+
     fn events_ready(&self) {
         if self.inbox.lock().len() > MAX_INBOX {
             // wait for the thread that processes the queue: it releases this mutex when the queue is empty

@@ -30,6 +30,8 @@ const IDLE: Duration = Duration::from_millis(100);
 const BURST: usize = 24;
 /// Messages that are not acknowledged within this time are written again.
 const RESEND: Duration = Duration::from_millis(500);
+/// A connection may be missing because this host's addresses have changed.
+const ADDRESS_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// A message begins with these bytes, then its wire version and the incarnations of receiver and sender.
 const MAGIC: [u8; 2] = *b"lm";
 const HEADER_BYTES: usize = 20;
@@ -94,6 +96,7 @@ impl Mail {
     /// Runs until `stop` is set. `pause` sleeps for the given time, or for longer as long as all peers are connected.
     pub fn run(mut self, stop: &AtomicBool, pause: impl Fn(Duration)) {
         let mut has_failed = false;
+        let mut addresses_checked_at = Instant::now();
         while !stop.load(Ordering::Acquire) {
             let silent = self.peers.silent();
             self.readers.retain(|peer, _| silent.contains(peer));
@@ -101,6 +104,10 @@ impl Mail {
             if silent.is_empty() {
                 pause(IDLE);
                 continue;
+            }
+            if addresses_checked_at.elapsed() >= ADDRESS_CHECK_INTERVAL {
+                addresses_checked_at = Instant::now();
+                self.peers.refresh_own_addresses();
             }
             let result = self.round(&silent);
             if let Err(e) = &result {

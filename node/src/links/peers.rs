@@ -20,8 +20,8 @@ use luna_format::{Incarnation, Slot};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 use tokio::task::yield_now;
@@ -49,6 +49,8 @@ pub trait Events: Send + Sync {
     fn last_written_heartbeat_ms(&self) -> u64 {
         0
     }
+    /// The other hosts must learn these addresses. Called without a mutex.
+    fn own_addresses_changed(&self, _addresses: Vec<String>) {}
     /// Called after one or more of the other methods, without a mutex: process the events now.
     fn events_ready(&self);
 }
@@ -123,7 +125,7 @@ pub struct Peers {
     stopping: AtomicBool,
     /// Counters since the mount.
     pub counters: Counters,
-    own_addresses: OnceLock<Vec<String>>,
+    own_addresses: Mutex<Vec<String>>,
     /// A copy of the listening socket, which keeps the port open during a restart.
     pub(crate) listener: Mutex<Option<std::net::TcpListener>>,
 }
@@ -143,14 +145,25 @@ impl Peers {
             events,
             stopping: AtomicBool::new(false),
             counters: Counters::default(),
-            own_addresses: OnceLock::new(),
+            own_addresses: Mutex::default(),
             listener: Mutex::default(),
         })
     }
 
     /// Sets the addresses that this host announces. It does not connect to them, although other hosts may announce them too.
     pub(crate) fn set_own_addresses(&self, addresses: Vec<String>) {
-        let _ = self.own_addresses.set(addresses);
+        *self.own_addresses.lock() = addresses;
+    }
+
+    /// Announces this host's addresses again if it has a new one. Merely losing one changes nothing, because it may soon be back.
+    pub(crate) fn refresh_own_addresses(&self) {
+        let Some(Ok(current)) = self.listener.lock().as_ref().map(crate::options::announced) else { return };
+        let is_loopback = |address: &str| address.parse::<std::net::SocketAddr>().is_ok_and(|address| address.ip().is_loopback());
+        if current.iter().any(|address| !is_loopback(address) && !self.own_addresses.lock().contains(address)) {
+            tracing::info!(addresses = ?current, "announcing the new addresses of this host");
+            self.set_own_addresses(current.clone());
+            self.events.own_addresses_changed(current);
+        }
     }
 
     /// The time for the links, in ms.
@@ -384,8 +397,8 @@ impl Peers {
             if let Some(key) = p.key.filter(|_| !p.addrs.is_empty())
                 && (p.link.start_dial(now) || needs_detour && p.link.start_detour(now))
             {
-                let own = self.own_addresses.get();
-                let addrs = p.addrs.iter().filter(|a| own.is_none_or(|own| !own.contains(a))).cloned().collect();
+                let own = self.own_addresses.lock();
+                let addrs = p.addrs.iter().filter(|a| !own.contains(a)).cloned().collect();
                 targets.push(DialTarget { slot: *slot, incarnation: p.incarnation, key, addrs });
             }
         }

@@ -204,3 +204,19 @@ fn hosts_have_only_ipv6() -> Result {
     connected(&c, 2)?;
     c.finish()
 }
+
+#[test]
+fn hosts_announce_their_new_addresses() -> Result {
+    let net = Net::new(3)?;
+    let cluster = hosts_at("renumber", &net, "")?;
+    connected(&cluster, 3)?;
+    net.only_ipv6()?;
+    let knows_addresses = |host| {
+        let status = cluster.status(host).unwrap_or_default();
+        let is_new = |member: &&serde_json::Value| member["slot"] != status["slot"] && member["addr"].to_string().contains("fd77:");
+        status["members"].as_array().is_some_and(|members| members.iter().filter(is_new).count() == 2)
+    };
+    wait_until("the new addresses are known", Duration::from_secs(60), || (0..3).all(knows_addresses))?;
+    connected(&cluster, 3)?;
+    cluster.finish()
+}
