@@ -64,6 +64,7 @@ const fn check(name: &'static str, group: Group, run: fn(&Scene) -> Vec<Finding>
 /// All checks. `docs/reference/doctor.md` describes each; a test compares the names.
 const CHECKS: &[Check] = &[
     check("fuse", Group::Host, host::fuse),
+    check("fuse-timeout", Group::Host, host::fuse_timeout),
     check("host-name", Group::Host, host::name),
     check("clock", Group::Host, host::clock),
     check("run-dir", Group::Host, host::run_dir),

@@ -215,6 +215,16 @@ fn the_paths_of_an_nvme_namespace_are_counted_and_named() {
 }
 
 #[test]
+fn a_timeout_for_fuse_requests_is_a_warning() {
+    for setting in ["proc/sys/fs/fuse/default_request_timeout", "proc/sys/fs/fuse/max_request_timeout"] {
+        for (seconds, expected) in [("0", &[][..]), ("60", &[("fuse-timeout", State::Warn)])] {
+            let (_root, scene) = scene(&[(setting, seconds)], status());
+            assert_eq!(found(&scene), expected, "{setting}");
+        }
+    }
+}
+
+#[test]
 fn missing_devices_lead_to_findings() {
     let (root, mut scene) = scene(&[], status());
     std::fs::remove_file(root.0.join("dev/fuse")).expect("it was there");
