@@ -11,11 +11,10 @@ use super::{DRAIN_TIME, FenceCheck, Listing, Reservation, Witness, reserved_by_o
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::mpsc::channel;
 use std::time::{Duration, Instant};
 
 const MAX_WITNESS_SILENCE: Duration = Duration::from_secs(60);
-use std::sync::mpsc::channel;
-
 /// How often the paths are asked again if they disagree. The keys may have changed between two replies, or not have reached a controller yet.
 const MAX_RESURVEYS: u32 = 3;
 /// How long the periodic check waits for a command on a path that has just replied.

@@ -49,8 +49,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use threads::{spawn, stop_threads};
 
-/// A mount starts again if the map changes or a rival fences it before it has joined.
-const MAX_JOIN_ATTEMPTS: u32 = 100;
+/// How often the LUNs of the volume may change while this host joins.
+const MAP_CHANGES: u32 = 100;
 /// Time for the paths of a SAN to fail over. The usual time-outs of the kernel are up to one minute.
 const FAILOVER: Duration = Duration::from_secs(75);
 
@@ -69,14 +69,13 @@ pub fn mount(mut options: MountOptions) -> Result<MountedHost, NodeError> {
         // The LUN is opened several times from here on. udev may let a symbolic link lead to a copy of it meanwhile.
         *path = path.canonicalize().map_err(NodeError::system("cannot find the LUN"))?;
     }
-    for _ in 1..MAX_JOIN_ATTEMPTS {
+    for _ in 0..MAP_CHANGES {
         match mount_once(options.clone()) {
-            // With a new key, this host waits for the rival that has fenced it, and is then admitted.
-            Err(NodeError::Join(cluster::Refusal::MapChanged) | NodeError::FencedWhileJoining(_)) => {}
+            Err(NodeError::Join(cluster::Refusal::MapChanged)) => {}
             result => return result,
         }
     }
-    mount_once(options)
+    Err(NodeError::Join(cluster::Refusal::MapChanged))
 }
 
 fn mount_once(mut options: MountOptions) -> Result<MountedHost, NodeError> {
