@@ -105,7 +105,7 @@ impl Selector<'_> {
     }
 
     fn resolve_volume(&self, name: &Path, known: &BTreeSet<String>) -> Result<String> {
-        let prefix = if name.is_absolute() || name.is_dir() {
+        let prefix = if name.to_string_lossy().contains('/') {
             identify(&JobStore::holding(&std::path::absolute(name)?)?.0)?
         } else {
             name.to_string_lossy().replace('-', "").to_ascii_lowercase()
@@ -113,7 +113,7 @@ impl Selector<'_> {
         let shown = escaped(name);
         ensure!(
             prefix.len() >= MIN_UUID_PREFIX_CHARS,
-            "'{shown}' does not identify a volume; specify its mount point, or at least {MIN_UUID_PREFIX_CHARS} characters of its UUID"
+            "'{shown}' does not identify a volume; specify the path of its mount point, or at least {MIN_UUID_PREFIX_CHARS} characters of its UUID"
         );
         let mut matching = known.iter().filter(|volume| volume.starts_with(&prefix));
         let Some(volume) = matching.next() else {
@@ -130,10 +130,10 @@ impl Selector<'_> {
         let source = store.relative(&path);
         let is_below = |set: &BackupSet| Path::new(&set.source).starts_with(&source);
         if self.volume.is_some() {
-            let contradicts = || identify(&store).is_ok_and(|own| !volumes_of(sets).contains(&own));
+            let agrees = || identify(&store).is_ok_and(|own| volumes_of(sets).contains(&own));
             ensure!(
-                purpose != Purpose::Prune || !contradicts(),
-                "{} is not on the volume that --volume names; omit --volume, or specify the VM as {} shows it",
+                purpose != Purpose::Prune || agrees(),
+                "{} is not on the volume that --volume names, or its mount has failed; specify the VM as {} shows it",
                 escaped(vm),
                 self.list_command()
             );
@@ -143,7 +143,7 @@ impl Selector<'_> {
         let may_use_others = matches!(purpose, Purpose::List | Purpose::Restore);
         let volume = match identify(&store) {
             Ok(volume) => volume,
-            Err(error) if !may_use_others => bail!("{}; specify its UUID with --volume", one_line(&error)),
+            Err(error) if !may_use_others => bail!("{}; specify its UUID with --volume, and the VM as a relative path", one_line(&error)),
             // Backups are needed most when the mount has failed.
             Err(error) => {
                 progress::warn(format!("{}; using the backups of all volumes", one_line(&error)));
