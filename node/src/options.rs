@@ -154,6 +154,11 @@ pub fn listen(at: Option<SocketAddr>) -> std::io::Result<TcpListener> {
 /// has no other address. Those of interfaces without a connection come last: it may be a switch that starts later, or a bridge of libvirt or
 /// Docker without guests.
 pub fn announced(listener: &TcpListener) -> std::io::Result<Vec<String>> {
+    Ok(own_addresses(listener)?.into_iter().take(4).collect())
+}
+
+/// Like [`announced`], but without a limit.
+pub(crate) fn own_addresses(listener: &TcpListener) -> std::io::Result<Vec<String>> {
     let bound = listener.local_addr()?;
     if !bound.ip().is_unspecified() {
         return Ok(vec![bound.to_string()]);
@@ -167,7 +172,6 @@ pub fn announced(listener: &TcpListener) -> std::io::Result<Vec<String>> {
         all.extend(ip.filter(|ip| usable(ip) && (ip.is_ipv4() || bound.is_ipv6())).map(|ip| (is_down, ip)));
     }
     all.sort_by_key(|(is_down, ip)| (*is_down, !ip.is_ipv4()));
-    all.truncate(4);
     if all.is_empty() {
         all.push((false, IpAddr::from([127, 0, 0, 1])));
     }

@@ -22,7 +22,7 @@ use tokio::task::yield_now;
 pub fn start(peers: &Arc<Peers>, listener: TcpListener) -> io::Result<()> {
     let runtime = Builder::new_current_thread().enable_io().enable_time().build()?;
     conn::limit_segments(&listener)?;
-    peers.set_own_addresses(options::announced(&listener)?);
+    peers.set_own_addresses(options::own_addresses(&listener)?);
     listener.set_nonblocking(true)?;
     *peers.listener.lock() = Some(listener.try_clone()?);
     let listener = {

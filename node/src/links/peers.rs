@@ -14,6 +14,7 @@ use crate::links::link::{Arrival, Link, LinkFrame};
 use crate::links::noise::{Keys, LinkKey};
 use crate::links::refusal::{Reason, Refusals, Refused};
 use crate::links::wire::{Frame, FrameRef, Hello, MAX_FRAME, MAX_PAYLOAD};
+use crate::options;
 use luna_cluster::LinkState;
 use luna_control::counters::LinkLine;
 use luna_format::{Incarnation, Slot};
@@ -150,19 +151,20 @@ impl Peers {
         })
     }
 
-    /// Sets the addresses that this host announces. It does not connect to them, although other hosts may announce them too.
+    /// Sets all addresses of this host. It does not connect to them, although other hosts may announce them too.
     pub(crate) fn set_own_addresses(&self, addresses: Vec<String>) {
         *self.own_addresses.lock() = addresses;
     }
 
     /// Announces this host's addresses again if it has a new one. Merely losing one changes nothing, because it may soon be back.
     pub(crate) fn refresh_own_addresses(&self) {
-        let Some(Ok(current)) = self.listener.lock().as_ref().map(crate::options::announced) else { return };
+        let read = |listener: &std::net::TcpListener| options::own_addresses(listener).ok().zip(options::announced(listener).ok());
+        let Some((current, announced)) = self.listener.lock().as_ref().and_then(read) else { return };
         let is_loopback = |address: &str| address.parse::<std::net::SocketAddr>().is_ok_and(|address| address.ip().is_loopback());
         if current.iter().any(|address| !is_loopback(address) && !self.own_addresses.lock().contains(address)) {
-            tracing::info!(addresses = ?current, "announcing the new addresses of this host");
-            self.set_own_addresses(current.clone());
-            self.events.own_addresses_changed(current);
+            tracing::info!(addresses = ?announced, "announcing the new addresses of this host");
+            self.set_own_addresses(current);
+            self.events.own_addresses_changed(announced);
         }
     }
 
