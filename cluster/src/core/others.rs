@@ -80,8 +80,11 @@ impl Core {
             if is_silent && self.reported_silent & bit == 0 {
                 let name = self.name_of(s, i);
                 let seconds = t.away_ms.max(t.lease_ms) / 1000;
-                let condition =
-                    if self.requests_eviction(s, i) { "because it has on_evict set" } else { "if another host needs its locks" };
+                let condition = if self.requests_eviction(s, i) {
+                    "because it has on_evict set, and if a writable host keeps the LUN"
+                } else {
+                    "if another host needs its locks"
+                };
                 let text = format!(
                     "host {name} (slot {s}) writes no heartbeats; {condition}, it is evicted after {seconds} s, \
                      or sooner if its network is also down"
