@@ -71,6 +71,11 @@ fn only_a_host_that_could_take_over_the_vms_evicts() {
         let mut world = cluster(3, 3);
         world.give(read_only, Input::ReadOnly);
         let hypervisors = [(read_only + 1) % 3, (read_only + 2) % 3];
+        // Real hosts connect to all others, but simulated ones only to those to which they send a message.
+        for (host, peer) in (0..3).flat_map(|host| [(host, (host + 1) % 3), (host, (host + 2) % 3)]) {
+            let (slot, _) = world.hosts[peer].joined.unwrap();
+            world.give(host, Input::PeerLink { slot, now: LinkState::Up });
+        }
         let (slot, _) = world.hosts[hypervisors[0]].joined.unwrap();
         assert!(evicted_after(&mut world, &hypervisors, 3 * FAILOVER_MS).is_empty(), "{}", world.tail());
         assert!(evicted_after(&mut world, &hypervisors[..1], FAILOVER_MS - 2000).is_empty(), "{}", world.tail());
