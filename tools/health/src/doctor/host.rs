@@ -14,7 +14,7 @@ pub(super) fn fuse(scene: &Scene) -> Vec<Finding> {
 /// A request may wait for any length of time, during a path outage or for a file lock. The kernel reads these settings at the mount.
 pub(super) fn fuse_timeout(scene: &Scene) -> Vec<Finding> {
     let check_setting = |name: &str| {
-        let seconds = scene.read(&format!("proc/sys/fs/fuse/{name}")).parse::<u32>().ok().filter(|seconds| *seconds > 0)?;
+        let seconds = scene.read(format!("proc/sys/fs/fuse/{name}")).parse::<u32>().ok().filter(|seconds| *seconds > 0)?;
         let why = "if one request waits that long, the kernel aborts the mount, and all its VMs lose their disks";
         let advice = format!("sysctl -w fs.fuse.{name}=0, remove the setting from /etc/sysctl.d, then unmount and mount again");
         Some(finding(State::Warn, HOST, format!("fs.fuse.{name} is {seconds} s"), why, advice))
