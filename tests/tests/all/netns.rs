@@ -141,19 +141,20 @@ fn no_network_at_all() -> Result {
     c.finish()
 }
 
-/// Each release replaces the daemon of host 0, while a host of the other one reads its mailbox.
+/// Each release replaces the daemon of host 0, while hosts of the other one read its mailbox.
 #[test]
 fn a_new_daemon_is_heard_after_a_long_time_without_a_network() -> Result {
     let Some(previous) = crate::upgrade::previous_release() else { return Ok(()) };
     let current = luna_bin();
     for (writer, reader) in [(&previous, &current), (&current, &previous)] {
-        let net = Net::new(2)?;
-        net.cut(0)?;
+        // A reader without a third host would forget all positions whenever its only peer is replaced.
+        let net = Net::new(3)?;
+        (0..3).try_for_each(|host| net.cut(host))?;
         let time_limit = Duration::from_secs(330);
         let setup = Setup { namespaces: net.namespaces.clone(), listen: "10.77.0.{}:7700", time_limit, ..Setup::default() };
         let mut cluster = Cluster::without_volume("mail", setup)?;
         tool(&previous.to_string_lossy(), &["mkfs", &cluster.lun(), "--slots", "4", "--yes"])?;
-        for (host, program) in [writer, reader].into_iter().enumerate() {
+        for (host, program) in [writer, reader, reader].into_iter().enumerate() {
             cluster.add_host()?;
             cluster.mount_by(host, program)?;
         }
