@@ -158,9 +158,13 @@ fn a_new_daemon_is_heard_after_a_long_time_without_a_network() -> Result {
             cluster.add_host()?;
             cluster.mount_by(host, program)?;
         }
-        // An idle daemon needs longer for this many mailbox blocks than its supervisor waits.
+        // An idle daemon needs well over a minute to write as many mailbox blocks as this does.
         (0..700).try_for_each(|round| fs::write(cluster.path(round % 2, "file"), round.to_string()))?;
-        crate::restart::kit::restart_with(&cluster, writer)?.ok("restart")?;
+        std::thread::scope(|scope| {
+            let restart = scope.spawn(|| crate::restart::kit::restart_with(&cluster, writer));
+            wait_until("the new daemon is heard", Duration::from_secs(60), || restart.is_finished())?;
+            restart.join().expect("no panic")?.ok("restart")
+        })?;
         fs::write(cluster.path(1, "file"), "after")?;
         ensure!(fs::read_to_string(cluster.path(0, "file"))? == "after");
         cluster.finish()?;
