@@ -18,10 +18,12 @@ mod decisions;
 mod discover;
 mod election;
 mod failures;
+mod inputs;
 mod latency;
 mod lease;
 mod log;
 mod others;
+mod outages;
 mod own_beats;
 mod own_block;
 mod proposal;
@@ -211,7 +213,6 @@ pub struct Core {
     fence_flags: u32,
     /// The bits of `Beat::flags`.
     beat_flags: u64,
-    is_read_only: bool,
     /// When the heartbeats began to announce a restart.
     restart_announced_ms: Option<Ms>,
     /// This process has replaced another one, and its RESTART is not chosen yet.
@@ -272,8 +273,7 @@ impl Core {
             enter_delayed_since: None,
             names: BTreeMap::new(),
             fence_flags: 0,
-            beat_flags: 0,
-            is_read_only: false,
+            beat_flags: GIVES_GRACE,
             restart_announced_ms: None,
             awaits_restart: false,
             leave_requested: false,
@@ -336,16 +336,6 @@ impl Core {
     /// Index of the newest known record.
     pub fn epoch(&self) -> Epoch {
         self.membership.epoch()
-    }
-
-    /// Whether a member has been silent on the LUN for longer than its lease, but is not evicted yet. If it answers on
-    /// the network, it gets the path failover timeout, and more unless a host waits for its locks or it has asked to be evicted.
-    pub fn has_cut_off_member(&self) -> bool {
-        self.cfg.timing.away_ms > self.cfg.timing.lease_ms
-            && self
-                .membership
-                .in_state(&self.cfg.layout, SLOT_MEMBER)
-                .any(|host @ (slot, _)| Some(host) != self.me && self.monitor.is_silent(slot, &self.cfg.timing))
     }
 
     /// Whether this host keeps its Paxos register: it is a member and does not leave. The lease may have expired.
@@ -464,116 +454,6 @@ impl Core {
         }
     }
 
-    /// After the end, only two inputs matter: completions of earlier I/O, and `Drained`, which sends the last
-    /// heartbeat.
-    fn handle_input_after_end(&mut self, input: Input, out: &mut Vec<Output>) {
-        if let Input::ReadDone { token, .. } | Input::WriteDone { token, .. } | Input::WriteWithheld { token } = input {
-            self.requests.finish(token);
-        } else if let (Input::Drained, Some((slot, incarnation))) = (input, self.me)
-            && self.is_quiet()
-            && !self.suppresses_last_beat
-            && self.membership.slot(slot).incarnation == incarnation
-            && self.membership.slot(slot).state == SLOT_EVICTED
-        {
-            self.write_beat(slot, BEAT_WITHDRAWN, false, Op::FreeBeat, out);
-        }
-    }
-
-    /// Processes one input.
-    fn handle_input(&mut self, input: Input, out: &mut Vec<Output>) {
-        match input {
-            Input::Start if self.phase == Phase::Idle => {
-                self.phase = Phase::Joining(None);
-                self.scan_log(out);
-                self.read_beats(out);
-            }
-            Input::Resume if self.phase == Phase::Idle => self.resume(out),
-            Input::AnnounceRestart(is_restarting) => self.announce_restart(is_restarting),
-            Input::Start | Input::Resume | Input::Tick | Input::Drained => {}
-            Input::ReadDone { token, result } => self.read_done(token, result, out),
-            Input::WriteDone { token, result } => self.write_done(token, result, out),
-            Input::WriteWithheld { token } => self.register_write_withheld(token, out),
-            Input::Message { from, msg } => self.message(from, msg, out),
-            Input::PeerLink { slot, now } if slot < self.cfg.layout.slots => {
-                self.monitor.update_link(slot, now, self.now);
-                if matches!(now, LinkState::Reset | LinkState::Refused | LinkState::Mute) && self.has_suspect() {
-                    self.read_beats_soon(self.cfg.timing.beat_ms / 8);
-                }
-            }
-            Input::PeerLink { .. } => {}
-            Input::Nudge => self.next_log_read = self.now,
-            Input::Withdraw { reason } => self.stop_core(reason, out),
-            Input::UnknownHost => {
-                self.next_log_read = self.now;
-                self.next_beats_read = self.now;
-            }
-            Input::FenceDone { slot, incarnation, result } => self.fence_done(slot, incarnation, result, out),
-            Input::ReplayDone { slot, incarnation, result } => self.replay_done(slot, incarnation, result, out),
-            Input::SwitchOff { slot, incarnation } => self.request_power_off((slot, incarnation)),
-            Input::NamedAtTarget => {
-                // The next heartbeat announces it. That heartbeat itself already carries the incarnation.
-                self.fence_flags |= FENCED_AT_TARGET;
-                self.next_beat = self.now;
-                self.monitor.enable_storage_fencing();
-            }
-            Input::WatchdogRuns => self.fence_flags |= FENCED_BY_WATCHDOG,
-            Input::EvictWhenCutOff => self.beat_flags |= EVICT_WHEN_CUT_OFF,
-            Input::ReadOnly => self.is_read_only = true,
-            Input::Addresses(addresses) => self.cfg.addresses = addresses,
-            Input::Doubts(doubts) => self.doubts = doubts,
-            Input::LeaveRequested => {
-                self.leave_requested = true;
-                if matches!(self.phase, Phase::Joining(_) | Phase::Claiming(_) | Phase::Claimed(..)) {
-                    self.phase = Phase::Ended;
-                    out.push(Output::Left);
-                }
-            }
-            Input::Waits => self.monitor.note_lock_wait(self.now),
-            Input::Set { key, value } => self.wanted_setting = Some((key, value)),
-            Input::Event(event) => self.add_event(event),
-            Input::TimeOfDay(ms) => self.day_offset_ms = ms.saturating_sub(self.now),
-            Input::KnownSize(known_size) => {
-                if (known_size.map, known_size.luns) != (self.known_size.map, self.known_size.luns) {
-                    // The host that changes the map waits for this.
-                    self.next_beat = self.now;
-                }
-                self.known_size = known_size;
-            }
-            Input::SetMap { version, copied_at, digest, moves_front } => {
-                self.changes_map = version > 0;
-                let method = u16::from(moves_front);
-                self.wanted_map = Some(Decision { nonce: version, host_id: digest, method, ..Decision::new(DECIDE_MAP, 0, copied_at, 0) });
-            }
-            Input::JournalClean => self.journal_clean = self.leave_requested,
-        }
-    }
-
-    fn message(&mut self, from: Option<(Slot, Incarnation)>, msg: Msg, out: &mut Vec<Output>) {
-        match msg {
-            Msg::Nudge { index, record } if index > self.membership.epoch() => {
-                if from.is_some() {
-                    self.receive_record(index, &record, out);
-                }
-                self.next_log_read = self.now;
-                self.poll(out);
-            }
-            Msg::Nudge { .. } => {}
-            // Any host that can read the LUN can send this message. It costs one read now and then; only the heartbeat
-            // counts.
-            Msg::JoinRequest if self.is_acting() => self.read_beats_soon(self.cfg.timing.beat_ms / 4),
-            Msg::JoinRequest => {}
-            Msg::Raft { view, bytes } => {
-                let Some(from) = from.filter(|(s, _)| *s < self.cfg.layout.slots) else { return };
-                if self.election.receive(view, from, bytes, &self.membership) {
-                    self.next_log_read = self.now;
-                }
-            }
-            Msg::Digest { news, silent } => self.receive_digest(from, news, &silent),
-            Msg::AskHeartbeat { slot } => self.send_heartbeat(from, slot, out),
-            Msg::Heartbeat { slot, block } => self.receive_heartbeat(from, slot, &block, out),
-        }
-    }
-
     /// Sends a message to all other members.
     fn send_to_members(&self, msg: &Msg, out: &mut Vec<Output>) {
         let others = self.membership.in_state(&self.cfg.layout, SLOT_MEMBER).filter(|x| Some(*x) != self.me);
@@ -583,6 +463,7 @@ impl Core {
     /// Does what follows from the current phase and time.
     fn run_phase(&mut self, out: &mut Vec<Output>) {
         self.arbitrate_power_off();
+        self.note_own_mount();
         match self.phase {
             Phase::Idle | Phase::Ended => return,
             Phase::Joining(_) if self.awaits_restart => self.require_predecessor(out),

@@ -1,13 +1,14 @@
-//! Monitors the heartbeats of other hosts: which hosts are alive, which are suspect, and which have been silent long
-//! enough.
+//! Monitors the heartbeats of other hosts: what they announce, and for how long they have been silent. `suspicion` draws the conclusions.
 //!
 //! Invariants:
 //! - Silence counts only up to the last *successful* read of the heartbeats. So a host that cannot read the LUN
 //!   suspects no other host.
 //! - Silence starts when a change was seen, which is never before it was written. So it is never overestimated.
 
-use crate::links::{LinkFailure, Links};
-use crate::types::{ClusterLayout, LinkState, Ms, Timing};
+mod suspicion;
+
+use crate::links::Links;
+use crate::types::{ClusterLayout, LinkState, Ms, Timing, Waiter};
 use luna_format::cluster::{BEAT_JOINING, BEAT_LEAVING, BEAT_MEMBER, Beat, FENCED_AT_TARGET, FENCED_BY_WATCHDOG, RESTARTING, read_beat};
 use luna_format::{Block, Incarnation, Slot, block};
 use std::collections::BTreeMap;
@@ -83,8 +84,12 @@ pub(crate) struct HeartbeatMonitor {
     with_watchdog: BTreeMap<Slot, Announcer>,
     /// Per slot, the last process that asked to join there or claimed it.
     join_requests: BTreeMap<Slot, JoinRequest>,
-    /// When this host last reported that it waits for a lock.
-    waits_ms: Option<Ms>,
+    /// This mount could not take over the VMs of another host.
+    pub(crate) is_read_only: bool,
+    waits: BTreeMap<Waiter, suspicion::Wait>,
+    /// When the last read completed.
+    read_done_ms: Ms,
+    own_outage_end_ms: Option<Ms>,
     /// Lease, margin and period from the last heartbeat of each slot's owner. A later claim on the slot does not change
     /// them.
     announced: BTreeMap<Slot, AnnouncedTiming>,
@@ -94,12 +99,10 @@ pub(crate) struct HeartbeatMonitor {
     digest_ms: Ms,
 }
 
-/// How long a report that this host waits for a lock stays valid.
-const LOCK_WAIT_REPORT_MS: Ms = 5000;
 /// Longest plausible lease. Longer values in a heartbeat are ignored.
 const MAX_LEASE_MS: Ms = 600_000;
-/// A heartbeat counts as missing only after this multiple of the highest recent latency.
-const SLOW_FACTOR: Ms = 4;
+/// A host that has learned nothing about the heartbeats for this many periods has had an outage itself.
+const OUTAGE_BEATS: Ms = 15;
 
 impl HeartbeatMonitor {
     /// Processes heartbeat blocks that were read. `issued` is when the read was submitted, `now` when it completed.
@@ -117,6 +120,10 @@ impl HeartbeatMonitor {
         if unobserved > 0 {
             self.links.forget_mute();
         }
+        if self.read_done_ms > 0 && now > self.read_done_ms.max(self.digest_ms) + OUTAGE_BEATS * period_ms {
+            self.own_outage_end_ms = Some(now);
+        }
+        self.read_done_ms = now;
         let previous_read_ms = self.read_ms;
         self.read_ms = previous_read_ms.max(issued);
         for (s, b) in (0..layout.slots).zip(blocks) {
@@ -183,6 +190,8 @@ impl HeartbeatMonitor {
     /// The time limits for the host in slot `s`: the longer ones of `t` and of those in its heartbeat. While a setting
     /// changes, some hosts use the old value and some the new one.
     pub(crate) fn bounds(&self, s: Slot, t: &Timing) -> Timing {
+        let away_ms = if self.has_storage_fencing(s) || self.is_restarting(s) { t.away_ms.max(t.fenced_away_ms) } else { t.away_ms };
+        let t = &Timing { away_ms, ..*t };
         let Some(peer) = self.announced.get(&s).copied().filter(|a| a.lease_ms <= MAX_LEASE_MS && a.margin_ms < a.lease_ms) else {
             return *t;
         };
@@ -263,6 +272,13 @@ impl HeartbeatMonitor {
         self.links.update(s, state, now);
     }
 
+    /// A reset that ends an outage shows only that the peer had given up the connection.
+    pub(crate) fn excuse_late_reset(&mut self, s: Slot, now: Ms, period_ms: Ms) {
+        if self.last_alive_ms(s).is_some_and(|at| now > at + max_read_gap_ms(period_ms) + period_ms) {
+            self.links.excuse_reset(s);
+        }
+    }
+
     /// Discards the state of all connections.
     pub(crate) fn forget_links(&mut self) {
         self.links = Links::default();
@@ -299,114 +315,6 @@ impl HeartbeatMonitor {
         self.links.up()
     }
 
-    /// The reason to evict the member in slot `s`; `None` if there is none.
-    pub(crate) fn suspicion(&self, s: Slot, t: &Timing) -> Option<&'static str> {
-        let t = self.bounds(s, t);
-        let silent = self.owner_silent_ms(s);
-        if self.is_cut_off(s, &t) {
-            return self.is_blocking(s, &t).then_some("it cannot reach the LUN, and others wait for its locks");
-        }
-        if silent >= t.lease_ms {
-            return Some("no heartbeat for longer than the lease");
-        }
-        // Heartbeats are one period apart, and are read more often than that while a host is suspect.
-        let (time, why) = match self.links.failure(s)? {
-            LinkFailure::Mute if !self.has_storage_fencing(s) || self.is_reached_by_others(s, &t) => return None,
-            LinkFailure::Mute => (t.lease_ms / 4, "no heartbeat, and its machine does not answer"),
-            // The port stays open during a restart, and closes if that fails. But a firewall may refuse connections all the time.
-            LinkFailure::Reset if self.is_restarting(s) => return None,
-            LinkFailure::Refused if self.is_restarting(s) => (t.lease_ms / 4, "its restart has failed"),
-            LinkFailure::Refused if self.has_storage_fencing(s) => (t.beat_ms + t.beat_ms / 4, "connection refused and heartbeats missing"),
-            LinkFailure::Refused => (2 * t.beat_ms, "connection refused and heartbeats missing"),
-            LinkFailure::Reset => (2 * t.beat_ms + t.beat_ms / 2, "connection reset and heartbeats missing"),
-        };
-        (silent >= time.max(self.latency_allowance_ms(s, &t))).then_some(why)
-    }
-
-    /// Whether the last heartbeat in this slot has announced a restart.
-    pub(crate) fn is_restarting(&self, s: Slot) -> bool {
-        self.beat(s).is_some_and(|b| b.flags & RESTARTING != 0)
-    }
-
-    /// For how long the heartbeat of slot `s` may be missing only because the LUN is slow.
-    fn latency_allowance_ms(&self, s: Slot, t: &Timing) -> Ms {
-        let theirs = self.beat(s).map_or(0, |b| Ms::from(b.slow_ms));
-        (t.lease_ms / 24).max(SLOW_FACTOR * self.max_latency_ms.max(theirs))
-    }
-
-    /// Whether the host in slot `s` may be evicted sooner: storage-enforced fencing applies to it, and it announces its heartbeat latency,
-    /// which earlier releases do not.
-    fn has_storage_fencing(&self, s: Slot) -> bool {
-        self.can_fence && self.beat(s).is_some_and(|b| b.target_fence & FENCED_AT_TARGET > 0 && b.slow_ms > 0)
-    }
-
-    /// Whether the host in slot `s` answers another live member, according to the heartbeat of that member. One that was silent for a lease
-    /// may have failed together with `s`.
-    fn is_reached_by_others(&self, s: Slot, t: &Timing) -> bool {
-        let reaches_slot = |(m, x): (&Slot, &SlotHeartbeat)| {
-            let is_alive = *m != s
-                && x.has_changed
-                && self.owner_silent_ms(*m) < (t.lease_ms / 4).max(self.latency_allowance_ms(*m, t)).min(t.lease_ms);
-            is_alive && x.beat.is_some_and(|b| matches!(b.state, BEAT_MEMBER | BEAT_LEAVING) && b.connectivity >> s & 1 == 1)
-        };
-        self.slots.iter().any(reaches_slot)
-    }
-
-    /// Whether a member is alive, but has not reached the LUN for longer than its lease. SAN paths often recover, so it
-    /// is not evicted while no host waits for its locks, unless it has asked for that. Only if the settings allow more time than the lease.
-    pub(crate) fn is_cut_off(&self, s: Slot, t: &Timing) -> bool {
-        let t = self.bounds(s, t);
-        t.away_ms > t.lease_ms && self.owner_silent_ms(s) >= t.lease_ms && self.is_connected(s, &t)
-    }
-
-    /// Whether the member has answered this host within the lease, or answers another one. A connection without any data is closed after a
-    /// third of the lease.
-    fn is_connected(&self, s: Slot, t: &Timing) -> bool {
-        let is_recent = self.links.ended_ms(s).is_some_and(|at| self.read_ms < at + t.lease_ms * 2 / 3);
-        self.links.is_up(s) || is_recent || self.is_reached_by_others(s, t)
-    }
-
-    /// Whether a host that wants to join must give this member more time: it runs, but does not reach the LUN.
-    pub(crate) fn may_return(&self, s: Slot, t: &Timing) -> bool {
-        let t = self.bounds(s, t);
-        self.owner_silent_ms(s) < t.away_ms && self.is_connected(s, &t)
-    }
-
-    /// Whether the member's path failover timeout has expired while this host waits for a lock that it may hold. A member that answers no
-    /// host is not known to be alive, and gets only the lease.
-    pub(crate) fn is_blocking(&self, s: Slot, t: &Timing) -> bool {
-        let t = self.bounds(s, t);
-        let time = || if self.is_connected(s, &t) { t.away_ms } else { t.lease_ms };
-        self.is_waiting_for_lock(self.read_ms) && t.away_ms > t.lease_ms && self.owner_silent_ms(s) >= time()
-    }
-
-    /// Whether this host has waited several seconds for a lock.
-    pub(crate) fn is_waiting_for_lock(&self, now: Ms) -> bool {
-        self.waits_ms.is_some_and(|at| now <= at + LOCK_WAIT_REPORT_MS)
-    }
-
-    /// This host has waited several seconds for a lock.
-    pub(crate) fn note_lock_wait(&mut self, now: Ms) {
-        self.waits_ms = Some(now);
-    }
-
-    /// Whether the host should have been evicted long ago. Then the coordinator may itself have lost the LUN, and any
-    /// member may act.
-    pub(crate) fn is_overdue(&self, s: Slot, t: &Timing) -> bool {
-        self.suspicion(s, t).is_some() && self.owner_silent_ms(s) >= 2 * self.bounds(s, t).lease_ms
-    }
-
-    /// Whether the member cannot work for the cluster at the moment: it should be evicted, or it does not reach the
-    /// LUN.
-    pub(crate) fn is_silent(&self, s: Slot, t: &Timing) -> bool {
-        self.owner_silent_ms(s) >= self.bounds(s, t).lease_ms || self.suspicion(s, t).is_some()
-    }
-
-    /// Whether one of these hosts may have failed, according to its connection. Then the heartbeats are read more often.
-    pub(crate) fn has_link_failure(&self, of: impl Fn(Slot) -> bool) -> bool {
-        self.links.failures().any(|(s, failure)| of(s) && (failure != LinkFailure::Mute || self.has_storage_fencing(s)))
-    }
-
     /// Whether the process with this nonce has written a heartbeat as a member. Then it will never use a claim again.
     pub(crate) fn has_joined(&self, nonce: u64) -> bool {
         let member = |b: &Beat| b.nonce == nonce && matches!(b.state, BEAT_MEMBER | BEAT_LEAVING);
@@ -417,7 +325,7 @@ impl HeartbeatMonitor {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use luna_format::cluster::seal_beat;
+    use luna_format::cluster::{QUICK_EVICT, seal_beat};
     use zerocopy::FromZeros;
 
     #[test]
@@ -453,11 +361,11 @@ mod tests {
         w.update_link(3, LinkState::Up, 0);
         w.read_ms = 10 * t.away_ms;
         assert_eq!(w.suspicion(3, &t), None, "no host waits for its locks");
-        w.note_lock_wait(t.away_ms - 1);
+        w.note_wait(Waiter::Background, t.away_ms - 1);
         w.read_ms = t.away_ms - 1;
         assert_eq!(w.suspicion(3, &t), None);
         w.read_ms = t.away_ms;
-        assert!(w.suspicion(3, &t).is_some() && w.is_blocking(3, &t));
+        assert!(w.suspicion(3, &t).is_some() && w.is_overdue(3, &t));
         w.read_ms = t.lease_ms;
         assert!(w.suspicion(3, &t).is_none() && w.is_silent(3, &t), "other hosts do its work meanwhile");
         w.update_link(3, LinkState::GivenUp, t.lease_ms);
@@ -499,7 +407,7 @@ mod tests {
 
     /// The silence after which the unresponsive host in slot 3 is suspected. `peer_links` is the connectivity bitmap of the other members.
     fn noticed_after(has_storage_fencing: bool, peer_links: u64, slow_ms: u32) -> Ms {
-        let t = Timing::default();
+        let t = Timing { fenced_away_ms: 0, ..Timing::default() };
         let layout = ClusterLayout { volume: [7; 16], slots: 4, beat_start: 8, px_start: 0, log_start: 0, log_blocks: 0 };
         let mut w = HeartbeatMonitor::default();
         if has_storage_fencing {
@@ -511,8 +419,15 @@ mod tests {
             let beat = |s: Slot| {
                 // slot 3 is silent after its second heartbeat
                 let (counter, connectivity) = if s == 3 { ((*n).min(1), 0) } else { (*n, peer_links) };
-                let beat =
-                    Beat { counter, connectivity, slow_ms, state: BEAT_MEMBER, target_fence: FENCED_AT_TARGET, ..Beat::new_zeroed() };
+                let beat = Beat {
+                    counter,
+                    connectivity,
+                    slow_ms,
+                    flags: QUICK_EVICT,
+                    state: BEAT_MEMBER,
+                    target_fence: FENCED_AT_TARGET,
+                    ..Beat::new_zeroed()
+                };
                 seal_beat(&beat, layout.volume, layout.beat(s), s)
             };
             let now = 1000 + n * 100;
@@ -524,7 +439,7 @@ mod tests {
 
     /// Its heartbeats end, and no machine gets a reply from it. A host that is only busy still replies, because its kernel does.
     #[test]
-    fn a_machine_without_power_is_noticed_before_its_lease_ends() {
+    fn with_quick_evict_a_host_without_power_is_noticed_before_its_lease_ends() {
         let lease = Timing::default().lease_ms;
         assert_eq!(noticed_after(true, 0, 1), 3000);
         assert_eq!(noticed_after(true, 0, 0), lease, "an earlier version does not say how slow its heartbeats are");

@@ -66,6 +66,6 @@ mod types;
 pub use crate::core::Core;
 pub use membership::{newest_record, owns_slot};
 pub use types::{
-    ClusterLayout, Config, Doubts, Event, FailedHost, FenceMethod, Input, KnownSize, LeaseState, LinkState, Member, Ms, Msg, Output,
-    Refusal, Spared, SwitchOff, Takeover, TakeoverStep, Timing, Token, View, WATCHDOG_MS, WireVersions,
+    ClusterLayout, Config, Doubts, Event, FailedHost, FenceMethod, Input, KnownSize, LeaseState, LinkState, Member, Ms, Msg, OutageLimits,
+    Output, Refusal, Spared, SwitchOff, Takeover, TakeoverStep, Timing, Token, View, WATCHDOG_MS, Waiter, WireVersions,
 };

@@ -12,6 +12,8 @@ use std::collections::BTreeMap;
 pub(crate) enum LinkFailure {
     /// The peer has closed or reset the connection.
     Reset,
+    /// It has done so after an interruption, during which a live peer gives up the connection too.
+    LateReset,
     /// It also refuses new connections.
     Refused,
     /// The peer's kernel acknowledges nothing.
@@ -27,6 +29,13 @@ struct Suspicion {
     beats: u8,
 }
 
+impl Suspicion {
+    /// One heartbeat may have been in flight when the process exited.
+    fn is_refuted(&self) -> bool {
+        self.beats >= 2
+    }
+}
+
 /// The connections to all slots.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Links {
@@ -35,21 +44,26 @@ pub(crate) struct Links {
     /// When the connection to a slot ended. A short interruption has no effect.
     down: BTreeMap<Slot, Ms>,
     suspicions: BTreeMap<Slot, Suspicion>,
+    /// The first refusal since the last connection. It is kept after heartbeats have shown that it comes from a firewall.
+    refusals: BTreeMap<Slot, Suspicion>,
 }
 
 impl Links {
     /// The connection to slot `s` has changed.
     pub(crate) fn update(&mut self, s: Slot, state: LinkState, now: Ms) {
         if state == LinkState::Up {
-            self.suspicions.remove(&s);
-            self.down.remove(&s);
+            self.forget(s);
             self.up |= 1 << s;
             return;
         }
+        if state == LinkState::Refused {
+            self.refusals.entry(s).or_insert(Suspicion { failure: LinkFailure::Refused, at_ms: now, beats: 0 });
+        }
         let failure = match (state, self.failure(s)) {
-            (LinkState::Reset, None | Some(LinkFailure::Mute)) => Some(LinkFailure::Reset),
+            (LinkState::Reset, None) if self.is_up(s) || !self.down.contains_key(&s) => Some(LinkFailure::Reset),
+            (LinkState::Reset, None | Some(LinkFailure::Mute)) => Some(LinkFailure::LateReset),
             // Without an earlier reset it means little: a firewall may always have refused the connection.
-            (LinkState::Refused, Some(LinkFailure::Reset)) => Some(LinkFailure::Refused),
+            (LinkState::Refused, Some(LinkFailure::Reset | LinkFailure::LateReset)) => Some(LinkFailure::Refused),
             (LinkState::Mute, None) => Some(LinkFailure::Mute),
             _ => None,
         };
@@ -67,6 +81,14 @@ impl Links {
         self.up &= !(1 << s);
         self.down.remove(&s);
         self.suspicions.remove(&s);
+        self.refusals.remove(&s);
+    }
+
+    /// Turns a reset into a [`LinkFailure::LateReset`].
+    pub(crate) fn excuse_reset(&mut self, s: Slot) {
+        if let Some(suspicion) = self.suspicions.get_mut(&s).filter(|suspicion| suspicion.failure == LinkFailure::Reset) {
+            suspicion.failure = LinkFailure::LateReset;
+        }
     }
 
     /// This host could not observe the others for a while. What made its own requests fail may also have cut its connections.
@@ -76,12 +98,22 @@ impl Links {
 
     /// The owner of the slot has written a heartbeat. `previous_read_ms` is when the preceding read was issued.
     pub(crate) fn heartbeat_seen(&mut self, s: Slot, previous_read_ms: Ms, period_ms: Ms) {
-        let Some(n) = self.suspicions.get_mut(&s).filter(|n| previous_read_ms >= n.at_ms + period_ms) else { return };
-        n.beats += 1;
-        // One heartbeat may have been in flight when the process exited.
-        if n.beats == 2 {
+        for suspicion in [&mut self.suspicions, &mut self.refusals].into_iter().filter_map(|all| all.get_mut(&s)) {
+            suspicion.beats = suspicion.beats.saturating_add(u8::from(previous_read_ms >= suspicion.at_ms + period_ms));
+        }
+        if self.suspicions.get(&s).is_some_and(Suspicion::is_refuted) {
             self.suspicions.remove(&s);
         }
+    }
+
+    /// Whether the host's kernel answers, but nothing listens on the daemon's port, as after a reboot.
+    pub(crate) fn is_refusing(&self, s: Slot) -> bool {
+        self.refusals.get(&s).is_some_and(|refusal| !refusal.is_refuted())
+    }
+
+    /// When the current failure of the connection was reported.
+    pub(crate) fn failed_ms(&self, s: Slot) -> Option<Ms> {
+        self.suspicions.get(&s).map(|suspicion| suspicion.at_ms)
     }
 
     /// Whether the host answers on a connection.

@@ -21,6 +21,8 @@ pub struct Timing {
     /// How long a host may write no heartbeat while its TCP connection is up, so that its SAN paths can fail over. At
     /// least L. Safety does not depend on it.
     pub away_ms: Ms,
+    /// Replaces `away_ms` for a host that the storage can fence. It also applies without a connection, unless an application waits.
+    pub fenced_away_ms: Ms,
     /// M: a host stops using the LUN this long before L has passed.
     pub margin_ms: Ms,
     /// D: after this time, a request that was submitted to the LUN has reached the disk or never will.
@@ -49,6 +51,8 @@ impl Default for Timing {
             beat_ms: 400,
             lease_ms: 12_000,
             away_ms: 12_000,
+            // The kernel's usual timeouts for a SAN path are up to one minute.
+            fenced_away_ms: 75_000,
             margin_ms: 4000,
             request_ms: 5000,
             reset_ms: 0,
@@ -69,6 +73,7 @@ impl Timing {
             beat_ms: (d.beat_ms / n).max(20),
             lease_ms: (d.lease_ms / n).max(120),
             away_ms: (d.away_ms / n).max(120),
+            fenced_away_ms: (d.fenced_away_ms / n).max(120),
             margin_ms: (d.margin_ms / n).max(40),
             request_ms: (d.request_ms / n).max(50),
             pause_ms: (d.pause_ms / n).max(20),
@@ -83,7 +88,9 @@ impl Timing {
         let lease_ms = or(s.lease_ms, self.lease_ms);
         let margin_ms = if s.lease_ms == 0 { self.margin_ms } else { lease_ms / 3 };
         let reset_ms = if s.fence == FENCE_WATCHDOG { WATCHDOG_MS } else { self.reset_ms };
-        Self { beat_ms, lease_ms, margin_ms, reset_ms, away_ms: or(s.failover_ms, self.away_ms), ..self }
+        let away_ms = or(s.failover_ms, self.away_ms);
+        let fenced_away_ms = or(s.failover_ms, self.fenced_away_ms);
+        Self { beat_ms, lease_ms, away_ms, fenced_away_ms, margin_ms, reset_ms, ..self }
     }
 
     /// How long a host may use the LUN after it sent its last confirmed heartbeat.
@@ -98,6 +105,28 @@ impl Timing {
         let scaled = self.act_ms() * (1000 + rho) + (self.pause_ms + self.reset_ms + self.request_ms) * 1000;
         scaled.div_ceil(1000 - rho).next_multiple_of((self.beat_ms / 2).max(1))
     }
+}
+
+/// What waits for a silent member, from the least to the most urgent.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Waiter {
+    /// The daemon's own maintenance.
+    Background,
+    /// A VM, another process or a command.
+    Application,
+    /// This host's mount, which has found no live member.
+    Mount,
+}
+
+/// The longest loss of all links that does not get this host evicted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct OutageLimits {
+    /// Even if another host waits for this one.
+    pub needed_ms: Ms,
+    /// If none does.
+    pub unneeded_ms: Ms,
+    /// A member of an earlier release shortens these times.
+    pub has_impatient_peer: bool,
 }
 
 /// Addresses of the cluster blocks on the LUN.
@@ -423,8 +452,10 @@ pub enum Input {
     /// From now on, all requests of this host carry its slot and incarnation, and no earlier request is in flight. So
     /// the storage target can fence this incarnation.
     NamedAtTarget,
-    /// This host has waited several seconds for one lock. Sent only while [`crate::Core::has_cut_off_member`] is true.
-    Waits,
+    /// Something has waited several seconds for a lock while a member is late. Repeat it at least twice a second for as long as that lasts.
+    Waits(Waiter),
+    /// From its next heartbeat on, this host asks to be evicted a few seconds after it has lost both the LUN and the network.
+    QuickEvict,
     /// Change a setting for all hosts of the volume. Only members can do this. It is done when the newest record
     /// contains the value.
     Set {

@@ -311,11 +311,12 @@ fn a_slow_lun_costs_no_host_its_lease() {
     }
 }
 
-/// Hosts that the storage can fence, some seconds after the start.
+/// Hosts with `quick_evict` that the storage can fence, some seconds after the start.
 fn up_and_fenced_exactly(n: usize) -> World {
     let mut w = up(n, 8, Timing::default());
     w.fence = FenceMethod::Target;
     (0..n).for_each(|i| w.give(i, Input::NamedAtTarget));
+    (0..n).for_each(|i| w.give(i, Input::QuickEvict));
     w.run(w.now + 3000);
     w
 }

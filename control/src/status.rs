@@ -41,6 +41,8 @@ pub struct Status {
     pub settings: Settings,
     /// How this host would fence a failed host.
     pub rung: Option<Fencing>,
+    /// The outages that this host survives.
+    pub outage: Option<Outage>,
     /// `None` until the file system has started, like `journal`, `locks`, `counters` and `times`.
     pub space: Option<Space>,
     /// The journal of this host.
@@ -194,6 +196,8 @@ pub struct Member {
     pub state: MemberState,
     /// Its heartbeat has not changed for too long.
     pub silent: bool,
+    /// It has missed a few heartbeats. Whoever waits for one of its locks now may get it evicted.
+    pub late: bool,
     /// Its addresses, separated by spaces.
     pub addr: String,
     /// Time since its last heartbeat.
@@ -257,6 +261,18 @@ pub struct Timing {
     pub beat: u64,
     /// Time until a silent host can write no more.
     pub wait: u64,
+}
+
+/// For how long a host may lose both the LUN and the network without losing the volume.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[serde(default)]
+pub struct Outage {
+    /// Even if another host waits for this one.
+    pub needed_ms: u64,
+    /// If none does.
+    pub unneeded_ms: u64,
+    /// What shortens these times, for people; empty if nothing does.
+    pub limited_by: String,
 }
 
 /// A fencing method.

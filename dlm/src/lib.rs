@@ -26,7 +26,7 @@ mod view;
 pub use self::core::{CarriedLock, CarriedLocks, Core, Counters, Dump, Input, Output};
 pub use cache::{
     Answer, CacheCounters, CacheDump, DowngradeError, Handle, Hold, Hooks, Job, LockCache, LockError, NoHooks, Pin, Requester, Threads,
-    on_wait,
+    in_background, on_wait,
 };
 pub use mode::{Mode, ModeSet};
 pub use msg::{Body, History, Hole, Msg, Record};

@@ -50,6 +50,10 @@ pub const FENCED_BY_WATCHDOG: u32 = 2;
 pub const EVICT_WHEN_CUT_OFF: u64 = 1;
 /// Bit of [`Beat::flags`]: the host is replacing its daemon, so a closed connection does not mean that it has failed.
 pub const RESTARTING: u64 = 2;
+/// Bit of [`Beat::flags`]: the host asks to be evicted after a quarter of the lease if it loses both the LUN and the network.
+pub const QUICK_EVICT: u64 = 4;
+/// Bit of [`Beat::flags`]: the host evicts others that quickly only if they ask for it. Earlier releases always do.
+pub const GIVES_GRACE: u64 = 8;
 
 /// Body of a heartbeat, at byte 64 of its block. Only the owner of the slot writes it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, FromBytes, IntoBytes, Immutable, KnownLayout)]
@@ -105,7 +109,7 @@ pub struct Beat {
     /// 464: bitmap of the slots whose failed hosts this host is powering off with the fence command, or is about to. Earlier releases write
     /// zero.
     pub switches_off: u64,
-    /// 472: [`EVICT_WHEN_CUT_OFF`], [`RESTARTING`]. Unknown bits are ignored, and earlier releases write zero. The rest of the 512 bytes is zero.
+    /// 472: [`EVICT_WHEN_CUT_OFF`] and the following bits. Unknown bits are ignored, and earlier releases write zero. The rest of the 512 bytes is zero.
     pub flags: u64,
 }
 const _: () = assert!(HEADER_BYTES + size_of::<Beat>() <= ATOMIC_BYTES);

@@ -250,6 +250,10 @@ impl Disk for GuardedDisk {
         self.in_flight.load(Ordering::Acquire) == 0 && self.inner.is_drained()
     }
 
+    fn max_outage(&self) -> Option<std::time::Duration> {
+        self.inner.max_outage()
+    }
+
     fn cache_losses(&self) -> u64 {
         self.inner.cache_losses()
     }

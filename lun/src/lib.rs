@@ -299,6 +299,11 @@ pub trait Disk: Send + Sync {
         false
     }
 
+    /// The longest interruption of the network to the target after which I/O certainly continues; `None` if there is no limit.
+    fn max_outage(&self) -> Option<std::time::Duration> {
+        None
+    }
+
     /// How often the target may have lost completed writes that no flush had covered, of any host, since the LUN was opened. After a loss it
     /// grows at the latest with the next request. Always 0 for a target that does not show it.
     fn cache_losses(&self) -> u64 {

@@ -198,6 +198,10 @@ impl Disk for PatientDisk {
         self.inner.is_drained()
     }
 
+    fn max_outage(&self) -> Option<std::time::Duration> {
+        self.inner.max_outage()
+    }
+
     fn cache_losses(&self) -> u64 {
         self.inner.cache_losses()
     }

@@ -59,6 +59,8 @@ pub struct MountOptions {
     pub fence_watchdog: bool,
     /// The administrator vouches that a LUN without a recorded identity is no copy, so `fence_cmd` may power off its silent members.
     pub trust_lun: bool,
+    /// The other hosts evict this one a few seconds after it has lost all its links, even if none of them waits for it.
+    pub quick_evict: bool,
     /// Whether to fence with PREEMPT AND ABORT. `None` leaves the choice to [`luna_lun::reserve`].
     pub preempt_abort: Option<bool>,
     /// QMP socket of the `qemu-storage-daemon` that serves the LUN.
@@ -102,6 +104,7 @@ impl MountOptions {
             fence_lease: false,
             fence_watchdog: false,
             trust_lun: false,
+            quick_evict: false,
             preempt_abort: None,
             fence_qmp: None,
             timing: luna_cluster::Timing::default(),

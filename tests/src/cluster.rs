@@ -251,6 +251,11 @@ impl Cluster {
         luna(args)
     }
 
+    /// Makes the hosts evict a silent one as soon as its lease has ended, even if none waits for it. Host 0 must be mounted.
+    pub fn evict_after_lease(&self) -> Result {
+        luna(&["tune", &self.hosts[0].dir.display().to_string(), "failover=12s"])?.ok("tune").map(drop)
+    }
+
     /// Creates the volume.
     pub fn mkfs(&self) -> Result {
         let slots = self.setup.slots.to_string();

@@ -81,6 +81,16 @@ impl Net {
         Ok(())
     }
 
+    /// [`Self::cut`] as a shell command.
+    pub fn cut_command(&self, n: usize) -> String {
+        format!("ip -n {} link set p{n} nomaster", self.hub)
+    }
+
+    /// [`Self::heal`] as a shell command.
+    pub fn heal_command(&self, n: usize) -> String {
+        format!("ip -n {} link set p{n} master br0", self.hub)
+    }
+
     /// Connects host `n` again.
     pub fn heal(&self, n: usize) -> Result {
         ip(&["-n", &self.hub, "link", "set", &format!("p{n}"), "master", "br0"])

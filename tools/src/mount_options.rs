@@ -113,6 +113,8 @@ pub struct Settings {
     pub fence_watchdog: bool,
     /// `trust_lun`: the LUN is no copy, although its device does not show that.
     pub trust_lun: bool,
+    /// `quick_evict`: recover this host quickly after a power loss, at the price of not surviving short outages.
+    pub quick_evict: bool,
     /// `preempt_abort=`: whether to fence with PREEMPT AND ABORT; `None` is `auto`.
     pub preempt_abort: Option<bool>,
     /// `fence_qmp=`: the control socket of the `qemu-storage-daemon` that serves the LUN.
@@ -189,6 +191,7 @@ impl Settings {
             None => match word {
                 "ro" => self.read_only = true,
                 "standalone" => self.standalone = true,
+                "quick_evict" => self.quick_evict = true,
                 "trust_lun" => self.trust_lun = true,
                 "discard" => self.discard = Some(true),
                 "nodiscard" => self.discard = Some(false),

@@ -82,18 +82,23 @@ impl Core {
     }
 
     /// Whether all members were heard from recently. In a new view no lock is granted before each member has confirmed
-    /// it, so one stopped member would block all hosts. It returns or is evicted within L; after that time new hosts no
-    /// longer wait.
+    /// it, so one stopped member would block all hosts, and they would evict it. New hosts wait for as long as it may be silent.
     fn has_heard_all(&mut self) -> bool {
         let t = self.cfg.timing;
         // A member without the LUN, but with a connection, receives the new view over the connection.
         let heard =
             |(s, _): (Slot, Incarnation)| self.monitor.owner_silent_ms(s) < 2 * t.beat_ms + t.beat_ms / 2 || self.monitor.is_cut_off(s, &t);
-        if self.membership.in_state(&self.cfg.layout, SLOT_MEMBER).filter(|x| Some(*x) != self.me).all(heard) {
+        let unheard = self.membership.in_state(&self.cfg.layout, SLOT_MEMBER).filter(|member| Some(*member) != self.me && !heard(*member));
+        // On a slow LUN, some member is always slightly late.
+        let limit_of = |(slot, _)| {
+            let has_outage = self.monitor.owner_silent_ms(slot) >= t.lease_ms / 2;
+            t.lease_ms.max(if has_outage { self.monitor.bounds(slot, &t).away_ms } else { 0 })
+        };
+        let Some(limit_ms) = unheard.map(limit_of).max() else {
             self.enter_delayed_since = None;
             return true;
-        }
-        self.now >= *self.enter_delayed_since.get_or_insert(self.now) + t.lease_ms
+        };
+        self.now >= *self.enter_delayed_since.get_or_insert(self.now) + limit_ms
     }
 
     /// Whether a free slot can be used: it has no live claim of another host, and its last owner has finished. A claim

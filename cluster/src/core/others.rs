@@ -74,21 +74,22 @@ impl Core {
     /// Logs once per member that it has become silent on the LUN.
     fn log_silent_members(&mut self, out: &mut Vec<Output>) {
         let t = self.cfg.timing;
+        self.reported_silent &= self.membership.member_bits();
         for (s, i) in self.membership.in_state(&self.cfg.layout, SLOT_MEMBER).filter(|x| Some(*x) != self.me) {
             let is_silent = self.monitor.is_silent(s, &t);
             let bit = 1 << s;
             if is_silent && self.reported_silent & bit == 0 {
                 let name = self.name_of(s, i);
-                let seconds = t.away_ms.max(t.lease_ms) / 1000;
-                let condition = if self.requests_eviction(s, i) {
-                    "because it has on_evict set, and if a writable host keeps the LUN"
-                } else {
-                    "if another host needs its locks"
+                let seconds = self.monitor.bounds(s, &t).away_ms.max(t.lease_ms) / 1000;
+                let outlook = match (self.monitor.is_cut_off(s, &t), self.requests_eviction(s, i)) {
+                    _ if self.monitor.suspicion(s, &t).is_some() => "it will be evicted".to_owned(),
+                    (true, true) => {
+                        format!("because it has on_evict set, it is evicted after {seconds} s if a writable host keeps the LUN")
+                    }
+                    (true, false) => format!("if another host needs its locks, it is evicted after {} s", t.away_ms.max(t.lease_ms) / 1000),
+                    (false, _) => format!("it is evicted after {seconds} s, or as soon as another host waits for it"),
                 };
-                let text = format!(
-                    "host {name} (slot {s}) writes no heartbeats; {condition}, it is evicted after {seconds} s, \
-                     or sooner if its network is also down"
-                );
+                let text = format!("host {name} (slot {s}) writes no heartbeats; {outlook}");
                 out.push(Output::Log(text));
             }
             self.reported_silent = self.reported_silent & !bit | if is_silent { bit } else { 0 };
@@ -108,7 +109,7 @@ impl Core {
             self.read_beats_soon(t.beat_ms / 2);
         } else if !is_healthy {
             self.read_beats_soon(t.beat_ms);
-        } else if !self.needs_all_heartbeats() && !self.has_suspect() && !self.monitor.is_waiting_for_lock(self.now) {
+        } else if !self.needs_all_heartbeats() && !self.has_suspect() && !self.monitor.is_reported(Waiter::Background, self.now) {
             let latest = self.beats_read_ms.unwrap_or(0) + t.lease_ms;
             self.next_beats_read = self.next_beats_read.max((self.now + 2 * t.beat_ms).min(latest));
         }

@@ -12,9 +12,6 @@ use crate::types::{Input, LeaseState, Output};
 use luna_format::cluster::{DECIDE_RESTART, Decision, RESTARTING, SLOT_MEMBER, text};
 use luna_format::{Incarnation, Slot};
 
-/// A member whose heartbeat is older than this many periods may be unable to confirm a new view.
-const MAX_SILENT_BEATS: u64 = 3;
-
 impl Core {
     pub(super) fn announce_restart(&mut self, is_restarting: bool) {
         self.restart_announced_ms = is_restarting.then_some(self.now);
@@ -32,7 +29,7 @@ impl Core {
 
     /// The name of another member that has missed its heartbeats. A restart would have to wait for it.
     pub fn late_member(&self) -> Option<String> {
-        let is_late = |(slot, _): &(Slot, Incarnation)| self.monitor.known_silence_ms(*slot) > MAX_SILENT_BEATS * self.cfg.timing.beat_ms;
+        let is_late = |(slot, _): &(Slot, Incarnation)| self.monitor.is_late(*slot, &self.cfg.timing);
         let mut others = self.membership.in_state(&self.cfg.layout, SLOT_MEMBER).filter(|member| Some(*member) != self.me);
         others.find(is_late).map(|(slot, incarnation)| self.name_of(slot, incarnation))
     }

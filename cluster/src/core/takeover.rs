@@ -38,8 +38,7 @@ impl Core {
         let mut all: Option<Decision> = None;
         for (s, i) in self.membership.owners(&self.cfg.layout).filter(|x| Some(*x) != self.me) {
             let is_requested = self.is_requested_eviction_due(s, i);
-            // A host that waits for a lock of the member may evict it, even if another host acts for the cluster.
-            if !acts && !is_requested && !self.monitor.is_blocking(s, t) && !self.monitor.is_overdue(s, t) {
+            if !acts && !is_requested && !self.monitor.is_overdue(s, t) {
                 continue;
             }
             let claimed = self.has_claimed(s).then_some("its slot was claimed after its heartbeats stopped");
@@ -47,7 +46,8 @@ impl Core {
             let wire = || self.monitor.beat_of(s, i).is_some_and(|b| !WireVersions::of(b).meets(self.cfg.wire));
             let suspicion = || self.monitor.suspicion(s, t).or_else(|| wire().then_some("incompatible wire version"));
             let requested = || is_requested.then_some("it cannot reach the LUN, and has on_evict set");
-            if let Some(why) = claimed.or_else(suspicion).or_else(requested) {
+            let rebooted = || self.is_mounting_again(s, i).then_some("no heartbeat, and it is mounting again");
+            if let Some(why) = claimed.or_else(suspicion).or_else(requested).or_else(rebooted) {
                 all.get_or_insert_with(|| Decision { text: text(why), ..Decision::new(DECIDE_EVICT, s, i, by) }).nonce |= 1 << s;
             }
         }
@@ -65,8 +65,8 @@ impl Core {
     /// Only a host that could take over the VMs evicts. The acting member may be read-only, so the others follow a few heartbeats later.
     fn is_requested_eviction_due(&self, s: Slot, i: Incarnation) -> bool {
         let t = &self.cfg.timing;
-        let timeout_ms = || t.away_ms + if self.is_acting() { 0 } else { 5 * t.beat_ms };
-        !self.is_read_only
+        let timeout_ms = || self.monitor.bounds(s, t).away_ms + if self.is_acting() { 0 } else { 5 * t.beat_ms };
+        !self.monitor.is_read_only
             && self.requests_eviction(s, i)
             && self.monitor.is_cut_off(s, t)
             && self.monitor.owner_silent_ms(s) >= timeout_ms()

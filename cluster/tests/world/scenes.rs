@@ -9,6 +9,7 @@ pub(crate) fn quick() -> Timing {
         beat_ms: 200,
         lease_ms: 1200,
         away_ms: 1200,
+        fenced_away_ms: 1200,
         reset_ms: 0,
         margin_ms: 400,
         request_ms: 500,

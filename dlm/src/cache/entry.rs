@@ -69,6 +69,7 @@ pub(super) enum RequestKind {
 pub(super) struct Waiter<W> {
     pub(super) mode: Mode,
     pub(super) kind: RequestKind,
+    pub(super) is_background: bool,
     pub(super) waker: W,
 }
 

@@ -31,17 +31,22 @@
 //!
 //! The cache never calls a hook or waker while it holds one of its own mutexes.
 
+mod background;
+mod counters;
 mod entry;
 mod threads;
 mod workers;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed, Ordering::SeqCst};
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed, Ordering::SeqCst};
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard, RwLock};
 
+pub use self::background::in_background;
+pub use self::counters::CacheCounters;
+use self::counters::Counts;
 pub use self::entry::{CacheDump, LockError};
 use self::entry::{HookState, RequestKind, Step, Waiter};
 pub use self::threads::{Answer, Job, Threads, on_wait};
@@ -283,36 +288,6 @@ fn try_cached(entry: &Arc<Entry>, mode: Mode, kind: RequestKind) -> Option<Hold>
     }
     let is_open = || entry.handles.load(SeqCst) > 0;
     try_hold_entry(entry, Mode::Pr).or_else(|| if is_open() { try_hold_entry(entry, mode) } else { None })
-}
-
-/// Counters of one lock cache. Holds from the fast path are not counted: that would cost as much as taking them.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct CacheCounters {
-    /// Requests sent to the manager.
-    pub requests: u64,
-    /// Grants received.
-    pub grants: u64,
-    /// Requests that the manager denied because they must not queue.
-    pub denials: u64,
-    /// Blocking notifications received.
-    pub basts: u64,
-    /// Polite blocking notifications answered with "in use".
-    pub busy: u64,
-    /// Downgrades and releases.
-    pub downgrades: u64,
-    /// Calls that had to wait.
-    pub waits: u64,
-}
-
-#[derive(Default)]
-struct Counts {
-    requests: AtomicU64,
-    grants: AtomicU64,
-    denials: AtomicU64,
-    basts: AtomicU64,
-    busy: AtomicU64,
-    downgrades: AtomicU64,
-    waits: AtomicU64,
 }
 
 type Shard = RwLock<BTreeMap<Name, Arc<Entry>>>;
@@ -590,21 +565,6 @@ impl LockCache {
         self.shards.iter().fold((0, 0), |totals, shard| shard.read().values().fold(totals, add))
     }
 
-    /// The counters since the start.
-    #[must_use]
-    pub fn counters(&self) -> CacheCounters {
-        let c = &self.counts;
-        CacheCounters {
-            requests: c.requests.load(Relaxed),
-            grants: c.grants.load(Relaxed),
-            denials: c.denials.load(Relaxed),
-            basts: c.basts.load(Relaxed),
-            busy: c.busy.load(Relaxed),
-            downgrades: c.downgrades.load(Relaxed),
-            waits: c.waits.load(Relaxed),
-        }
-    }
-
     fn shard(&self, name: &Name) -> &Shard {
         let (low, high) = name.words();
         let mixed = (low ^ high.rotate_left(32)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
@@ -642,7 +602,7 @@ impl LockCache {
             state.contests += 1;
             // The cached lock was not good enough for a read: release it before requesting a stronger one.
             state.release_after_use |= kind == RequestKind::Read;
-            state.waiters.push_back(Waiter { mode, kind, waker });
+            state.waiters.push_back(Waiter { mode, kind, is_background: background::is_background(), waker });
         }
         self.advance_entry(entry);
     }

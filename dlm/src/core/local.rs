@@ -93,7 +93,7 @@ impl Core {
             }
             Op::Set { .. } | Op::Get(_) => {}
         }
-        self.local.posix_ops.insert(token, PendingOp { name, op, cancelled: false, requested_ms: self.now_ms });
+        self.local.posix_ops.insert(token, PendingOp { name, op, cancelled: false });
         self.send_to_master(name, Body::Posix { token, name, op }, out);
     }
 

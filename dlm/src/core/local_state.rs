@@ -23,7 +23,6 @@ pub(super) struct PendingOp {
     pub(super) name: Name,
     pub(super) op: Op,
     pub(super) cancelled: bool,
-    pub(super) requested_ms: u64,
 }
 
 /// The state of this host as a requester.
@@ -44,11 +43,8 @@ impl Local {
         self.holds.keys()
     }
 
-    /// When the longest current wait began. Waiting hours for a file lock of another process is normal. But a lock of a
-    /// host that has lost the LUN becomes free only when that host is evicted.
-    pub(super) fn waits_since(&self) -> Option<u64> {
-        let locks = self.holds.values().filter(|lock| lock.request.is_some()).map(|lock| lock.requested_ms);
-        locks.chain(self.posix_ops.values().map(|open| open.requested_ms)).min()
+    pub(super) fn requested_by(&self, time_ms: u64) -> Vec<Name> {
+        self.holds.iter().filter(|(_, lock)| lock.request.is_some() && lock.requested_ms <= time_ms).map(|(name, _)| *name).collect()
     }
 
     pub(super) fn dump(&self, name: &Name) -> (Mode, Option<Mode>) {

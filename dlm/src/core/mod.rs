@@ -276,10 +276,10 @@ impl Core {
         self.assert_touched();
     }
 
-    /// When the longest current wait of this host began, in the time of [`Self::step`]; `None` if it waits for nothing.
+    /// The locks for which this host has been waiting since `time_ms` or longer, in the time of [`Self::step`]. File locks are not included.
     #[must_use]
-    pub fn waits_since(&self) -> Option<u64> {
-        self.local.waits_since()
+    pub fn requested_by(&self, time_ms: u64) -> Vec<Name> {
+        self.local.requested_by(time_ms)
     }
 
     fn drain_inbox(&mut self, out: &mut Vec<Output>) {

@@ -500,15 +500,13 @@ fn a_rebuild_keeps_the_shared_range_of_a_waiting_upgrade_but_not_its_flock() {
 
 /// The node uses this time to decide whether an unreachable host is blocking it.
 #[test]
-fn the_oldest_open_request_determines_since_when_a_host_waits() {
+fn a_request_is_listed_from_its_start_until_it_is_granted() {
     let mut core = Core::new(Member { slot: 0, incarnation: 1 });
-    let mut waits_since_after = |now_ms, input| {
-        core.step(now_ms, input, &mut Vec::new());
-        core.waits_since()
-    };
-    assert_eq!(waits_since_after(10, view_alone(1)), None);
-    assert_eq!(waits_since_after(20, lock_file(1, Space::Range, 1, true, true)), None);
-    assert_eq!(waits_since_after(30, lock_file(2, Space::Range, 2, true, true)), Some(30));
-    assert_eq!(waits_since_after(40, lock_file(3, Space::Range, 3, true, true)), Some(30));
-    assert_eq!(waits_since_after(50, Input::PosixCancel { token: 2 }), Some(40));
+    let name = Name::default();
+    core.step(20, Input::Lock { name, mode: Mode::Pr, noqueue: false }, &mut Vec::new());
+    core.step(30, Input::Lock { name, mode: Mode::Ex, noqueue: false }, &mut Vec::new());
+    assert!(core.requested_by(19).is_empty());
+    assert_eq!(core.requested_by(20), [name]);
+    core.step(40, view_alone(1), &mut Vec::new());
+    assert!(core.requested_by(40).is_empty());
 }

@@ -151,7 +151,7 @@ impl FileIo {
         *inode.mtime_due.lock() = now + STORE_INTERVAL;
         if !has_ex {
             let io = Arc::clone(self);
-            self.pool.spawn(move || io.upgrade_and_write_mtime(&inode));
+            self.pool.spawn_background(move || io.upgrade_and_write_mtime(&inode));
         }
     }
 

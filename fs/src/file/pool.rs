@@ -46,6 +46,11 @@ impl Pool {
         }
     }
 
+    /// Like [`Self::spawn`], for maintenance that no application waits for.
+    pub(crate) fn spawn_background(&self, job: impl FnOnce() + Send + 'static) {
+        self.spawn(move || luna_dlm::in_background(job));
+    }
+
     /// Runs `job` on a worker thread. It must not wait for other hosts, only for the disk.
     pub(crate) fn spawn_disk(&self, job: impl FnOnce() + Send + 'static) {
         match &self.threads {

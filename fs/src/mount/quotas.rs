@@ -213,7 +213,7 @@ impl Fs {
             // Reset the age now, so that at most one refresh starts per `USAGE_TTL`, even while an earlier one is waiting for a host.
             *at = now;
             let fs = Arc::clone(self);
-            self.pool.spawn(move || _ = fs.refresh_space(ino));
+            self.pool.spawn_background(move || _ = fs.refresh_space(ino));
         }
         Some(volume.within(known))
     }

@@ -76,7 +76,7 @@ impl Undelete<'_> {
         retention.review_hand_over_wait(self.fs.snapshots().is_freeing());
         if retention.claim_round() {
             let fs = Arc::clone(self.fs);
-            self.fs.pool.spawn(move || fs.volume.retention().run_claimed_round());
+            self.fs.pool.spawn_background(move || fs.volume.retention().run_claimed_round());
         }
     }
 

@@ -143,7 +143,7 @@ impl Fs {
         let has_backlog = v.meta.lock().discards.blocks() > 0;
         if has_backlog && !v.is_discarding.swap(true, Ordering::AcqRel) {
             let fs = Arc::clone(self);
-            self.pool.spawn(move || {
+            self.pool.spawn_background(move || {
                 if let Err(e) = fs.volume.discard_in_background() {
                     fs.volume.log_background_error("cannot discard freed blocks; trying again later", None, &e);
                 }

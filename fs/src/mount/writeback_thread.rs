@@ -93,7 +93,7 @@ pub(super) fn start(volume: &Arc<Volume>, signal: Arc<WakeSignal>, mut round: im
     let volume = Arc::downgrade(volume);
     let record = spawn("luna-record", move || write_records(&volume, &theirs, || theirs.gather()));
     let theirs = Arc::clone(&signal);
-    let round = spawn("luna-sync", move || while theirs.wait() && round() {});
+    let round = spawn("luna-sync", move || while theirs.wait() && luna_dlm::in_background(&mut round) {});
     BackgroundThreads { signal, threads: record.into_iter().chain(round).collect() }
 }
 

@@ -287,7 +287,7 @@ impl Reaper {
             removed: Arc::clone(&vol.removed),
         });
         let own = Arc::clone(&reaper);
-        let thread = std::thread::Builder::new().name("luna-reaper".into()).spawn(move || own.work(&vol))?;
+        let thread = std::thread::Builder::new().name("luna-reaper".into()).spawn(move || luna_dlm::in_background(|| own.work(&vol)))?;
         *reaper.thread.lock() = Some(thread);
         Ok(reaper)
     }

@@ -305,6 +305,11 @@ impl Target {
         }
     }
 
+    /// See [`crate::Disk::max_outage`]. Without a token, the connection itself must survive, and TCP doubles its pause after each attempt.
+    pub(crate) fn max_outage(&self) -> Duration {
+        if self.has_token || !matches!(self.spec, LunSpec::Nbd { .. }) { self.options.reconnect } else { USER_TIMEOUT / 2 }
+    }
+
     /// See [`crate::Disk::cache_losses`].
     pub(crate) fn cache_losses(&self) -> u64 {
         self.instance.load(Ordering::SeqCst) + self.replaced.load(Ordering::SeqCst)

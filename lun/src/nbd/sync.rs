@@ -329,6 +329,10 @@ impl Disk for NbdDisk {
         pool.idle.len() == pool.made && !self.target.has_late_requests()
     }
 
+    fn max_outage(&self) -> Option<std::time::Duration> {
+        Some(self.target.max_outage())
+    }
+
     fn cache_losses(&self) -> u64 {
         self.target.cache_losses()
     }

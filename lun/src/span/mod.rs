@@ -450,6 +450,10 @@ impl Disk for Span {
         self.in_steps.load(Ordering::SeqCst) == 0 && self.is_settled() && self.era().all().all(|lun| lun.disk.is_drained())
     }
 
+    fn max_outage(&self) -> Option<std::time::Duration> {
+        self.era().all().filter_map(|lun| lun.disk.max_outage()).min()
+    }
+
     fn cache_losses(&self) -> u64 {
         self.era().all().map(|lun| lun.disk.cache_losses()).sum()
     }

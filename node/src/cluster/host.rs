@@ -290,6 +290,7 @@ impl Host {
             RouterOutput::LocksGranted(..)
             | RouterOutput::LocksDenied(..)
             | RouterOutput::LocksBast(..)
+            | RouterOutput::LocksOverdue(..)
             | RouterOutput::PosixDone(..)
             | RouterOutput::LocksWithdrawn => {
                 self.to_locks(o);
@@ -332,6 +333,9 @@ impl Host {
                     return self.wake();
                 }
                 locks.bast(&name, wanted, polite);
+            }
+            RouterOutput::LocksOverdue(names) if names.iter().any(|name| locks.has_foreground_waiter(name)) => {
+                self.queue(RouterInput::Cluster(cluster::Input::Waits(cluster::Waiter::Application)));
             }
             RouterOutput::PosixDone(token, result) => posix.done(token, result),
             RouterOutput::LocksWithdrawn => {

@@ -12,6 +12,7 @@
 //! - A successor neither requests nor releases a lock before [`RouterInput::Commit`], because a rollback would report the carried locks again.
 //! - The connections learn the slot of this host before the first view. Otherwise messages that other hosts send at once would be lost.
 
+use crate::cluster::file_lock_waits::{Action, FileLockWaits, Holders};
 use crate::links::wire::{self, Packet};
 use luna_cluster as cluster;
 use luna_dlm as dlm;
@@ -110,6 +111,8 @@ pub enum RouterOutput {
     LocksDenied(dlm::Name, dlm::Mode),
     /// For the lock cache: another host needs this mode (BAST). If the last field is true, downgrade only if the lock is not in use.
     LocksBast(dlm::Name, dlm::Mode, bool),
+    /// For the lock cache: these requests are overdue. If an application waits for one of them, reply with [`cluster::Input::Waits`].
+    LocksOverdue(Vec<dlm::Name>),
     /// For the client of byte-range locks: the result of a request.
     PosixDone(u64, dlm::posix::PosixResult),
     /// For the lock cache and the client of byte-range locks: all locks are lost for good.
@@ -126,9 +129,11 @@ pub enum RouterOutput {
 }
 
 /// Interval for checking how long this host has waited for a lock.
-const WAIT_CHECK_MS: u64 = 1000;
+const WAIT_CHECK_MS: u64 = 250;
 /// After this time the holder of the lock is probably unable to release it.
-const LONG_WAIT_MS: u64 = 3000;
+const MAX_LONG_WAIT_MS: u64 = 3000;
+/// After this many heartbeat periods, a host that has failed is known to be late.
+const BEATS_UNTIL_LATE: u64 = 8;
 
 /// The membership core and the lock manager of one host, and the connections between them.
 pub struct Router {
@@ -141,7 +146,8 @@ pub struct Router {
     serving: bool,
     withdrawn: bool,
     probation: Option<Probation>,
-    /// Time of the last [`Self::waits_long`] check.
+    file_locks: FileLockWaits,
+    /// Time of the last [`Self::report_waits`].
     checked_ms: u64,
     /// Empty between two steps; kept to reuse their memory.
     spare: (Vec<cluster::Output>, Vec<dlm::Output>),
@@ -159,6 +165,7 @@ impl Router {
             serving: false,
             withdrawn: false,
             probation: None,
+            file_locks: FileLockWaits::default(),
             checked_ms: 0,
             spare: (Vec::new(), Vec::new()),
         }
@@ -191,15 +198,13 @@ impl Router {
                 self.step_cluster(now_ms, cluster::Input::Tick, out);
                 if now_ms >= self.checked_ms + WAIT_CHECK_MS {
                     self.checked_ms = now_ms;
-                    if self.waits_long(now_ms) {
-                        self.step_cluster(now_ms, cluster::Input::Waits, out);
-                    }
+                    self.report_waits(now_ms, out);
                 }
             }
             RouterInput::Cluster(i) => self.step_cluster(now_ms, i, out),
             RouterInput::Dlm(i) => match &mut self.probation {
                 Some(probation) if i != dlm::Input::Tick => probation.from_cache.push(i),
-                _ => self.step_dlm(now_ms, i, out),
+                _ => self.request(now_ms, i, out),
             },
             RouterInput::Resume(inheritance) => {
                 self.newest_failure = inheritance.newest_failure;
@@ -210,6 +215,7 @@ impl Router {
             RouterInput::Deliver(from, incarnation, bytes) => match wire::decode_packet(&bytes) {
                 Some(Packet::Cluster(msg)) => {
                     self.step_cluster(now_ms, cluster::Input::Message { from: Some((from, incarnation)), msg }, out);
+                    self.file_locks.heard_from(from).into_iter().for_each(|action| self.act(now_ms, action, out));
                 }
                 Some(Packet::Dlm(msg)) => {
                     tracing::trace!(from, ?msg, "from a lock manager");
@@ -246,16 +252,48 @@ impl Router {
         let Some(probation) = self.probation.take() else { return };
         out.extend(probation.to_cache);
         for input in probation.from_cache {
-            self.step_dlm(now_ms, input, out);
+            self.request(now_ms, input, out);
         }
         self.step_cluster(now_ms, cluster::Input::AnnounceRestart(false), out);
     }
 
-    /// Whether this host has waited too long for a lock while a member cannot reach the LUN. That member cannot write back its data, so it
-    /// cannot release the lock.
-    fn waits_long(&self, now_ms: u64) -> bool {
-        let since = self.dlm.as_ref().filter(|_| self.cluster.has_cut_off_member()).and_then(dlm::Core::waits_since);
-        since.is_some_and(|since| now_ms >= since + LONG_WAIT_MS)
+    /// Tells the membership core what has been waiting for several seconds while a member is late.
+    fn report_waits(&mut self, now_ms: u64, out: &mut Vec<RouterOutput>) {
+        let timing = *self.cluster.timing();
+        let unanswered_since_ms = now_ms.saturating_sub(BEATS_UNTIL_LATE * timing.beat_ms);
+        for action in self.file_locks.review(holders(&self.cluster), unanswered_since_ms, now_ms) {
+            self.act(now_ms, action, out);
+        }
+        let late = self.cluster.late_members();
+        let Some(dlm) = self.dlm.as_ref().filter(|_| late != 0) else { return };
+        let before_ms = now_ms.saturating_sub((timing.lease_ms / 4).min(MAX_LONG_WAIT_MS));
+        let overdue = dlm.requested_by(before_ms);
+        // The VMs of a restarting host wait for the new view, which every member must confirm.
+        if self.file_locks.is_stuck(late, before_ms) || self.probation.is_some() {
+            self.step_cluster(now_ms, cluster::Input::Waits(cluster::Waiter::Application), out);
+        } else if !overdue.is_empty() {
+            self.step_cluster(now_ms, cluster::Input::Waits(cluster::Waiter::Background), out);
+            out.push(RouterOutput::LocksOverdue(overdue));
+        }
+    }
+
+    /// Passes an input of this host's file system to the lock manager.
+    fn request(&mut self, now_ms: u64, input: dlm::Input, out: &mut Vec<RouterOutput>) {
+        if let dlm::Input::Posix { token, name, op } = input {
+            self.file_locks.add(token, name, op, now_ms);
+        }
+        self.step_dlm(now_ms, input, out);
+    }
+
+    fn act(&mut self, now_ms: u64, action: Action, out: &mut Vec<RouterOutput>) {
+        match action {
+            Action::Reply(token, result) => out.extend(self.serving.then_some(RouterOutput::PosixDone(token, result))),
+            Action::Submit(input) => self.step_dlm(now_ms, input, out),
+            // Every release answers this question.
+            Action::Ping(to) => out.extend(
+                self.cluster.me().map(|(slot, _)| RouterOutput::Send { to, packet: Packet::Cluster(cluster::Msg::AskHeartbeat { slot }) }),
+            ),
+        }
     }
 
     fn step_cluster(&mut self, now_ms: u64, i: cluster::Input, out: &mut Vec<RouterOutput>) {
@@ -272,7 +310,7 @@ impl Router {
         let mut spare = std::mem::take(&mut self.spare.1);
         core.step(now_ms, i, &mut spare);
         for o in spare.drain(..) {
-            self.route_dlm(o, out);
+            self.route_dlm(now_ms, o, out);
         }
         self.spare.1 = spare;
     }
@@ -316,7 +354,7 @@ impl Router {
         }
     }
 
-    fn route_dlm(&mut self, o: dlm::Output, out: &mut Vec<RouterOutput>) {
+    fn route_dlm(&mut self, now_ms: u64, o: dlm::Output, out: &mut Vec<RouterOutput>) {
         use dlm::Output as O;
         let for_cache = match o {
             // also before the lock cache exists, see the file header
@@ -331,7 +369,10 @@ impl Router {
             O::Granted { name, mode, value } => RouterOutput::LocksGranted(name, mode, value),
             O::Denied { name, mode } => RouterOutput::LocksDenied(name, mode),
             O::Bast { name, wanted, polite } => RouterOutput::LocksBast(name, wanted, polite),
-            O::PosixDone { token, result } => RouterOutput::PosixDone(token, result),
+            O::PosixDone { token, result } => {
+                let action = self.file_locks.answered(token, result, || holders(&self.cluster), now_ms);
+                return action.into_iter().for_each(|action| self.act(now_ms, action, out));
+            }
         };
         if let Some(probation) = &mut self.probation {
             probation.to_cache.push(for_cache);
@@ -382,6 +423,11 @@ impl Router {
                 .map(|m| RouterOutput::UpdatePeer(m.slot, m.incarnation, m.addresses.clone(), m.link_key)),
         );
     }
+}
+
+fn holders(cluster: &cluster::Core) -> Holders {
+    let evictable = cluster.evictable_members();
+    Holders { evictable, late: cluster.late_members() & evictable }
 }
 
 /// Converts a view for the lock manager. Leaves out failed hosts that were in no view: they never held a lock. Of the other members of a

@@ -195,6 +195,7 @@ fn members(mount: &MountState) -> Vec<Member> {
                 state: MemberState::Member,
                 // it cannot reach the LUN, or has failed and will be evicted soon
                 silent: !own && c.known_silence_ms(m.slot) > longest,
+                late: !own && c.known_silence_ms(m.slot) > longest / 4,
                 addr: m.addresses.join(" "),
                 beat_age_ms: c.beat_age_ms(m.slot, now_ms()),
                 link: link.clone(),
@@ -241,8 +242,9 @@ fn status(mount: &MountState) -> Status {
         leader,
         members,
         lease: Some(Lease { margin_ms, length_ms: t.lease_ms, beat_ms: t.beat_ms }),
-        timing: Timing { lease: t.lease_ms, failover: t.away_ms, beat: t.beat_ms, wait: t.wait_ms() },
+        timing: Timing { lease: t.lease_ms, failover: mount.host.inspect(|c, _, _| c.failover_ms()), beat: t.beat_ms, wait: t.wait_ms() },
         rung: Some(fencing(mount)),
+        outage: Some(outage(mount)),
         settings: by_name(mount),
         disks: crate::commands::attach::status(mount),
         conflicts: mount.activity.conflicts(),
@@ -359,6 +361,21 @@ fn fencing(mount: &MountState) -> Fencing {
     let takeover_ms = mount.fencer.worst_takeover_ms(capability);
     let doubt = mount.fencer.doubt.lock().clone().unwrap_or_default();
     Fencing { number, name: name.into(), promise: capability.promise().into(), takeover_ms, doubt }
+}
+
+fn outage(mount: &MountState) -> status::Outage {
+    let limits = mount.host.inspect(|c, _, _| c.outage_limits());
+    let max_ms = mount.data.get().and_then(|data| luna_lun::Disk::max_outage(&**data)).map_or(u64::MAX, |limit| limit.as_millis() as u64);
+    let limited_by = if max_ms < limits.unneeded_ms {
+        "the NBD server"
+    } else if limits.has_impatient_peer {
+        "a host that runs an earlier version"
+    } else if mount.options.quick_evict {
+        "quick_evict"
+    } else {
+        ""
+    };
+    status::Outage { needed_ms: limits.needed_ms.min(max_ms), unneeded_ms: limits.unneeded_ms.min(max_ms), limited_by: limited_by.into() }
 }
 
 /// How long requests took since the mount.

@@ -136,9 +136,9 @@ pub(super) fn start_background(mount: &Arc<MountState>) -> Result<Receiver<()>, 
     let s = Arc::clone(mount);
     spawn("luna-map", move || crate::luns::map::follow(&s))?;
     let s = Arc::clone(mount);
-    spawn("luna-mover", move || crate::luns::background::run(&s))?;
+    spawn("luna-mover", move || luna_dlm::in_background(|| crate::luns::background::run(&s)))?;
     let s = Arc::clone(mount);
-    spawn("luna-activity", move || crate::reports::exchange::run(&s))?;
+    spawn("luna-activity", move || luna_dlm::in_background(|| crate::reports::exchange::run(&s)))?;
     let s = Arc::clone(mount);
     let (read_tx, read_rx) = unbounded();
     spawn("luna-space", move || crate::reports::space::run(&s, &read_tx))?;

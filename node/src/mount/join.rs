@@ -108,6 +108,9 @@ pub(super) fn start_cluster(
     });
     let (joined, left) = start_threads(&mount, disk_rx, notice_rx)?;
     host.post(RouterInput::Cluster(cluster::Input::TimeOfDay(crate::state::activity::unix_ms())));
+    if mount.options.quick_evict {
+        host.post(RouterInput::Cluster(cluster::Input::QuickEvict));
+    }
     if mount.options.read_only {
         host.post(RouterInput::Cluster(cluster::Input::ReadOnly));
     }
@@ -155,16 +158,20 @@ fn start_threads(
 pub(super) fn join(mount: &MountState, joined: &Receiver<JoinResult>, settings: &Settings) -> Result<(Slot, Incarnation), NodeError> {
     let timing = mount.options.timing.with(settings);
     let wait_ms = timing.wait_ms();
-    let away_ms = timing.wait_ms().max(timing.away_ms);
+    let away_ms = timing.wait_ms().max(timing.fenced_away_ms);
     let timeout = Duration::from_millis(wait_ms + away_ms) + JOIN_SLACK;
     let early = joined.recv_timeout(REPORT_AFTER);
     if early.is_err() {
-        let (hosts, cut_off) = mount.host.inspect(|c, _, _| (c.silent(), c.cut_off()));
+        let (hosts, cut_off, has_slot) = mount.host.inspect(|c, _, _| (c.silent(), c.cut_off(), c.me().is_some()));
         let seconds = |ms: u64| ms.div_ceil(1000);
         if !cut_off.is_empty() {
             let names = cut_off.join(", ");
             let seconds = seconds(away_ms);
             (mount.options.report)(&format!("{names} is still running, but cannot reach the LUN; waiting up to {seconds} s for its paths"));
+        } else if !hosts.is_empty() && has_slot {
+            let names = hosts.join(", ");
+            let seconds = seconds(away_ms);
+            (mount.options.report)(&format!("{names} is not responding; waiting up to {seconds} s, until it returns or is evicted"));
         } else if !hosts.is_empty() {
             let names = hosts.join(", ");
             let seconds = seconds(wait_ms);

@@ -149,7 +149,7 @@ fn mount_once(mut options: MountOptions) -> Result<MountedHost, NodeError> {
 fn start_protection(mount: &Arc<MountState>) {
     let (first_pass, has_ended) = crossbeam_channel::bounded(0);
     let state = Arc::clone(mount);
-    match spawn("luna-protect", move || crate::luns::protect::follow(&state, first_pass)) {
+    match spawn("luna-protect", move || luna_dlm::in_background(|| crate::luns::protect::follow(&state, first_pass))) {
         Ok(()) => has_ended.recv_timeout(crate::luns::protect::MAX_UPDATE_TIME).unwrap_or_default(),
         Err(error) => tracing::warn!(%error, "the protective MBR and the backups of the superblock will not be updated"),
     }

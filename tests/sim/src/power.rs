@@ -1,7 +1,7 @@
 //! Hosts that are busy, on a LUN that is slow; then a process fails, and later a machine loses power.
 //!
-//! The hosts have production timing and a load of lock requests, and the target can reject the writes of each of them. So a machine that
-//! answers no one is evicted before its lease ends (`luna_cluster`, `heartbeats.rs`). Invariants: no host is evicted while its process runs,
+//! The hosts have production timing and a load of lock requests, and the target can reject the writes of each of them. They use `quick_evict`, so
+//! one that answers nobody is evicted before its lease ends. Invariants: no host is evicted while its process runs,
 //! however busy it is; a process that has ended is noticed in time, and a machine without power is recovered in time.
 
 use crate::scale::meter::Meter;
@@ -45,6 +45,7 @@ pub fn run(seed: u64, broken: Option<Broken>) -> Result<PowerCut, Violation> {
     let mut rng = fastrand::Rng::with_seed(seed);
     let hosts = rng.usize(2..=8);
     let mut w = World::build(&setup, rng, hosts, 8, Timing::default());
+    w.quick_evict = true;
     w.scale = Some(Box::new(Meter { exact: true, ..Meter::default() }));
     crate::run::guarded(&mut w, World::work_until_power_fails)
 }

@@ -117,6 +117,7 @@ fn a_fenced_host_writes_nothing_at_a_storage_daemon() -> Result {
 /// be mounted again.
 fn stop_and_continue(name: &str, kind: Kind) -> Result {
     let mut c = Cluster::with(name, Setup { kind, ..Setup::default() })?;
+    c.evict_after_lease()?;
     for n in 0..3 {
         io::direct(&c.path(n, "f"))?.write_all_at(io::Aligned::pattern(65536, n as u64).bytes(), 0)?;
     }

@@ -61,6 +61,7 @@ mod netns;
 mod nvme;
 mod on_evict;
 mod operations;
+mod outages;
 mod overwritten;
 mod package;
 mod posix_cases;

@@ -80,9 +80,10 @@ fn tcp_cut_work_goes_on_through_the_lun() -> Result {
 /// A host that is only stopped writes no heartbeats either, but its kernel acknowledges what the others send. When a machine has lost power,
 /// nothing does. The target can reject its writes, so the others need not wait for its lease.
 #[test]
-fn only_a_machine_without_power_is_replaced_before_its_lease_ends() -> Result {
+fn with_quick_evict_only_a_host_without_power_is_replaced_before_its_lease_ends() -> Result {
     let net = Net::new(3)?;
-    let c = hosts("power", &net)?;
+    let setup = Setup { namespaces: net.namespaces.clone(), listen: "10.77.0.{}:7700", options: "quick_evict", ..Setup::default() };
+    let c = Cluster::with("power", setup)?;
     connected(&c, 3)?;
     fs::create_dir(c.path(2, "d"))?;
     fs::write(c.path(2, "d/f"), "promised")?;
@@ -110,7 +111,7 @@ fn only_a_machine_without_power_is_replaced_before_its_lease_ends() -> Result {
 fn a_host_without_its_storage_network_is_found_in_another_one() -> Result {
     let net = Net::new(2)?;
     net.add_second_network()?;
-    let setup = Setup { hosts: 1, namespaces: net.namespaces.clone(), listen: "0.0.0.0:7700", ..Setup::default() };
+    let setup = Setup { hosts: 1, namespaces: net.namespaces.clone(), listen: "0.0.0.0:7700", options: "quick_evict", ..Setup::default() };
     let mut c = Cluster::with("detour", setup)?;
     let n = c.add_host()?;
     let cable = c.own_cable(n)?;

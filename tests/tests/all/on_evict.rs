@@ -141,6 +141,7 @@ fn a_host_without_the_lun_stops_its_guests_and_mounts_again() -> Result {
         ("a process that is no guest", Process::namespace(Path::new("/"), &image)?),
     ];
     File::open(&image)?.sync_all()?;
+    cluster.evict_after_lease()?;
 
     cable.cut();
     for (what, process) in &mut affected {

@@ -76,6 +76,11 @@ fn one_dead_path_ends_no_host() -> Result {
     case(2, "one-path", &[("SAN_noop", "5")])
 }
 
+#[test]
+fn a_guest_survives_the_loss_of_all_links_of_its_host() -> Result {
+    case(2, "outage", &[("SAN_noop", "5")])
+}
+
 /// The faults last longer than the lease, and the kernel returns errors instead of queueing requests.
 #[test]
 fn paths_and_the_array_may_go_away_for_a_while() -> Result {

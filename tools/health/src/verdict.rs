@@ -478,7 +478,12 @@ fn silent_hosts(r: &Status, _: &str) -> Vec<Problem> {
         let host = name(r, m.slot);
         let seconds = m.beat_age_ms.unwrap_or(0) / 1000;
         let has_failover_time = r.timing.failover > r.timing.lease;
-        let condition = if has_failover_time { " and has on_evict set, blocks another host, or loses its network" } else { "" };
+        let failover = r.timing.failover / 1000;
+        let condition = match m.link {
+            _ if !has_failover_time => String::new(),
+            Link::Tcp => " and has on_evict set, blocks another host, or loses its network".to_owned(),
+            _ => format!(" for {failover} s, or for {} s while another host waits for it", r.timing.lease / 1000),
+        };
         let why =
             format!("{host} has not written a heartbeat for {seconds} s; it will be evicted and recovered if it stays silent{condition}");
         Problem { kind: Kind::Silent, health: Health::Recovering, why, action: format!("check {host} and its paths to the LUN") }

@@ -29,6 +29,7 @@ use std::time::{Duration, Instant};
 
 const MAX_SCAN_INTERVAL: Duration = Duration::from_secs(30);
 const MOUNT_POLL_INTERVAL: Duration = Duration::from_secs(5);
+const LATE_HOST_POLL_INTERVAL: Duration = Duration::from_secs(1);
 const WORKER_POLL_INTERVAL: Duration = Duration::from_millis(20);
 const CONFIGURATION_INTERVAL: Duration = Duration::from_secs(300);
 
@@ -115,11 +116,15 @@ impl Service {
         let store = &self.store;
         let _lun =
             require_lun_of(&store.root, None)?.with_context(|| format!("{} is not mounted; waiting for it", escaped(&store.root)))?;
+        let status = daemon::status(&store.root)?;
+        // A scan would wait for such a host, which would then be evicted before its failover time is over.
+        if status.members.iter().any(|member| member.late && member.beat_age_ms < Some(status.timing.failover)) {
+            return Ok(LATE_HOST_POLL_INTERVAL);
+        }
         let survey = Survey::of_policies(store, &store.root)?;
         if survey.policies.policies.is_empty() {
             return Ok(MOUNT_POLL_INTERVAL);
         }
-        let status = daemon::status(&store.root)?;
         let own =
             status.members.iter().find(|member| Some(member.slot) == status.slot).context("this host is not a member of the cluster")?;
         let now_ms = now_ms();

@@ -319,6 +319,7 @@ fn mount_options(args: &MountArgs, settings: &Settings, report: fn(&str)) -> Res
     options.fence_lease = settings.fence_lease;
     options.fence_watchdog = settings.fence_watchdog;
     options.trust_lun = settings.trust_lun;
+    options.quick_evict = settings.quick_evict;
     options.preempt_abort = settings.preempt_abort;
     options.fence_qmp.clone_from(&settings.fence_qmp);
     options.more_luns = settings.more_luns.iter().map(|lun| Ok(luna_client::luns::find::lun(lun)?.parse()?)).collect::<Result<_>>()?;

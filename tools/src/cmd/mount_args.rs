@@ -43,6 +43,8 @@ const MOUNT_HELP: &str = "Mount options:
                      its own export, and is fenced by deleting that export
   fence=watchdog, fence=lease
                      How to fence on a LUN without persistent reservations; see below
+  quick_evict        Have this host evicted 3 s after it loses both the LUN and the network. Recovery
+                     from a power loss is faster, but a short outage costs the host its VMs
   trust_lun          Let fence_cmd power off the hosts that did not unmount, even if the LUN has no
                      WWID to show that it is no copy. Needed to restart unattended on such a LUN
   preempt_abort=auto|yes|no

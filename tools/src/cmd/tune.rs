@@ -24,10 +24,10 @@ use std::time::Duration;
 const TUNE_HELP: &str = "Settings, with their defaults:
   fence=exact      How to fence on a LUN without persistent reservations. 'exact' uses fence_cmd.
                    'lease' only waits, so a late write from a failed host may overwrite newer data
-  lease=12s        A host without a heartbeat for this long is evicted and recovered, unless
-                   'failover' applies
-  failover=75s     Path failover timeout: replaces the lease for a SAN host that still responds on
-                   the network, because its paths may be failing over. Not used on other LUNs
+  lease=12s        A host that answers nobody is evicted after this long without a heartbeat, if
+                   another host waits for it or the storage cannot fence it
+  failover=75s     Replaces the lease while no other host waits, and for a SAN host that still
+                   responds on the network. The default applies only where the storage fences
   beat=400ms       Heartbeat interval; at most 1/15 of the lease
   undelete=off     How long deleted disk images are kept for 'luna undelete', for example 24h or 7d.
                    Needs level 5. 'off' frees the images that are kept now

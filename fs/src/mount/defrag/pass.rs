@@ -212,7 +212,7 @@ impl Defragmenter<'_> {
             return;
         }
         let fs = Arc::clone(self.fs);
-        self.fs.pool.spawn(move || {
+        self.fs.pool.spawn_background(move || {
             let defragmenter = fs.defragmenter();
             images
                 .iter()

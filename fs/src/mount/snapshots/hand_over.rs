@@ -26,7 +26,7 @@ impl Snapshots<'_> {
         }
         jobs.threads += 1;
         let fs = Arc::clone(self.fs);
-        self.fs.pool.spawn(move || {
+        self.fs.pool.spawn_background(move || {
             let snapshots = fs.snapshots();
             let next = || snapshots.state.hand_overs.lock().begin();
             while let Some(ino) = next() {

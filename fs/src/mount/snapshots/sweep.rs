@@ -33,7 +33,7 @@ impl Snapshots<'_> {
         }
         self.state.hand_overs.lock().sweeps += 1;
         let fs = Arc::clone(self.fs);
-        self.fs.pool.spawn(move || {
+        self.fs.pool.spawn_background(move || {
             let snapshots = fs.snapshots();
             let is_done = snapshots.sweep(&inode).unwrap_or_else(|error| {
                 fs.volume.log_background_error("cannot free the blocks of a deleted snapshot; trying again later", Some(inode.ino), &error);

@@ -55,6 +55,8 @@ pub(crate) struct World {
     pub(crate) report: Report,
     pub(crate) faults_enabled: bool,
     pub(crate) requests_enabled: bool,
+    /// All hosts have this mount option.
+    pub(crate) quick_evict: bool,
     pub(crate) next_id: u64,
     /// The state of a simulation of files.
     pub(crate) fs: Option<Files>,
@@ -78,7 +80,8 @@ impl World {
         let timing = if setup.calm { Timing::default() } else { quick };
         // In every third run, hosts without a path to the LUN have more time than the lease, as on a SAN.
         let timing = if setup.seed.is_multiple_of(3) { Timing { away_ms: 3 * timing.lease_ms, ..timing } } else { timing };
-        Self::build(setup, rng, n, slots, timing)
+        // Early evictions of live hosts are the hardest case for fencing.
+        Self { quick_evict: !setup.seed.is_multiple_of(5), ..Self::build(setup, rng, n, slots, timing) }
     }
 
     /// Creates a simulation before its first event.
@@ -113,6 +116,7 @@ impl World {
             report: Report { trace: 0xcbf2_9ce4_8422_2325, ..Report::default() },
             faults_enabled: false,
             requests_enabled: true,
+            quick_evict: false,
             next_id: 0,
             fs,
             ending: false,

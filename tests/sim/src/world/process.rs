@@ -7,7 +7,7 @@ use super::World;
 use super::event::{Fallible, HostEvent, Sent, WorldEvent};
 use super::machine::Process;
 use crate::Broken;
-use luna_cluster::{Config, Core, Input, LeaseState, Refusal};
+use luna_cluster::{Config, Core, Input, LeaseState, Refusal, Waiter};
 use luna_dlm as dlm;
 use luna_fs::metadata::lock_names::{self, Class};
 use luna_node::cluster::router::{DiskJob, Notice, Router, RouterInput, RouterOutput};
@@ -70,6 +70,9 @@ impl World {
         self.log_event(format!("host {i} starts"));
         let phase = self.rng.u64(0..TICK);
         self.later(phase, i, HostEvent::Tick);
+        if self.quick_evict {
+            self.input(i, RouterInput::Cluster(Input::QuickEvict))?;
+        }
         self.input(i, self.first_input(i))
     }
 
@@ -212,6 +215,8 @@ impl World {
                 self.fs_withdraw(i, "the lock manager was evicted");
                 self.withdraw(i);
             }
+            // Every request counts as an application's here.
+            RouterOutput::LocksOverdue(_) => return self.input(i, RouterInput::Cluster(Input::Waits(Waiter::Application))),
             RouterOutput::PosixDone(..) => {}
             RouterOutput::LeaseChanged { open } => self.add_to_trace(i, 4, &[u8::from(open)]),
             RouterOutput::Garbage => return Err(format!("wire: host {i} received bytes that are not a packet")),

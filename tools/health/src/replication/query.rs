@@ -110,7 +110,10 @@ pub fn why_blocked(status: &Status) -> Option<&'static str> {
         (status.is_lun_unreachable(), "the LUN is unreachable"),
         (status.state != HostState::Member || status.space.is_none(), "this host is not using the volume"),
         (status.freeze.is_some(), "the volume is frozen"),
-        (status.members.iter().any(|host| host.silent || host.state != MemberState::Member), "a failed host may still hold locks"),
+        (
+            status.members.iter().any(|host| host.silent || host.late || host.state != MemberState::Member),
+            "a failed host may still hold locks",
+        ),
         (status.members.iter().any(|host| host.data_waits == Some(true)), "writes are waiting for space on a full LUN"),
     ];
     reasons.into_iter().find_map(|(applies, why)| applies.then_some(why))

@@ -18,7 +18,7 @@ use luna_control::{
     Command, Reply, Status,
     disks::Disks,
     reply::Forgotten,
-    status::{Member, Volume},
+    status::{Member, Outage, Volume},
 };
 use luna_health::assessment::{Assessment, metrics};
 use luna_health::protection::Protection;
@@ -117,6 +117,17 @@ struct MountJson {
     #[serde(flatten)]
     assessment: Assessment,
     dir: String,
+}
+
+fn outage_text(outage: &Outage) -> String {
+    let mut text = format!("this host survives {} s without any link", outage.needed_ms / 1000);
+    if outage.unneeded_ms > outage.needed_ms {
+        let _ = write!(text, ", or {} s while no other host waits for it", outage.unneeded_ms / 1000);
+    }
+    if !outage.limited_by.is_empty() {
+        let _ = write!(text, " (limited by {})", outage.limited_by);
+    }
+    text
 }
 
 fn all_as_json(all: &[Mount]) -> Result<()> {
@@ -261,9 +272,12 @@ fn table(r: &Status, replication: &Replication, protection: &Protection) -> Stri
         row("lease", format!("{} ms left of {} ms, heartbeat every {} ms", l.margin_ms, l.length_ms, l.beat_ms));
     }
     if let Some(f) = &r.rung {
-        let time = format!("a failed host is normally recovered within {:.1} s", f.takeover_ms as f64 / 1000.0);
+        let time = format!("a failed host that others wait for is normally recovered within {:.1} s", f.takeover_ms as f64 / 1000.0);
         let time = if f.doubt.is_empty() { time.as_str() } else { "a failed host could not be recovered right now" };
         row("fencing", format!("{}; {time}", f.name));
+    }
+    if let Some(outage) = &r.outage {
+        row("outages", outage_text(outage));
     }
     if let Some(s) = &r.space {
         let used = s.total_bytes.saturating_sub(s.free_bytes);

@@ -1,0 +1,212 @@
+//! Hosts that lose their only link, which carries both NBD and the cluster traffic. All settings have their defaults.
+
+use anyhow::ensure;
+use luna_tests::io::{Aligned, direct, expect};
+use luna_tests::posix::{Mode, file_lock, file_lock_wait};
+use luna_tests::{Cluster, Result, Setup, load::HostPrograms, luna_bin, net::Net, tool, wait_until};
+use rustix::process::Signal;
+use std::fs::{self, File};
+use std::io::{BufRead, BufReader, Write};
+use std::os::unix::fs::FileExt;
+use std::process::{Child, Command, Stdio};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread::sleep;
+use std::time::Duration;
+
+const HOSTS: usize = 3;
+const IMAGE_BLOCKS: u64 = 256;
+const EVICTED_FOR_A_WAITER: &str = "no heartbeat for longer than the lease, and others wait";
+
+struct Site {
+    cluster: Cluster,
+    server: Child,
+    net: Net,
+    storage: tempfile::TempDir,
+}
+
+impl Site {
+    /// The target has the last namespace.
+    fn new(name: &str) -> Result<Self> {
+        let net = Net::new(HOSTS + 1)?;
+        let storage = tempfile::tempdir()?;
+        let lun = storage.path().join("lun.img");
+        File::create(&lun)?.set_len(8 << 30)?;
+        tool(&luna_bin().to_string_lossy(), &["mkfs", &lun.to_string_lossy(), "--slots", "4", "--yes"])?;
+        let mut serve = Command::new("nsenter");
+        serve.arg(format!("--net=/run/netns/{}", net.namespaces[HOSTS])).arg(luna_bin()).arg("serve").arg(&lun);
+        let server = serve.args(["--listen", "10.77.0.4:10809", "--export", "lun"]).spawn()?;
+        let is_listening =
+            || fs::read_to_string(format!("/proc/{}/net/tcp", server.id())).is_ok_and(|sockets| sockets.contains("4D0A:2A39"));
+        wait_until("the server listens", Duration::from_secs(60), is_listening)?;
+        let devices = vec!["nbd://10.77.0.4/lun".to_owned(); HOSTS];
+        let cluster =
+            Cluster::with(name, Setup { devices, namespaces: net.namespaces.clone(), listen: "10.77.0.{}:7700", ..Setup::default() })?;
+        let is_connected = |host| cluster.ask_status(host).is_ok_and(|status| status.members.iter().all(|m| m.link_down_ms == Some(0)));
+        wait_until("the hosts are connected", Duration::from_secs(60), || (0..HOSTS).all(is_connected))?;
+        Ok(Self { cluster, server, net, storage })
+    }
+
+    /// Cuts these hosts off together, and reconnects each after its further number of seconds. Starting a process can block while this
+    /// one has files open on a paused mount, so a single shell does it all.
+    fn outage(&self, hosts: &[(usize, u64)]) -> Result {
+        let cuts = hosts.iter().map(|(host, _)| self.net.cut_command(*host));
+        let returns = hosts.iter().map(|(host, seconds)| format!("sleep {seconds}; {}", self.net.heal_command(*host)));
+        let script = cuts.chain(returns).collect::<Vec<_>>().join("; ");
+        ensure!(Command::new("sh").args(["-ec", &script]).status()?.success(), "{script}");
+        Ok(())
+    }
+
+    /// Each host has a guest that overwrites, flushes and verifies its own image during `fault` and after it.
+    fn with_guests(&self, fault: impl FnOnce() -> Result) -> Result {
+        let images = (0..HOSTS).map(|host| direct(&self.cluster.path(host, format!("{host}.raw")))).collect::<Result<Vec<_>>>()?;
+        images.iter().try_for_each(|image| image.write_all_at(Aligned::pattern(4096 * IMAGE_BLOCKS as usize, 0).bytes(), 0))?;
+        let is_over = AtomicBool::new(false);
+        std::thread::scope(|scope| {
+            let rescue = self.cluster.rescue();
+            let guests: Vec<_> = images.iter().map(|image| scope.spawn(|| guest(image, &is_over))).collect();
+            sleep(Duration::from_secs(3));
+            fault()?;
+            is_over.store(true, Ordering::SeqCst);
+            guests.into_iter().try_for_each(|guest| guest.join().expect("no panic"))?;
+            rescue.disarm();
+            Ok(())
+        })
+    }
+
+    fn cut_power(&self, host: usize) -> Result {
+        self.net.cut(host)?;
+        self.cluster.signal(host, Signal::KILL)
+    }
+
+    fn finish(mut self, eviction: Option<&str>) -> Result {
+        self.cluster.umount_all()?;
+        self.server.kill()?;
+        self.server.wait()?;
+        let lun = self.storage.path().join("lun.img").display().to_string();
+        let events = self.cluster.luna(&["events", &lun])?.ok("events")?.out;
+        ensure!(eviction.map_or(!events.contains("evicted"), |reason| events.contains(reason)), "{events}");
+        self.cluster.luna(&["fsck", "-n", &lun])?.ok("fsck")?;
+        self.cluster.discard();
+        Ok(self.storage.close()?)
+    }
+}
+
+fn guest(image: &File, is_over: &AtomicBool) -> Result {
+    for round in 1.. {
+        let is_last = is_over.load(Ordering::SeqCst);
+        let offset = round % IMAGE_BLOCKS * 4096;
+        image.write_all_at(Aligned::pattern(4096, round).bytes(), offset)?;
+        if round % 8 == 0 || is_last {
+            image.sync_data()?;
+        }
+        expect(image, offset, 4096, round, "the guest's last write")?;
+        if is_last {
+            break;
+        }
+        sleep(Duration::from_millis(20));
+    }
+    Ok(())
+}
+
+#[test]
+fn a_guest_survives_eight_seconds_while_other_hosts_wait_for_its_host() -> Result {
+    let site = Site::new("out-busy")?;
+    let programs = HostPrograms::new(&site.cluster)?;
+    // After 3 to 4 s, only one end has given up the connection, and resets it when the link returns.
+    for outage in [(2, 8), (0, 8), (1, 3), (1, 4)] {
+        site.with_guests(|| programs.during(|| site.outage(&[outage])))?;
+    }
+    site.finish(None)
+}
+
+/// The maintenance of the remaining host does not count as waiting.
+#[test]
+fn a_guest_survives_a_minute_while_no_host_needs_its_own() -> Result {
+    let site = Site::new("out-idle")?;
+    let status = site.cluster.luna(&["status", &site.cluster.hosts[0].dir.to_string_lossy()])?.out;
+    site.with_guests(|| site.outage(&[(0, 60), (2, 0)]))?;
+    ensure!(status.contains("this host survives 8 s without any link, or 71 s while no other host waits for it\n"), "{status}");
+    site.finish(None)
+}
+
+#[test]
+fn busy_hosts_return_from_a_common_outage_at_different_times() -> Result {
+    let site = Site::new("out-all")?;
+    let programs = HostPrograms::new(&site.cluster)?;
+    site.with_guests(|| programs.during(|| site.outage(&[(1, 10), (0, 20), (2, 20)])))?;
+    site.finish(None)
+}
+
+/// The images are idle and have been read elsewhere, so only QEMU's own locks stand in the way. Their masters differ.
+#[test]
+fn the_vms_of_a_host_without_power_start_elsewhere_at_the_first_attempt() -> Result {
+    let site = Site::new("out-vm")?;
+    let qemu = |host, vm| {
+        let mut command = Command::new("qemu-io");
+        command.args(["-f", "raw", "-t", "none"]).arg(site.cluster.path(host, format!("{vm}.raw")));
+        command
+    };
+    let mut old_vms = Vec::new();
+    for vm in 0..6 {
+        File::create(site.cluster.path(2, format!("{vm}.raw")))?.set_len(1 << 20)?;
+        let mut old = qemu(2, vm).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
+        writeln!(old.stdin.as_ref().expect("a pipe"), "write -f -P 7 0 4k")?;
+        BufReader::new(old.stdout.as_mut().expect("a pipe")).read_line(&mut String::new())?;
+        old_vms.push(old);
+    }
+    sleep(Duration::from_secs(4));
+    for vm in 0..6 {
+        let refused = qemu(0, vm).args(["-c", "quit"]).output()?;
+        ensure!(String::from_utf8_lossy(&refused.stderr).contains("Failed to get"), "{refused:?}");
+    }
+    site.cut_power(2)?;
+    let new_vms: Vec<_> = (0..6).map(|vm| qemu(0, vm).args(["-c", "read -P 7 0 4k"]).spawn()).collect();
+    for vm in new_vms {
+        ensure!(vm?.wait()?.success(), "a VM did not start");
+    }
+    for mut vm in old_vms {
+        vm.kill()?;
+        vm.wait()?;
+    }
+    site.cluster.remove_mount(2)?;
+    site.finish(Some(EVICTED_FOR_A_WAITER))
+}
+
+#[test]
+fn a_process_that_was_already_waiting_for_a_file_lock_counts() -> Result {
+    let site = Site::new("out-lock")?;
+    let holder = direct(&site.cluster.path(2, "lock"))?;
+    let standby = direct(&site.cluster.path(0, "lock"))?;
+    ensure!(file_lock(&holder, Mode::Exclusive, (0, 1))?);
+    std::thread::scope(|scope| -> Result {
+        let waiter = scope.spawn(|| file_lock_wait(&standby, Mode::Exclusive, (0, 1)));
+        sleep(Duration::from_secs(2));
+        site.cut_power(2)?;
+        Ok(waiter.join().expect("no panic")?)
+    })?;
+    drop((holder, standby));
+    site.cluster.remove_mount(2)?;
+    site.finish(Some(EVICTED_FOR_A_WAITER))
+}
+
+#[test]
+fn status_says_when_an_earlier_release_would_evict_this_host_sooner() -> Result {
+    let Some(previous) = crate::upgrade::previous_release() else { return Ok(()) };
+    let mut cluster = Cluster::without_volume("out-old", Setup::default())?;
+    tool(&previous.to_string_lossy(), &["mkfs", &cluster.lun(), "--slots", "4", "--yes"])?;
+    for program in [luna_bin(), previous] {
+        let host = cluster.add_host()?;
+        cluster.mount_by(host, &program)?;
+    }
+    let outage = cluster.status(0)?["outage"].take();
+    ensure!(outage["unneeded_ms"] == 2000 && outage["limited_by"] == "a host that runs an earlier version", "{outage}");
+    // The earlier release gets the failover time from this one.
+    fs::write(cluster.path(1, "file"), "before")?;
+    sleep(Duration::from_secs(2));
+    cluster.signal(1, Signal::STOP)?;
+    sleep(Duration::from_secs(16));
+    cluster.signal(1, Signal::CONT)?;
+    fs::write(cluster.path(1, "file"), "after")?;
+    ensure!(fs::read_to_string(cluster.path(0, "file"))? == "after");
+    cluster.finish()
+}
