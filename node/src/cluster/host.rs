@@ -11,6 +11,7 @@ use crate::cluster::changes::Changes;
 use crate::cluster::hold_time::{HoldTimes, Request};
 pub use crate::cluster::router::{DiskJob, Notice, RouterInput};
 use crate::cluster::router::{Inheritance, Router, RouterOutput};
+use crate::links::exchange::Exchange;
 use crate::links::peers::{Events, Peers};
 use crate::links::wire;
 use crossbeam_channel::Sender;
@@ -305,7 +306,7 @@ impl Host {
             RouterOutput::SetMe(slot, incarnation) => peers.set_me(slot, incarnation),
             RouterOutput::UpdatePeer(slot, incarnation, addresses, key) => peers.update_peer(slot, incarnation, &addresses, &key),
             RouterOutput::RemovePeer(slot, incarnation) => {
-                peers.send_last(slot, incarnation, wire::dismissal(slot, incarnation));
+                peers.send_last(slot, incarnation, Exchange::Dismissal.encode(&(slot, incarnation)));
                 peers.remove_peer(slot, incarnation);
             }
             _ => {}

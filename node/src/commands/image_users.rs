@@ -8,7 +8,7 @@
 
 use super::attach::detach_if_idle;
 use crate::commands::error::CommandError;
-use crate::links::wire::{IMAGE_USERS_MARK, encode_marked};
+use crate::links::exchange::Exchange;
 use crate::state::MountState;
 use crate::state::inquiries::ImageUse;
 use luna_control::disks::ImageUsers;
@@ -121,12 +121,11 @@ fn release(mount: &MountState, fs: &Arc<Fs>, ino: Ino) -> ImageUse {
 }
 
 fn send(mount: &MountState, to: Slot, message: &Message) {
-    mount.peers.send(to, encode_marked(&IMAGE_USERS_MARK, message));
+    mount.peers.send(to, Exchange::ImageUsers.encode(message));
 }
 
-/// Handles a message from another host without blocking. Returns `false` if it is not one of this module.
-pub(crate) fn receive(mount: &Arc<MountState>, from: Slot, bytes: &[u8]) -> bool {
-    let Some(message) = bytes.strip_prefix(&IMAGE_USERS_MARK) else { return false };
+/// Handles a message from another host without blocking.
+pub(crate) fn receive(mount: &Arc<MountState>, from: Slot, message: &[u8]) {
     match postcard::from_bytes(message) {
         Ok(Message::Question { number, ino }) => answer(mount, from, number, ino),
         Ok(Message::Answer { number, image_use }) => {
@@ -137,7 +136,6 @@ pub(crate) fn receive(mount: &Arc<MountState>, from: Slot, bytes: &[u8]) -> bool
         // A later release may have more messages.
         Err(_) => {}
     }
-    true
 }
 
 fn answer(mount: &Arc<MountState>, to: Slot, number: u64, ino: Ino) {

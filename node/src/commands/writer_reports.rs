@@ -2,7 +2,7 @@
 //!
 //! Invariant: this is only an optimization. Without an answer, the asking host counts by itself, and reports any error.
 
-use crate::links::wire::{WRITER_REPORT_MARK, encode_marked};
+use crate::links::exchange::Exchange;
 use crate::state::MountState;
 use luna_format::{Ino, Slot};
 use serde::{Deserialize, Serialize};
@@ -42,12 +42,11 @@ pub(crate) fn ask(mount: &MountState, writer: Slot, file: Ino, name: &[u8]) -> O
 }
 
 fn send(mount: &MountState, to: Slot, message: &Message) {
-    mount.peers.send(to, encode_marked(&WRITER_REPORT_MARK, message));
+    mount.peers.send(to, Exchange::WriterReport.encode(message));
 }
 
-/// Handles a message from another host without blocking. Returns `false` if it is not one of this module.
-pub(crate) fn receive(mount: &Arc<MountState>, from: Slot, bytes: &[u8]) -> bool {
-    let Some(message) = bytes.strip_prefix(&WRITER_REPORT_MARK) else { return false };
+/// Handles a message from another host without blocking.
+pub(crate) fn receive(mount: &Arc<MountState>, from: Slot, message: &[u8]) {
     match postcard::from_bytes(message) {
         Ok(Message::Question { number, file, name }) => answer(mount, from, number, file, name),
         Ok(Message::Answer { number, value }) => {
@@ -58,7 +57,6 @@ pub(crate) fn receive(mount: &Arc<MountState>, from: Slot, bytes: &[u8]) -> bool
         // A later release may have more messages.
         Err(_) => {}
     }
-    true
 }
 
 fn answer(mount: &Arc<MountState>, to: Slot, number: u64, file: Ino, name: Vec<u8>) {

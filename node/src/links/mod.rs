@@ -2,7 +2,7 @@
 //!
 //! | modules | job |
 //! |---|---|
-//! | [`peers`], [`link`], [`conn`], [`wire`], [`mail`], `ring` | the messages, and the ways that they take |
+//! | [`peers`], [`link`], [`conn`], [`wire`], `exchange`, [`mail`], `ring` | the messages, and the ways that they take |
 //! | [`network`], `listener`, `dial`, `admission`, `polling` | the thread that runs all connections: accepts, opens and authenticates them |
 //! | [`noise`], [`refusal`] | encrypt connections, count the refused ones |
 //! | `question` | asks a host for its last heartbeat, before this one joins |
@@ -10,6 +10,7 @@
 mod admission;
 pub mod conn;
 mod dial;
+pub(crate) mod exchange;
 pub mod link;
 mod listener;
 pub mod mail;

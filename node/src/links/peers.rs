@@ -306,7 +306,7 @@ impl Peers {
                 slot: *slot,
                 incarnation: p.incarnation,
                 ack: p.link.ack(),
-                messages: p.link.unacked().map(|n| (n.seq, crate::links::wire::for_mail(&n.payload))).collect(),
+                messages: p.link.unacked().map(|n| (n.seq, crate::links::exchange::for_mail(&n.payload))).collect(),
             })
             .collect()
     }

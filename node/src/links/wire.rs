@@ -11,20 +11,11 @@ use luna_cluster::WireVersions;
 use luna_format::{Incarnation, Slot, VolumeId};
 use serde::{Deserialize, Serialize};
 use std::io::{Error as IoError, ErrorKind, Result as IoResult};
-use std::sync::Arc;
 
 /// Longest frame body that is accepted.
 pub const MAX_FRAME: usize = 32 << 20;
 /// Longest payload that fits into a frame.
 pub const MAX_PAYLOAD: usize = MAX_FRAME - 64;
-/// Begins a [`Packet::Activity`] that belongs to `commands::image_users`. Earlier releases take it for a damaged report and ignore it.
-pub(crate) const IMAGE_USERS_MARK: [u8; 11] = [0xfe; 11];
-/// Begins a [`Packet::Activity`] that belongs to `mount::dismissal`. Earlier releases ignore it in the same way.
-pub(crate) const DISMISSAL_MARK: [u8; 11] = [0xfd; 11];
-/// Begins a [`Packet::Activity`] that belongs to `commands::freeze`. Earlier releases ignore it in the same way.
-pub(crate) const FREEZE_MARK: [u8; 11] = [0xf9; 11];
-/// Begins a [`Packet::Activity`] that belongs to `commands::writer_reports`. Earlier releases ignore it in the same way.
-pub(crate) const WRITER_REPORT_MARK: [u8; 11] = [0xf7; 11];
 /// The wire version in which messages are written. All hosts of a volume can read it, because it belongs to the volume's feature level.
 /// `docs/internals/format.md` says when it changes.
 pub const WIRE_VERSION: u32 = 4;
@@ -70,7 +61,7 @@ pub enum Packet {
     Dlm(luna_dlm::Msg),
     /// For the file system: changes of the free space (`luna_fs::volume::apply_news`).
     Space(#[serde(with = "bytes")] Vec<u8>),
-    /// Which disk files the sender reads and writes (`activity`). Older versions of Luna ignore it.
+    /// Which disk files the sender reads and writes (`activity`), or a message of an `exchange`.
     Activity(#[serde(with = "bytes")] Vec<u8>),
 }
 
@@ -147,28 +138,6 @@ mod bytes {
 /// Encodes a packet.
 pub fn encode_packet(p: &Packet) -> Vec<u8> {
     postcard::to_stdvec(p).unwrap_or_default()
-}
-
-/// Encodes a message that travels as an activity report behind one of the marks above.
-pub(crate) fn encode_marked(mark: &[u8], message: &impl Serialize) -> Vec<u8> {
-    let bytes = postcard::to_stdvec(message).unwrap_or_default();
-    encode_packet(&Packet::Activity([mark, &bytes].concat()))
-}
-
-/// The last message to a host that is no longer a member.
-pub(crate) fn dismissal(slot: Slot, incarnation: Incarnation) -> Vec<u8> {
-    encode_marked(&DISMISSAL_MARK, &(slot, incarnation))
-}
-
-/// A message as it goes through a mailbox: without an activity report, which would fill it. Its number must still arrive.
-pub(crate) fn for_mail(payload: &Arc<[u8]>) -> Arc<[u8]> {
-    // Another host waits for each of these.
-    let is_awaited = |bytes: &[u8]| [IMAGE_USERS_MARK, FREEZE_MARK, WRITER_REPORT_MARK].iter().any(|mark| bytes.starts_with(mark));
-    match decode_packet(payload) {
-        Some(Packet::Activity(bytes)) if is_awaited(&bytes) => Arc::clone(payload),
-        Some(Packet::Activity(_)) => encode_packet(&Packet::Activity(Vec::new())).into(),
-        _ => Arc::clone(payload),
-    }
 }
 
 /// Decodes a packet; `None` if the bytes are invalid.
@@ -249,18 +218,6 @@ impl FrameReader {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn activity_reports_take_no_space_in_mailboxes() {
-        let report: Arc<[u8]> = encode_packet(&Packet::Activity(vec![7; 9000])).into();
-        let space: Arc<[u8]> = encode_packet(&Packet::Space(vec![7; 9000])).into();
-        assert!(for_mail(&report).len() < 10 && matches!(decode_packet(&for_mail(&report)), Some(Packet::Activity(b)) if b.is_empty()));
-        assert_eq!(for_mail(&space), space);
-        for mark in [IMAGE_USERS_MARK, FREEZE_MARK, WRITER_REPORT_MARK] {
-            let question: Arc<[u8]> = encode_marked(&mark, &[0_u8, 1, 2]).into();
-            assert_eq!(for_mail(&question), question);
-        }
-    }
 
     #[test]
     fn frames_are_encoded_and_decoded() {

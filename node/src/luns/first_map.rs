@@ -3,11 +3,11 @@
 //! That map is irreversible: earlier releases cannot mount the volume any more. So a command that has to fail because a host does not see
 //! the new LUN must find that out first. Hosts of earlier releases also stop FUSE bypass when they are asked.
 //!
-//! The messages are sent as activity reports. A host that ignores them, because it is an earlier version or has no TCP connection, is not
+//! A host that ignores the messages, because it is an earlier version or has no TCP connection, is not
 //! waited for. It can still refuse the map later (`crate::luns::map`). Cost: three small messages for each host, once in the life of a
 //! volume.
 
-use crate::links::wire::{Packet, encode_packet};
+use crate::links::exchange::Exchange;
 use crate::luns::error::ChangeError;
 use crate::state::MountState;
 use crate::state::lun_migration::Answer;
@@ -21,8 +21,6 @@ use zerocopy::FromZeros;
 
 /// Time limit for all hosts to open a new LUN.
 pub(crate) const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
-/// Begins each message. Earlier versions take it for a damaged activity report and ignore it.
-pub(crate) const MARK: [u8; 11] = [0xff; 11];
 /// A host that has not acknowledged the question within this time is not waited for.
 const ACK_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -92,13 +90,11 @@ fn send_to_all(mount: &MountState, message: &Message) -> Vec<(Slot, String)> {
 }
 
 fn send(mount: &MountState, to: Slot, message: &Message) {
-    let Ok(bytes) = postcard::to_stdvec(message) else { return };
-    mount.peers.send(to, encode_packet(&Packet::Activity([&MARK[..], &bytes].concat())));
+    mount.peers.send(to, Exchange::FirstMap.encode(message));
 }
 
-/// Handles a message of another host. `false`: it is an activity report.
-pub(crate) fn receive(mount: &Arc<MountState>, from: Slot, bytes: &[u8]) -> bool {
-    let Some(message) = bytes.strip_prefix(&MARK) else { return false };
+/// Handles a message from another host without blocking.
+pub(crate) fn receive(mount: &Arc<MountState>, from: Slot, message: &[u8]) {
     match postcard::from_bytes(message) {
         Ok(Message::Question(_, luns)) if luns.is_empty() => {}
         Ok(Message::Question(number, luns)) => {
@@ -111,7 +107,6 @@ pub(crate) fn receive(mount: &Arc<MountState>, from: Slot, bytes: &[u8]) -> bool
         Ok(Message::Answer(number, answer)) => mount.migration.record_answer(number, from, answer),
         Err(_) => {}
     }
-    true
 }
 
 /// Searches for the LUNs until all are found or the time limit expires.

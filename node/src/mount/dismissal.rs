@@ -6,7 +6,6 @@
 //! Invariant: the message only ever makes its receiver withdraw, which is safe at any time. Fencing does not depend on it.
 
 use super::threads::spawn;
-use crate::links::wire::DISMISSAL_MARK;
 use crate::state::MountState;
 use luna_format::{Incarnation, Slot};
 use std::sync::Arc;
@@ -15,13 +14,12 @@ use std::time::Duration;
 /// A host that can read the LUN finds its eviction within this time, together with the cause.
 const READ_LOG_DELAY: Duration = Duration::from_secs(3);
 
-/// Handles a message from another host without blocking. Returns `false` if it is not a dismissal.
-pub(super) fn receive(mount: &Arc<MountState>, from: Slot, bytes: &[u8]) -> bool {
-    let Some(message) = bytes.strip_prefix(&DISMISSAL_MARK) else { return false };
-    let Ok(dismissed) = postcard::from_bytes::<(Slot, Incarnation)>(message) else { return true };
+/// Handles a message from another host without blocking.
+pub(super) fn receive(mount: &Arc<MountState>, from: Slot, message: &[u8]) {
+    let Ok(dismissed) = postcard::from_bytes::<(Slot, Incarnation)>(message) else { return };
     // Without `on_evict`, nothing would stop the VMs, and waiting serves them no worse than I/O errors.
     if mount.member_id.get() != Some(&dismissed) || !mount.ending.is_awaited() {
-        return true;
+        return;
     }
     let mount = Arc::clone(mount);
     let withdraw = move || {
@@ -33,5 +31,4 @@ pub(super) fn receive(mount: &Arc<MountState>, from: Slot, bytes: &[u8]) -> bool
     if let Err(error) = spawn("luna-dismissed", withdraw) {
         tracing::warn!(%error, "another host reports that this host was evicted");
     }
-    true
 }

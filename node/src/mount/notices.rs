@@ -5,7 +5,8 @@
 use super::dismissal;
 use super::threads::{TICK, spawn};
 use crate::cluster::host::{Notice, RouterInput, now_ms};
-use crate::commands::{freeze, image_users};
+use crate::commands::{freeze, image_users, writer_reports};
+use crate::links::exchange::Exchange;
 use crate::luns::first_map;
 use crate::state::MountState;
 use crate::takeover;
@@ -33,18 +34,14 @@ pub(super) fn manage(mount: &Arc<MountState>, notices: &Receiver<Notice>, joined
                     luna_fs::volume::apply_news(v, &news);
                 }
             }
-            Notice::Activity(slot, incarnation, news) => {
-                let receivers = [
-                    first_map::receive,
-                    image_users::receive,
-                    dismissal::receive,
-                    freeze::receive,
-                    crate::commands::writer_reports::receive,
-                ];
-                if !receivers.iter().any(|receive| receive(mount, slot, &news)) {
-                    mount.activity.receive((slot, incarnation), &news);
-                }
-            }
+            Notice::Activity(slot, incarnation, bytes) => match Exchange::split(&bytes) {
+                Some((Exchange::FirstMap, message)) => first_map::receive(mount, slot, message),
+                Some((Exchange::ImageUsers, message)) => image_users::receive(mount, slot, message),
+                Some((Exchange::Dismissal, message)) => dismissal::receive(mount, slot, message),
+                Some((Exchange::Freeze, message)) => freeze::receive(mount, slot, message),
+                Some((Exchange::WriterReport, message)) => writer_reports::receive(mount, slot, message),
+                None => mount.activity.receive((slot, incarnation), &bytes),
+            },
             Notice::Epoch(epoch) => {
                 if let Some(v) = mount.volume() {
                     v.epoch.store(epoch, Ordering::Relaxed);

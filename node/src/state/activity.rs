@@ -385,10 +385,9 @@ mod tests {
 
     #[test]
     fn other_messages_are_no_reports() {
-        assert!(postcard::from_bytes::<Report>(&[&crate::luns::first_map::MARK[..], &[0; 99]].concat()).is_err());
-        assert!(postcard::from_bytes::<Report>(&[&crate::links::wire::IMAGE_USERS_MARK[..], &[0; 99]].concat()).is_err());
-        assert!(postcard::from_bytes::<Report>(&[&crate::links::wire::DISMISSAL_MARK[..], &[0; 99]].concat()).is_err());
-        assert!(postcard::from_bytes::<Report>(&[&crate::links::wire::FREEZE_MARK[..], &[0; 99]].concat()).is_err());
+        for exchange in crate::links::exchange::Exchange::ALL {
+            assert!(postcard::from_bytes::<Report>(&[&exchange.prefix()[..], &[0; 99]].concat()).is_err());
+        }
         assert!(postcard::from_bytes::<Report>(&[0; 99]).is_ok());
     }
 

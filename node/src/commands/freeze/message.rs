@@ -1,7 +1,7 @@
-//! The messages of a freeze. They travel as activity reports that begin with [`FREEZE_MARK`], which earlier releases ignore.
+//! The messages of a freeze.
 
 use super::error::FreezeError;
-use crate::links::wire::{FREEZE_MARK, encode_marked};
+use crate::links::exchange::Exchange;
 use crate::state::MountState;
 use crate::state::freeze::Step;
 use luna_format::{Epoch, Slot};
@@ -39,7 +39,7 @@ pub(super) fn is_this_host(mount: &MountState, slot: Slot) -> bool {
 
 /// Sends a message to another host.
 pub(super) fn send(mount: &MountState, to: Slot, message: &Message) {
-    mount.peers.send(to, encode_marked(&FREEZE_MARK, message));
+    mount.peers.send(to, Exchange::Freeze.encode(message));
 }
 
 /// Replies to the initiator, which may be this host.

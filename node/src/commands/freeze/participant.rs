@@ -7,7 +7,6 @@
 use super::error::FreezeError;
 use super::membership::Membership;
 use super::message::{self, Message, Terms};
-use crate::links::wire::FREEZE_MARK;
 use crate::state::MountState;
 use crate::state::freeze::{Participation, Progress, Step};
 use luna_format::Slot;
@@ -44,16 +43,14 @@ impl From<FreezeError> for StepError {
     }
 }
 
-/// Handles a message from another host without blocking. Returns `false` if it does not belong to a freeze.
-pub(crate) fn receive(mount: &Arc<MountState>, from: Slot, bytes: &[u8]) -> bool {
-    let Some(message) = bytes.strip_prefix(&FREEZE_MARK) else { return false };
+/// Handles a message from another host without blocking.
+pub(crate) fn receive(mount: &Arc<MountState>, from: Slot, message: &[u8]) {
     match postcard::from_bytes(message) {
         Ok(Message::Request { terms, step }) => start_step(mount, from, terms, step),
         Ok(Message::Reply { id, step, result }) => message::record_reply(mount, from, id, step, result),
         // A later release may have more messages.
         Err(_) => {}
     }
-    true
 }
 
 /// Starts a step without blocking. The initiator gets the reply when it is done.
