@@ -124,7 +124,7 @@ impl Membership {
         match d.kind {
             DECIDE_JOIN => s.state == SLOT_FREE && d.incarnation == s.incarnation + 1,
             DECIDE_RESTART => {
-                let is_successor = s.state == SLOT_MEMBER && s.nonce == d.nonce && d.incarnation == s.incarnation + 1;
+                let is_successor = s.state == SLOT_MEMBER && s.nonce == d.nonce() && d.incarnation == s.incarnation + 1;
                 is_successor && self.record.settings.level >= RESTART_LEVEL
             }
             DECIDE_ENTER => d.slots() & !self.joined_bits() == 0,
@@ -135,10 +135,10 @@ impl Membership {
             DECIDE_TAKEOVER => s.state == SLOT_FENCED && same && self.all_fenced(layout) && self.has_lost_recoverer(d.slot),
             DECIDE_MAP => {
                 let MapState { version, last_evict, .. } = self.record.map;
-                let is_next = d.nonce == version + 1 && self.record.settings.level >= MAP_LEVEL;
+                let is_next = d.map_version() == version + 1 && self.record.settings.level >= MAP_LEVEL;
                 is_next && self.dead().is_empty() && last_evict <= d.incarnation
             }
-            DECIDE_SETTING => self.record.allows_setting(&untext(&d.name), d.nonce),
+            DECIDE_SETTING => self.record.allows_setting(&untext(&d.name), d.setting_value()),
             _ => true,
         }
     }
@@ -151,13 +151,13 @@ impl Membership {
         r.prev = self.chain;
         r.decision = *d;
         if d.kind == DECIDE_SETTING {
-            r.store_setting(&untext(&d.name), d.nonce);
+            r.store_setting(&untext(&d.name), d.setting_value());
         } else if self.fits(layout, d) {
             let index = r.index;
             match d.kind {
                 DECIDE_MAP => {
-                    let front = if d.method == 1 { d.nonce } else { r.map.front };
-                    r.map = MapState { version: d.nonce, digest: d.host_id, front, ..r.map };
+                    let front = if d.method == 1 { d.map_version() } else { r.map.front };
+                    r.map = MapState { version: d.map_version(), digest: d.host_id, front, ..r.map };
                 }
                 // Earlier releases still compute the same record, because they never mount a volume that has a map.
                 DECIDE_EVICT if r.map.version > 0 => r.map.last_evict = index,
@@ -166,7 +166,8 @@ impl Membership {
             for (_, s) in r.slots.iter_mut().enumerate().filter(|(i, _)| d.slots() >> i & 1 == 1) {
                 match d.kind {
                     DECIDE_JOIN => {
-                        let Decision { incarnation, host_id, nonce, .. } = *d;
+                        let Decision { incarnation, host_id, .. } = *d;
+                        let nonce = d.nonce();
                         // A host that claimed the slot itself has just written its register: it is alive, so it is a
                         // member immediately.
                         let state = if d.by == d.slot { SLOT_MEMBER } else { SLOT_JOINED };
@@ -255,8 +256,8 @@ pub(crate) fn describe(d: &Decision) -> String {
         DECIDE_RECOVERED => format!("RECOVERED slot {s} incarnation {i} by slot {}", d.by),
         DECIDE_TAKEOVER => format!("TAKEOVER of slot {s} incarnation {i} by slot {}", d.by),
         DECIDE_LEAVE => format!("LEAVE slot {s} incarnation {i}"),
-        DECIDE_SETTING => format!("SETTING {} = {}", untext(&d.name), d.nonce),
-        DECIDE_MAP => format!("MAP {} by slot {}", d.nonce, d.by),
+        DECIDE_SETTING => format!("SETTING {} = {}", untext(&d.name), d.setting_value()),
+        DECIDE_MAP => format!("MAP {} by slot {}", d.map_version(), d.by),
         DECIDE_NOTHING => untext(&d.text),
         n => format!("decision of kind {n}"),
     }

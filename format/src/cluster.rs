@@ -156,26 +156,26 @@ pub const DECIDE_MAP: u16 = 9;
 /// Decision: a member has replaced its daemon, and continues as the next incarnation, which the decision names. It keeps its nonce.
 pub const DECIDE_RESTART: u16 = 10;
 
-/// Event: two hosts write to one image at the same time. `name` is the end of its path, `nonce` both slots (bit = slot).
+/// Event: two hosts write to one image at the same time. `name` is the end of its path, `argument` both slots (bit = slot).
 pub const EVENT_TWO_WRITERS: u16 = 1;
-/// Event: the host could not use the LUN for `nonce` milliseconds.
+/// Event: the host could not use the LUN for `argument` milliseconds.
 pub const EVENT_LUN_AWAY: u16 = 2;
 /// Event: the host has found damaged metadata.
 pub const EVENT_DAMAGE: u16 = 3;
-/// Event: the volume uses the LUN with the number `nonce` from now on. `name` is the end of its address.
+/// Event: the volume uses the LUN with the number `argument` from now on. `name` is the end of its address.
 pub const EVENT_LUN_ADDED: u16 = 4;
-/// Event: a LUN is being evacuated. The lower half of `nonce` is its number, the upper half 1 + the number of the LUN that replaces it, or
+/// Event: a LUN is being evacuated. The lower half of `argument` is its number, the upper half 1 + the number of the LUN that replaces it, or
 /// 0. `name` is the end of its address.
 pub const EVENT_LUN_LEAVES: u16 = 5;
-/// Event: the volume no longer uses the LUN with the number `nonce`. `name` is the end of its address.
+/// Event: the volume no longer uses the LUN with the number `argument`. `name` is the end of its address.
 pub const EVENT_LUN_LEFT: u16 = 6;
-/// Event: the volume has grown to `nonce` bytes.
+/// Event: the volume has grown to `argument` bytes.
 pub const EVENT_GROWN: u16 = 7;
 /// Event: an image was rolled back to a snapshot. `name` identifies both.
 pub const EVENT_ROLLBACK: u16 = 8;
 /// Event: an application got an error because the volume is full.
 pub const EVENT_FULL: u16 = 9;
-/// Event: the volume has space again, `nonce` bytes.
+/// Event: the volume has space again, `argument` bytes.
 pub const EVENT_SPACE: u16 = 10;
 /// Event: an administrator knows that the host `name`, which has failed, will not return.
 pub const EVENT_FORGET: u16 = 11;
@@ -193,24 +193,24 @@ pub const EVENT_LABEL: u16 = 16;
 pub const EVENT_RESIGNATURED: u16 = 17;
 /// Event: an administrator has declared these LUNs the original, and the earlier members were dropped.
 pub const EVENT_DECLARED_ORIGINAL: u16 = 18;
-/// Event: the host has frozen the volume and thawed it again. The low half of `nonce` is the duration in milliseconds, and the high half the number
+/// Event: the host has frozen the volume and thawed it again. The low half of `argument` is the duration in milliseconds, and the high half the number
 /// of such events that the host has omitted since its previous one.
 pub const EVENT_FREEZE: u16 = 19;
-/// Event: a freeze has ended early, for the reason in `name`. `nonce` is as in [`EVENT_FREEZE`].
+/// Event: a freeze has ended early, for the reason in `name`. `argument` is as in [`EVENT_FREEZE`].
 pub const EVENT_FREEZE_BROKEN: u16 = 20;
 
-/// Event: the host has deleted a disk image. `name` is the end of its path. `nonce` is its size in bytes, and has the
+/// Event: the host has deleted a disk image. `name` is the end of its path. `argument` is its size in bytes, and has the
 /// [`Cause`](crate::retained::Cause) from bit [`IMAGE_CAUSE_SHIFT`] on.
 pub const EVENT_IMAGE_DELETED: u16 = 21;
 /// See [`EVENT_IMAGE_DELETED`].
 pub const IMAGE_CAUSE_SHIFT: u32 = 61;
-/// Event: the host has deleted `nonce` further images, which have no event of their own.
+/// Event: the host has deleted `argument` further images, which have no event of their own.
 pub const EVENT_IMAGES_DELETED: u16 = 22;
 /// Event: a retained image was freed before it expired, because its space was needed. `name` is the end of its path.
 pub const EVENT_RETAINED_FREED: u16 = 23;
 /// Event: repeats an eviction whose record will be overwritten ([`crate::past_failure`]).
 pub const EVENT_PAST_FAILURE: u16 = 24;
-/// Event: defragmentation has met an error at byte `nonce` of an image. `name` is the end of its path.
+/// Event: defragmentation has met an error at byte `argument` of an image. `name` is the end of its path.
 pub const EVENT_DEFRAG_FAILED: u16 = 25;
 
 /// What a record decides: the value that Disk Paxos chooses.
@@ -230,10 +230,8 @@ pub struct Decision {
     pub incarnation: u64,
     /// 16: JOIN: identity of the host. MAP: digest of the map.
     pub host_id: [u8; 16],
-    /// 32: an argument; its meaning depends on `kind`. JOIN: nonce of the joining process. ENTER: all slots that enter
-    /// (bit = slot). EVICT, FENCED: further slots (bit = slot). SETTING: the value. MAP: the version of
-    /// the map.
-    pub nonce: u64,
+    /// 32: its meaning depends on `kind`. Read it through [`Self::nonce`], [`Self::slots`] and the accessors beside them.
+    pub argument: u64,
     /// 40: JOIN and RECOVERED: name of the host (earlier releases write none for RECOVERED). SETTING: name of the setting.
     pub name: [u8; TEXT_BYTES],
     /// 104: human-readable reason or proof: up to 55 bytes and a zero. Then the time of the proposal, 8 bytes (see
@@ -273,9 +271,34 @@ impl Decision {
     pub fn slots(&self) -> u64 {
         let own = 1_u64.checked_shl(self.slot.into()).unwrap_or(0);
         match self.kind {
-            DECIDE_ENTER | DECIDE_EVICT | DECIDE_FENCED => own | self.nonce,
+            DECIDE_ENTER | DECIDE_EVICT | DECIDE_FENCED => own | self.argument,
             _ => own,
         }
+    }
+
+    /// ENTER, EVICT, FENCED: extends the decision to another slot.
+    pub fn add_slot(&mut self, slot: Slot) {
+        self.argument |= 1 << slot;
+    }
+
+    /// JOIN, RESTART: the nonce of the process.
+    pub fn nonce(&self) -> u64 {
+        self.argument
+    }
+
+    /// SETTING: the new value.
+    pub fn setting_value(&self) -> u64 {
+        self.argument
+    }
+
+    /// MAP: the version that becomes valid.
+    pub fn map_version(&self) -> u64 {
+        self.argument
+    }
+
+    /// The value of an event, as its `EVENT_*` constant describes it.
+    pub fn event_value(&self) -> u64 {
+        self.argument
     }
 }
 

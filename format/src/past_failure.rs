@@ -3,7 +3,7 @@
 //! | field of the decision | content |
 //! |---|---|
 //! | `host_id` | the index of the EVICT record (8 bytes), then the slot of the failed host (2 bytes) |
-//! | `nonce` | the time of the eviction in milliseconds since 1970; 0 if it is unknown |
+//! | `argument` | the time of the eviction in milliseconds since 1970; 0 if it is unknown |
 //! | `name` | `HOST: REASON`, cut to the size of the field |
 
 use crate::cluster::{DECIDE_EVICT, DECIDE_NOTHING, Decision, EVENT_PAST_FAILURE, Record, text, untext};
@@ -61,7 +61,7 @@ impl PastFailure {
         let id = FailureId { record: u64::from_le_bytes(*record), slot: Slot::from_le_bytes(*rest.first_chunk()?) };
         let name = untext(&decision.name);
         let (host, reason) = name.split_once(SEPARATOR).unwrap_or((name.trim_end_matches(':'), ""));
-        Some(Self { id, time_ms: Some(decision.nonce).filter(|ms| *ms != 0), host: host.to_owned(), reason: reason.to_owned() })
+        Some(Self { id, time_ms: Some(decision.event_value()).filter(|ms| *ms != 0), host: host.to_owned(), reason: reason.to_owned() })
     }
 
     /// The decision with which the host in `slot` repeats this failure.
@@ -72,7 +72,7 @@ impl PastFailure {
         Decision {
             method: EVENT_PAST_FAILURE,
             host_id,
-            nonce: self.time_ms.unwrap_or(0),
+            argument: self.time_ms.unwrap_or(0),
             name: text(&format!("{}{SEPARATOR}{}", self.host, self.reason)),
             text: text(LINE),
             ..Decision::new(DECIDE_NOTHING, slot, incarnation, slot)

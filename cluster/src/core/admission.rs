@@ -11,7 +11,7 @@ use luna_format::{Incarnation, Slot};
 
 /// ENTER of all `slots` (bit = slot). `slot` is one of them.
 fn enter_decision((slot, incarnation): (Slot, Incarnation), slots: u64, by: Slot) -> Decision {
-    Decision { nonce: slots, ..Decision::new(DECIDE_ENTER, slot, incarnation, by) }
+    Decision { argument: slots, ..Decision::new(DECIDE_ENTER, slot, incarnation, by) }
 }
 
 impl Core {
@@ -20,7 +20,7 @@ impl Core {
             (Phase::Claimed(s, _), _) if self.membership.slot(s).state == SLOT_FREE => {
                 let mut d = Decision::new(DECIDE_JOIN, s, self.membership.slot(s).incarnation + 1, s);
                 d.host_id = self.cfg.host_id;
-                d.nonce = self.cfg.nonce;
+                d.argument = self.cfg.nonce;
                 d.name = text(&self.cfg.name);
                 Some(d)
             }
@@ -78,7 +78,7 @@ impl Core {
         if self.membership.owners(&self.cfg.layout).any(is_duplicate) {
             return None;
         }
-        Some(Decision { host_id: b.host_id, nonce, name: b.name, ..Decision::new(DECIDE_JOIN, s, incarnation, by) })
+        Some(Decision { host_id: b.host_id, argument: nonce, name: b.name, ..Decision::new(DECIDE_JOIN, s, incarnation, by) })
     }
 
     /// Whether all members were heard from recently. In a new view no lock is granted before each member has confirmed

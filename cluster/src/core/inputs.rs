@@ -88,7 +88,8 @@ impl Core {
             Input::SetMap { version, copied_at, digest, moves_front } => {
                 self.changes_map = version > 0;
                 let method = u16::from(moves_front);
-                self.wanted_map = Some(Decision { nonce: version, host_id: digest, method, ..Decision::new(DECIDE_MAP, 0, copied_at, 0) });
+                self.wanted_map =
+                    Some(Decision { argument: version, host_id: digest, method, ..Decision::new(DECIDE_MAP, 0, copied_at, 0) });
             }
             Input::JournalClean => self.journal_clean = self.leave_requested,
         }

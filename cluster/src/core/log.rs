@@ -202,7 +202,7 @@ impl Core {
             self.add_to_summary(&record);
         }
         let is_my_event = d.kind == DECIDE_NOTHING && d.method > 0 && self.me == Some((d.slot, d.incarnation));
-        if is_my_event && self.events.front().is_some_and(|e| (e.kind, e.value) == (d.method, d.nonce)) {
+        if is_my_event && self.events.front().is_some_and(|e| (e.kind, e.value) == (d.method, d.event_value())) {
             self.events.pop_front();
         }
         for s in 0..self.cfg.layout.slots {

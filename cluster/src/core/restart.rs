@@ -50,7 +50,7 @@ impl Core {
 
     pub(super) fn restart_decision(&self, slot: Slot, incarnation: Incarnation) -> Decision {
         Decision {
-            nonce: self.cfg.nonce,
+            argument: self.cfg.nonce,
             name: text(&self.cfg.name),
             text: text(env!("CARGO_PKG_VERSION")),
             ..Decision::new(DECIDE_RESTART, slot, incarnation + 1, slot)

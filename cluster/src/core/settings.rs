@@ -9,7 +9,7 @@ use luna_format::{Incarnation, Slot};
 fn event_record(event: &Event, (slot, incarnation): (Slot, Incarnation)) -> Decision {
     let name = text(&event.subject);
     let text = text(event.line);
-    Decision { method: event.kind, nonce: event.value, name, text, ..Decision::new(DECIDE_NOTHING, slot, incarnation, slot) }
+    Decision { method: event.kind, argument: event.value, name, text, ..Decision::new(DECIDE_NOTHING, slot, incarnation, slot) }
 }
 
 impl Core {
@@ -26,7 +26,8 @@ impl Core {
     /// The setting that this host wants to change.
     pub(super) fn setting_decision(&mut self) -> Option<Decision> {
         if let (Some((key, value)), Some((s, i))) = (self.wanted_setting, self.me) {
-            let d = Decision { name: text(key), nonce: u64::from(value), method: TELLS_GROWTH, ..Decision::new(DECIDE_SETTING, s, i, s) };
+            let d =
+                Decision { name: text(key), argument: u64::from(value), method: TELLS_GROWTH, ..Decision::new(DECIDE_SETTING, s, i, s) };
             if self.membership.record.setting(key) != Some(value) && self.membership.fits(&self.cfg.layout, &d) {
                 return Some(d);
             }
@@ -39,7 +40,7 @@ impl Core {
     pub(super) fn map_decision(&mut self) -> Option<Decision> {
         if let Some(d) = self.wanted_map {
             let known = self.membership.record.map;
-            if d.nonce <= known.version || known.last_evict > d.incarnation {
+            if d.map_version() <= known.version || known.last_evict > d.incarnation {
                 self.wanted_map = None;
             } else if let Some((s, _)) = self.me.filter(|_| self.members_with_old_map().is_empty()) {
                 return Some(Decision { slot: s, by: s, ..d });

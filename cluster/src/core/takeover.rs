@@ -48,7 +48,7 @@ impl Core {
             let requested = || is_requested.then_some("it cannot reach the LUN, and has on_evict set");
             let rebooted = || self.is_mounting_again(s, i).then_some("no heartbeat, and it is mounting again");
             if let Some(why) = claimed.or_else(suspicion).or_else(requested).or_else(rebooted) {
-                all.get_or_insert_with(|| Decision { text: text(why), ..Decision::new(DECIDE_EVICT, s, i, by) }).nonce |= 1 << s;
+                all.get_or_insert_with(|| Decision { text: text(why), ..Decision::new(DECIDE_EVICT, s, i, by) }).add_slot(s);
             }
         }
         all
@@ -83,7 +83,7 @@ impl Core {
             {
                 let first =
                     || Decision { method: method as u16, text: text(&format!("{method:?}")), ..Decision::new(DECIDE_FENCED, s, i, by) };
-                all.get_or_insert_with(first).nonce |= 1 << s;
+                all.get_or_insert_with(first).add_slot(s);
             }
         }
         all

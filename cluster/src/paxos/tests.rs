@@ -28,7 +28,7 @@ struct Process {
 }
 
 fn value(n: u64) -> Decision {
-    Decision { nonce: n, ..Decision::new_zeroed() }
+    Decision { argument: n, ..Decision::new_zeroed() }
 }
 
 /// Runs one schedule. Returns all values that a process saw chosen.
@@ -63,7 +63,7 @@ fn run(seed: u64, mutant: Mutant) -> Vec<u64> {
             }
             Some(Step::ReadAll) => p.p.read(&disk),
             Some(Step::Chosen(v)) => {
-                chosen.push(v.nonce);
+                chosen.push(v.argument);
                 Step::Backoff
             }
             _ => {

@@ -138,7 +138,7 @@ fn events_of(r: &Record, story: &mut Story) -> Vec<Event> {
             "shape" if d.method == TELLS_GROWTH => vec![],
             "shape" => vec![event("grown", String::new(), "the volume was grown".into())],
             "level" if is_first_mount(r) => vec![],
-            key => vec![event("setting", String::new(), format!("{by} changed a setting: {key} {}", in_words(key, d.nonce)))],
+            key => vec![event("setting", String::new(), format!("{by} changed a setting: {key} {}", in_words(key, d.setting_value())))],
         },
         DECIDE_NOTHING => noticed(r, story).map(|(kind, text)| event(kind, by.clone(), text)).into_iter().collect(),
         _ => Vec::new(),
@@ -154,37 +154,39 @@ fn noticed(r: &Record, story: &Story) -> Option<(&'static str, String)> {
         0 if untext(&d.text) == "mkfs" => Some(("made", "luna mkfs created the volume".into())),
         0 => Some(untext(&d.text)).filter(|text| !text.is_empty()).map(|text| ("repair", text)),
         EVENT_TWO_WRITERS => {
-            let slots = (0..luna_format::MAX_SLOTS).filter(|s| d.nonce >> s & 1 == 1);
+            let slots = (0..luna_format::MAX_SLOTS).filter(|s| d.event_value() >> s & 1 == 1);
             let hosts: Vec<String> = slots.map(|s| story.name(s, r.slots[usize::from(s)].incarnation)).collect();
             Some(("two-writers", format!("{} wrote to the same image concurrently: {subject}", hosts.join(" and "))))
         }
         EVENT_LUN_AWAY => {
-            Some(("lun-away", format!("{host} could not reach the LUN for {:.1} s; its I/O was paused", d.nonce as f64 / 1000.0)))
+            Some(("lun-away", format!("{host} could not reach the LUN for {:.1} s; its I/O was paused", d.event_value() as f64 / 1000.0)))
         }
         EVENT_DAMAGE => Some(("damage", format!("{host} found damaged metadata"))),
-        EVENT_LUN_ADDED => Some(("lun-added", format!("{host} added LUN {} ({subject})", d.nonce))),
+        EVENT_LUN_ADDED => Some(("lun-added", format!("{host} added LUN {} ({subject})", d.event_value()))),
         EVENT_LUN_LEAVES => {
-            let number = d.nonce as u32;
-            let into = (d.nonce >> 32).checked_sub(1);
+            let number = d.event_value() as u32;
+            let into = (d.event_value() >> 32).checked_sub(1);
             let text = match into {
                 Some(into) => format!("{host} started replacing LUN {number} ({subject}) with LUN {into}"),
                 None => format!("{host} started evacuating LUN {number} ({subject})"),
             };
             Some(("lun-leaves", text))
         }
-        EVENT_LUN_LEFT => Some(("lun-left", format!("LUN {} ({subject}) was removed from the volume", d.nonce))),
-        EVENT_GROWN => Some(("grown", format!("{host} grew the volume to {}", human(d.nonce)))),
+        EVENT_LUN_LEFT => Some(("lun-left", format!("LUN {} ({subject}) was removed from the volume", d.event_value()))),
+        EVENT_GROWN => Some(("grown", format!("{host} grew the volume to {}", human(d.event_value())))),
         EVENT_ROLLBACK => Some(("rollback", format!("{host} rolled back {subject}"))),
         EVENT_IMAGE_DELETED => {
-            let cause = Cause::from_u8((d.nonce >> IMAGE_CAUSE_SHIFT) as u8).unwrap_or(Cause::Deleted);
-            let size = human(d.nonce & ((1 << IMAGE_CAUSE_SHIFT) - 1));
+            let cause = Cause::from_u8((d.event_value() >> IMAGE_CAUSE_SHIFT) as u8).unwrap_or(Cause::Deleted);
+            let size = human(d.event_value() & ((1 << IMAGE_CAUSE_SHIFT) - 1));
             Some(("image-deleted", format!("{host} {} the image {subject} ({size})", cause.verb())))
         }
-        EVENT_IMAGES_DELETED => Some(("images-deleted", format!("{host} deleted more images: {}; see its log", d.nonce))),
+        EVENT_IMAGES_DELETED => Some(("images-deleted", format!("{host} deleted more images: {}; see its log", d.event_value()))),
         EVENT_RETAINED_FREED => Some(("retained-freed", format!("{host} freed the retained image {subject}, because space was short"))),
-        EVENT_DEFRAG_FAILED => Some(("defrag-failed", format!("{host} could not defragment {subject} at byte {}; see its log", d.nonce))),
+        EVENT_DEFRAG_FAILED => {
+            Some(("defrag-failed", format!("{host} could not defragment {subject} at byte {}; see its log", d.event_value())))
+        }
         EVENT_FULL => Some(("full", format!("the volume is full: a process on {host} got an error"))),
-        EVENT_SPACE => Some(("space", format!("the volume has space again: {} free", human(d.nonce)))),
+        EVENT_SPACE => Some(("space", format!("the volume has space again: {} free", human(d.event_value())))),
         EVENT_STORAGE_FULL => {
             Some(("storage-full", format!("the backing storage is out of space for {subject}; allocating writes are paused")))
         }
@@ -192,8 +194,10 @@ fn noticed(r: &Record, story: &Story) -> Option<(&'static str, String)> {
         EVENT_FORGET => Some(("forgotten", format!("an administrator on {host} cleared the note about the missing host {subject}"))),
         EVENT_LABEL if subject.is_empty() => Some(("label", format!("{host} removed the volume label"))),
         EVENT_LABEL => Some(("label", format!("{host} set the volume label to {subject}"))),
-        EVENT_FREEZE => Some(("freeze", format!("{host} froze the volume and thawed it {}", freeze_duration(d.nonce)))),
-        EVENT_FREEZE_BROKEN => Some(("freeze-broken", format!("a freeze by {host} ended early, {}: {subject}", freeze_duration(d.nonce)))),
+        EVENT_FREEZE => Some(("freeze", format!("{host} froze the volume and thawed it {}", freeze_duration(d.event_value())))),
+        EVENT_FREEZE_BROKEN => {
+            Some(("freeze-broken", format!("a freeze by {host} ended early, {}: {subject}", freeze_duration(d.event_value()))))
+        }
         EVENT_PAST_FAILURE => None,
         EVENT_RESIGNATURED => Some(("resignatured", format!("this volume was made from a copy of volume {}", find::uuid(&d.host_id)))),
         EVENT_DECLARED_ORIGINAL => Some(("declared-original", "an administrator declared these LUNs the original".into())),
@@ -232,7 +236,7 @@ mod tests {
         let join = |slot, name: &str| Decision { name: text(name), ..Decision::new(DECIDE_JOIN, slot, 1, 0) };
         let evict = Decision { text: text("no heartbeat"), ..Decision::new(DECIDE_EVICT, 1, 1, 0) };
         let fenced = Decision { method: 1, ..Decision::new(DECIDE_FENCED, 1, 1, 0) };
-        let writers = Decision { method: EVENT_TWO_WRITERS, nonce: 3, name: text("a.raw"), ..Decision::new(DECIDE_NOTHING, 0, 1, 0) };
+        let writers = Decision { method: EVENT_TWO_WRITERS, argument: 3, name: text("a.raw"), ..Decision::new(DECIDE_NOTHING, 0, 1, 0) };
         let all = [join(0, "kvm1"), join(1, "kvm2"), evict, fenced, Decision::new(DECIDE_RECOVERED, 1, 1, 0), writers];
         let record = |(n, d): (u64, &Decision)| {
             let mut r = Record { index: n + 1, decision: d.at(start + n * 500), ..Record::genesis() };
@@ -287,7 +291,7 @@ mod tests {
 
     #[test]
     fn settings_are_told_in_words_and_only_after_a_command() {
-        let set = |key, value, method| Decision { name: text(key), nonce: value, method, ..Decision::new(DECIDE_SETTING, 0, 1, 0) };
+        let set = |key, value, method| Decision { name: text(key), argument: value, method, ..Decision::new(DECIDE_SETTING, 0, 1, 0) };
         let all = [set("level", 4, 1), set("lease", 30_000, 1), set("lease", 0, 1), set("beat", 250, 1), set("fence", 1, 1)];
         let told = ["lease 30 s", "lease default", "beat 250 ms", "fence lease"].map(|what| format!("a changed a setting: {what}"));
         assert_eq!(texts(1, &all), told, "the first host of a new volume sets the level by itself");
@@ -299,8 +303,8 @@ mod tests {
 
     #[test]
     fn what_happens_to_the_volume_is_told() {
-        let event = |method, nonce, name| Decision { method, nonce, name: text(name), ..Decision::new(DECIDE_NOTHING, 0, 1, 0) };
-        for (method, nonce, name, told) in [
+        let event = |method, argument, name| Decision { method, argument, name: text(name), ..Decision::new(DECIDE_NOTHING, 0, 1, 0) };
+        for (method, value, name, told) in [
             (EVENT_LUN_ADDED, 1, "/dev/b", "a added LUN 1 (/dev/b)"),
             (EVENT_LUN_LEAVES, 2 << 32, "/dev/a", "a started replacing LUN 0 (/dev/a) with LUN 1"),
             (EVENT_LUN_LEAVES, 3, "/dev/c", "a started evacuating LUN 3 (/dev/c)"),
@@ -317,7 +321,7 @@ mod tests {
             (EVENT_LABEL, 0, "vms", "a set the volume label to vms"),
             (EVENT_LABEL, 0, "", "a removed the volume label"),
         ] {
-            assert_eq!(texts(1, &[event(method, nonce, name)]), [told]);
+            assert_eq!(texts(1, &[event(method, value, name)]), [told]);
         }
         let new = Decision { text: text("something new"), ..event(999, 0, "") };
         assert_eq!(texts(1, &[new]), ["a: something new"], "of a newer version");
