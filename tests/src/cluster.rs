@@ -336,6 +336,16 @@ impl Cluster {
         self.pids.lock().ok().and_then(|p| p.get(&n).copied()).context("that host was never mounted")
     }
 
+    /// Updates [`Self::recorded_pid`] after a restart, or after a mount through [`Self::mount_command`].
+    pub fn record_serving_pid(&self, n: usize) -> Result {
+        // A successor is the child of the original daemon, which stays as its supervisor.
+        let all = daemons(&self.hosts[n].dir.display().to_string());
+        let is_successor = |pid: &&i32| fs::read_to_string(format!("/proc/{pid}/cmdline")).is_ok_and(|line| line.contains("--successor"));
+        let pid = *all.iter().find(is_successor).or(all.first()).context("no daemon")?;
+        let _ = self.pids.lock().map(|mut pids| pids.insert(n, pid));
+        Ok(())
+    }
+
     /// Runs a command that was created by [`Cluster::mount_command`].
     pub fn command(&self, command: &mut Command) -> Result<Output> {
         finish(command, "luna mount")

@@ -95,6 +95,11 @@ impl Core {
         has_left.then(|| (0..layout.slots).any(|s| self.membership.was_fenced(s)))
     }
 
+    /// Whether the slot has had a later owner than this incarnation.
+    pub fn is_superseded(&self, slot: Slot, incarnation: Incarnation) -> bool {
+        slot < self.cfg.layout.slots && self.membership.slot(slot).incarnation > incarnation
+    }
+
     /// Whether the FENCED record of this incarnation is chosen.
     pub fn is_fenced(&self, slot: Slot, incarnation: Incarnation) -> bool {
         self.membership.slot(slot).incarnation == incarnation && self.membership.slot(slot).state == SLOT_FENCED

@@ -250,7 +250,7 @@ impl Host {
     fn apply(&self, c: &mut Cores, i: RouterInput) {
         let now = now_ms();
         let epoch = c.router.cluster().epoch();
-        let is_link_change = matches!(i, RouterInput::Cluster(cluster::Input::PeerLink { .. }));
+        let is_link_change = matches!(i, RouterInput::Link(..));
         if matches!(&i, RouterInput::Dlm(input) if !matches!(input, dlm::Input::Tick)) {
             c.locks_active_until_ms = now + LOCK_ACTIVITY_MS;
         }
@@ -374,8 +374,8 @@ impl Events for Host {
         self.queue(RouterInput::Deliver(from, incarnation, payload));
     }
 
-    fn link(&self, slot: Slot, _: Incarnation, now: LinkState) {
-        self.queue(RouterInput::Cluster(cluster::Input::PeerLink { slot, now }));
+    fn link(&self, slot: Slot, incarnation: Incarnation, now: LinkState) {
+        self.queue(RouterInput::Link(slot, incarnation, now));
     }
 
     fn unknown_host(&self, _: Slot) {

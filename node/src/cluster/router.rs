@@ -26,6 +26,8 @@ pub enum RouterInput {
     Cluster(cluster::Input),
     /// An input of the lock manager.
     Dlm(dlm::Input),
+    /// The connection to this incarnation has changed.
+    Link(Slot, Incarnation, cluster::LinkState),
     /// An encoded packet from a member.
     Deliver(Slot, Incarnation, Vec<u8>),
     /// An encoded packet from a host without a slot.
@@ -211,6 +213,9 @@ impl Router {
                 self.probation = Some(Probation { carried: inheritance.locks, ..Probation::default() });
                 self.step_cluster(now_ms, cluster::Input::Resume, out);
             }
+            // The end of a daemon's connection may have been queued behind the record that replaces it, and says nothing about the new one.
+            RouterInput::Link(slot, incarnation, _) if self.cluster.is_superseded(slot, incarnation) => {}
+            RouterInput::Link(slot, _, now) => self.step_cluster(now_ms, cluster::Input::PeerLink { slot, now }, out),
             RouterInput::Commit => self.commit(now_ms, out),
             RouterInput::Deliver(from, incarnation, bytes) => match wire::decode_packet(&bytes) {
                 Some(Packet::Cluster(msg)) => {

@@ -63,7 +63,7 @@ async fn connect(peers: &Arc<Peers>, target: &DialTarget) {
         // at all addresses: no process listens there
         peers.dial_refused(slot, target.incarnation);
     }
-    peers.dial_ended(slot);
+    peers.dial_ended(slot, target.incarnation);
 }
 
 fn hello(peers: &Peers, to_slot: Slot, received: u64) -> Hello {

@@ -11,6 +11,7 @@
 
 use crate::links::conn::{Conn, Incoming};
 use crate::links::link::{Arrival, Link, LinkFrame};
+use crate::links::mailboxes::Outgoing;
 use crate::links::noise::{Keys, LinkKey};
 use crate::links::refusal::{Reason, Refusals, Refused};
 use crate::links::wire::{Frame, FrameRef, Hello, MAX_FRAME, MAX_PAYLOAD};
@@ -54,19 +55,6 @@ pub trait Events: Send + Sync {
     fn own_addresses_changed(&self, _addresses: Vec<String>) {}
     /// Called after one or more of the other methods, without a mutex: process the events now.
     fn events_ready(&self);
-}
-
-/// Messages to write into this host's mailbox for one peer.
-#[derive(Clone, Debug)]
-pub struct Outgoing {
-    /// Slot of the peer.
-    pub slot: Slot,
-    /// Incarnation of the peer.
-    pub incarnation: Incarnation,
-    /// Number of the last message received from the peer.
-    pub ack: u64,
-    /// Number and content of the unacknowledged messages, oldest first.
-    pub messages: Vec<(u64, Arc<[u8]>)>,
 }
 
 struct Peer {
@@ -301,14 +289,7 @@ impl Peers {
     pub fn outgoing(&self) -> Vec<Outgoing> {
         let mut table = self.table.lock();
         let silent = table.iter_mut().filter(|(_, p)| p.link.needs_mailbox(self.now()));
-        silent
-            .map(|(slot, p)| Outgoing {
-                slot: *slot,
-                incarnation: p.incarnation,
-                ack: p.link.ack(),
-                messages: p.link.unacked().map(|n| (n.seq, crate::links::exchange::for_mail(&n.payload))).collect(),
-            })
-            .collect()
+        silent.map(|(slot, p)| Outgoing::of((*slot, p.incarnation), &mut p.link)).collect()
     }
 
     /// Handles an acknowledgement and messages from the mailbox of a peer.
@@ -394,7 +375,7 @@ impl Peers {
                     tracing::warn!(slot, advice, "a host is connected, but acknowledges no messages; they go through the LUN for a while");
                 }
             }
-            // A mute host without heartbeats is evicted early. If it has lost only the storage network, it must be found in another one first.
+            // A mute host without heartbeats is evicted sooner. If it has lost only the storage network, it must be found in another one first.
             let needs_detour = is_unanswered && p.addrs.len() > 1;
             if let Some(key) = p.key.filter(|_| !p.addrs.is_empty())
                 && (p.link.start_dial(now) || needs_detour && p.link.start_detour(now))
@@ -411,8 +392,8 @@ impl Peers {
     }
 
     /// An attempt to connect to this peer has ended, with or without a connection.
-    pub(crate) fn dial_ended(&self, slot: Slot) {
-        if let Some(p) = self.table.lock().get_mut(&slot) {
+    pub(crate) fn dial_ended(&self, slot: Slot, incarnation: Incarnation) {
+        if let Some(p) = self.table.lock().get_mut(&slot).filter(|p| p.incarnation == incarnation) {
             p.link.dial_ended(self.now());
         }
     }

@@ -30,11 +30,16 @@ struct MailBlock {
 }
 
 /// The location of all rings.
-pub(super) struct Rings {
-    pub(super) disk: Arc<dyn Disk>,
-    pub(super) volume: VolumeId,
-    pub(super) start: BlockNo,
-    pub(super) blocks_per_slot: u64,
+#[derive(Clone)]
+pub struct Rings {
+    /// The volume, without the lease gate.
+    pub disk: Arc<dyn Disk>,
+    /// Its identity.
+    pub volume: VolumeId,
+    /// The first block of the ring of slot 0.
+    pub start: BlockNo,
+    /// The length of each ring.
+    pub blocks_per_slot: u64,
 }
 
 impl Rings {

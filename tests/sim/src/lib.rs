@@ -1,7 +1,7 @@
 //! Deterministic simulation of a cluster in one thread: hosts, network, LUN, faults and checkers, all from one seed.
 //!
-//! Each host runs the router of `node` (with the membership core and the lock manager in it), its links and its takeovers: the code of a
-//! real mount. Simulated are time, TCP (delays, lost connections, cuts, duplicates), mailboxes on the LUN, and the LUN. A run has two
+//! Each host runs the router of `node` (with the membership core and the lock manager in it), its links, mailboxes and takeovers: the code of a
+//! real mount. Simulated are time, TCP (delays, lost connections, cuts, duplicates) and the LUN. A run has two
 //! phases. First there are faults of all kinds, and nothing unsafe may happen. Then the faults end, and everything must make progress
 //! ([`run`]). The same [`Setup`] gives exactly the same run ([`Report::trace`]).
 //!
@@ -19,12 +19,14 @@
 //! | crash states | [`crash`] |
 //! | cost of up to 64 hosts | [`scale`] |
 //! | busy hosts, and a machine without power | [`power`] |
+//! | only tolerable faults, which must not cost a VM | [`availability`] |
 //! | copies of the LUN, and a host that mounts them | [`copies`] |
 //!
-//! Not simulated: `PosixClient` and byte-range locks, the kernel's page cache, the bytes of mailbox blocks, clock drift. The module
+//! Not simulated: `PosixClient` and byte-range locks, the kernel's page cache, clock drift. The module
 //! `peers` of `node` owns sockets and threads, so `world/net.rs` replaces it.
 #![forbid(unsafe_code)]
 
+pub mod availability;
 mod check;
 pub mod copies;
 pub mod crash;
@@ -162,11 +164,13 @@ pub enum Broken {
     ResumesBeforeSettled,
     /// Restarts only: the saved state is used again after a successor has served.
     RollsBackAfterCommit,
+    /// Availability only: a host without links is evicted within seconds, even if none waits for it.
+    EvictsForNobody,
 }
 
 impl Broken {
     /// All rules.
-    pub const ALL: [Self; 59] = [
+    pub const ALL: [Self; 60] = [
         Self::DropsEarlyLockMessages,
         Self::DeliversTwice,
         Self::WritesThroughAShutGate,
@@ -226,6 +230,7 @@ impl Broken {
         Self::RestartsWithWritesInFlight,
         Self::ResumesBeforeSettled,
         Self::RollsBackAfterCommit,
+        Self::EvictsForNobody,
     ];
 }
 
@@ -259,6 +264,8 @@ pub struct Setup {
     pub attach: bool,
     /// Hosts replace their processes and keep their locks. Locks only. This is an option because it changes the run of every seed.
     pub restarts: bool,
+    /// The run belongs to [`availability`].
+    pub availability: bool,
     /// Maximum number of requests that a host has in flight. Files only. With 1, nothing else runs on the host meanwhile; seeds from
     /// before this option existed need that.
     pub at_once: u64,
@@ -286,6 +293,7 @@ impl Setup {
             versions,
             maintenance: false,
             restarts: false,
+            availability: false,
             luns,
             target,
             attach,
@@ -293,6 +301,11 @@ impl Setup {
             talk,
             broken: None,
         }
+    }
+
+    /// Runs with production timing last minutes, so their guests work more slowly.
+    pub(crate) fn load_divisor(&self) -> u64 {
+        if self.availability { 8 } else { 1 }
     }
 
     /// Ten simulated hours of a data centre on a bad day: production timing, and a fault every six minutes.

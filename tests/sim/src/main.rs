@@ -77,6 +77,8 @@ enum Which {
     Power,
     /// The array copies the LUN during the faults, and another host mounts the copy
     Copies,
+    /// Only tolerable faults, with production timing; any eviction or long pause is a failure
+    Availability,
     Both,
 }
 
@@ -93,6 +95,9 @@ fn main() -> anyhow::Result<()> {
     println!("seeds {first}..{}", first + args.seeds);
     if args.world == Which::Power {
         return power(first, args.seeds, broken(&args)?);
+    }
+    if args.world == Which::Availability {
+        return availability(&args, first);
     }
     if args.world == Which::Copies {
         for seed in first..first + args.seeds {
@@ -199,6 +204,27 @@ fn world(args: &Args, first: u64, files: bool, name: &str) -> anyhow::Result<()>
     Ok(())
 }
 
+fn availability(args: &Args, first: u64) -> anyhow::Result<()> {
+    let mut sum = Report::default();
+    let mut failures = 0;
+    for seed in first..first + args.seeds {
+        match luna_sim::availability::run(seed, broken(args)?, args.talk) {
+            Ok(report) => add(&mut sum, &report),
+            Err(violation) => {
+                failures += 1;
+                println!("{violation}");
+            }
+        }
+    }
+    let Report { faults, restarts, files: Stats { versions, copies, .. }, .. } = sum;
+    let hours = sum.simulated_ms as f64 / 3_600_000.0;
+    println!(
+        "availability: {hours:.1} simulated hours, {faults} faults, {restarts} restarts, {versions} snapshot operations, {copies} chunk moves"
+    );
+    anyhow::ensure!(failures == 0, "{failures} of {} seeds failed; for the events of one, add --seeds 1 --seed N --talk", args.seeds);
+    Ok(())
+}
+
 fn power(first: u64, seeds: u64, broken: Option<Broken>) -> anyhow::Result<()> {
     let mut cuts = Vec::new();
     for seed in first..first + seeds {
@@ -232,6 +258,7 @@ fn add(sum: &mut Report, r: &Report) {
     sum.trace = sum.trace.rotate_left(1) ^ r.trace;
     sum.simulated_ms += r.simulated_ms;
     sum.faults += r.faults;
+    sum.restarts += r.restarts;
     sum.messages += r.messages;
     sum.grants += r.grants;
     sum.evictions += r.evictions;

@@ -1,6 +1,7 @@
 //! The soak test as a program: `luna-soak --hours H [--seed S] [--check-minutes M] [--calm SECONDS]`, or `luna-soak --short`.
 //! With `--devices A,B,C` the hosts use these block devices, which lead to one LUN with an empty volume that is not mounted.
 //! With `--features`, it runs all features together on a nearly full volume instead.
+//! With `--availability`, it injects only tolerable faults, and any eviction is an error.
 //!
 //! It prints one line per fault and per minute, then the report as JSON, then one line with the result. The exit status is 0 only if
 //! there was no error. The program starts its workers as `luna-soak worker KIND ID SEED`.
@@ -24,12 +25,13 @@ fn main() -> Result<ExitCode> {
         check_every: Duration::from_secs(1800),
         calm: Duration::from_secs(20),
         devices: Vec::new(),
+        availability: words.contains(&"--availability"),
     };
     let mut said = false;
     let mut rest = &words[..];
     while let [name, tail @ ..] = rest {
         rest = match (*name, tail) {
-            ("--short" | "--features", _) => tail,
+            ("--short" | "--features" | "--availability", _) => tail,
             ("--hours", [value, tail @ ..]) => {
                 options.time = Some(Duration::try_from_secs_f64(value.parse::<f64>()? * 3600.0)?);
                 tail
@@ -50,7 +52,9 @@ fn main() -> Result<ExitCode> {
                 options.devices = value.split(',').map(str::to_owned).collect();
                 tail
             }
-            _ => bail!("--hours H | --short, --features, --seed S, --check-minutes M, --calm SECONDS, --devices A,B,C; not {name}"),
+            _ => bail!(
+                "--hours H | --short, --features, --availability, --seed S, --check-minutes M, --calm SECONDS, --devices A,B,C; not {name}"
+            ),
         };
         said |= matches!(*name, "--short" | "--hours");
     }
@@ -64,6 +68,7 @@ fn main() -> Result<ExitCode> {
         println!("{:#}\nsoak: held", serde_json::json!({ "seed": options.seed, "features": effects }));
         return Ok(ExitCode::SUCCESS);
     }
+    ensure!(options.devices.is_empty() || !options.availability, "--availability needs its own target, so it does not work with --devices");
     if !can_attach() {
         println!("no attached disks: they need device-mapper and loop devices");
     }

@@ -69,8 +69,8 @@ const ODDS: &[(Fault, u32)] = &[
     (Fault::Full, 3),
 ];
 
-/// Time limit for an eviction.
-const EVICTION: Duration = Duration::from_secs(60);
+/// Time limit for an eviction, which may wait for the failover time.
+const EVICTION: Duration = Duration::from_secs(120);
 /// Time limit until all workers make progress.
 const PROGRESS_LIMIT: Duration = Duration::from_secs(90);
 
@@ -168,7 +168,7 @@ impl Conductor {
         self.wait_for(&format!("all are members after {after}"), PROGRESS_LIMIT, |s| s.cluster.members(0) == Some(all))
     }
 
-    fn migrate(&mut self) -> Result {
+    pub(super) fn migrate(&mut self) -> Result {
         let worker = self.rng.usize(..self.workers.len());
         let host = self.rng.usize(..self.cluster.hosts.len());
         self.send(worker, host)
@@ -186,7 +186,7 @@ impl Conductor {
     }
 
     /// Moves the workers of `host` to other hosts.
-    fn evacuate(&mut self, host: usize) -> Result {
+    pub(super) fn evacuate(&mut self, host: usize) -> Result {
         let others: Vec<usize> = (0..self.cluster.hosts.len()).filter(|n| *n != host).collect();
         for worker in 0..self.workers.len() {
             if self.workers[worker].uses(host) {
@@ -259,7 +259,7 @@ impl Conductor {
         passed
     }
 
-    fn mount(&mut self, host: usize) -> Result {
+    pub(super) fn mount(&mut self, host: usize) -> Result {
         self.cluster.mount(host)?;
         self.usable[host] = true;
         self.may_fail[host] = false;

@@ -9,6 +9,7 @@
 //! Invariants: an error of a worker is an error of the test, unless its host was just killed or evicted. The conductor has no files of
 //! a mount open. All time limits are one minute or more, so a slow machine does not exceed them.
 
+mod availability;
 mod churn;
 mod defrag;
 mod disk;
@@ -64,6 +65,8 @@ pub struct Options {
     pub calm: Duration,
     /// See [`Setup::devices`]. Only on a LUN with reservations do requests of attached disks go past Luna.
     pub devices: Vec<String>,
+    /// Inject only tolerable faults (`availability`).
+    pub availability: bool,
 }
 
 /// The process that controls the test.
@@ -71,6 +74,7 @@ pub(crate) struct Conductor {
     cluster: Cluster,
     cables: Vec<Proxy>,
     net: Net,
+    spare: Option<availability::SpareLun>,
     workers: Vec<WorkerHandle>,
     /// Hosts that can be used by workers.
     usable: Vec<bool>,
@@ -138,6 +142,9 @@ impl Conductor {
             }
             cluster.mount(n)?;
         }
+        if !options.availability && options.devices.is_empty() {
+            cluster.evict_after_lease()?;
+        }
         let survivor = Survivor::new(&cluster.hosts[SURVIVOR].name, cluster.recorded_pid(SURVIVOR)?)?;
         let mut rng = fastrand::Rng::with_seed(options.seed);
         let short = options.time.is_none();
@@ -150,6 +157,7 @@ impl Conductor {
             cluster,
             cables,
             net,
+            spare: None,
             workers,
             usable: vec![true; HOSTS],
             may_fail: vec![false; HOSTS],
@@ -174,6 +182,7 @@ impl Conductor {
         }
         self.wait_for_progress("the start")?;
         match options.time {
+            None if options.availability => self.each_glitch_once()?,
             None => [Fault::Move, Fault::CutShort, Fault::Target, Fault::Full, Fault::Umount, Fault::KillDuringDefrag, Fault::Power]
                 .into_iter()
                 .filter(|f| f.is_possible(options))
@@ -205,8 +214,12 @@ impl Conductor {
                 self.check_volume()?;
                 checked = Instant::now();
             }
-            let fault = Fault::draw(&mut self.rng, options);
-            self.inject(fault)?;
+            if options.availability {
+                self.random_glitch()?;
+            } else {
+                let fault = Fault::draw(&mut self.rng, options);
+                self.inject(fault)?;
+            }
         }
         Ok(())
     }

@@ -210,3 +210,12 @@ fn status_says_when_an_earlier_release_would_evict_this_host_sooner() -> Result 
     ensure!(fs::read_to_string(cluster.path(0, "file"))? == "after");
     cluster.finish()
 }
+
+#[test]
+fn a_short_soak_with_tolerable_faults_evicts_no_host() -> Result {
+    let output = Command::new(env!("CARGO_BIN_EXE_luna-soak")).args(["--short", "--availability"]).stderr(Stdio::inherit()).output()?;
+    let report = String::from_utf8_lossy(&output.stdout);
+    println!("{report}");
+    ensure!(output.status.success() && report.trim_end().ends_with("soak: held"), "{}", output.status);
+    Ok(())
+}

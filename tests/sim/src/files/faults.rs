@@ -80,7 +80,7 @@ impl World {
 
     /// Host `i` has no path to the LUN until then. Its writes in flight reach the disk or are lost. If requests overlap, all replies
     /// are lost.
-    fn fs_cut_off(&mut self, i: usize, until: u64) {
+    pub(crate) fn fs_cut_off(&mut self, i: usize, until: u64) {
         let life = self.hosts[i].life;
         let Some(disk) = self.host_fs(i).map(|s| Arc::clone(&s.disk)) else { return };
         disk.unreachable_until.store(until, Ordering::Relaxed);

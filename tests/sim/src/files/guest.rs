@@ -313,7 +313,7 @@ impl World {
 
     /// Starts a guest on host `i`, and the timer for the next one.
     pub(crate) fn fs_guest(&mut self, i: usize) -> Fallible {
-        let next = self.rng.u64(3..60);
+        let next = self.rng.u64(3..60) * self.setup.load_divisor();
         self.later(next, i, HostEvent::FsGuest);
         let Some(p) = &self.hosts[i].process else { return Ok(()) };
         let busy = p.host_fs.as_ref().is_none_or(|s| s.guests.len() >= AT_ONCE);

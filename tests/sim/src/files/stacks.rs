@@ -31,7 +31,7 @@ impl World {
         let f = self.fs.as_ref()?;
         let (seed, lucky) = (self.rng.u64(..), self.rng.u8(0..100));
         let runtime = Arc::new(SimRuntime { clock: Arc::clone(&f.clock), ..SimRuntime::default() });
-        let slow = (self.rng.u8(5..40), self.timing.request_ms / 3);
+        let slow = (self.rng.u8(5..40), if self.setup.availability { 20 } else { self.timing.request_ms / 3 });
         let mut disk = SimDisk::new(Arc::clone(&f.medium), super::SIZE, Arc::clone(&f.clock), (i, self.hosts[i].life), seed, slow);
         (disk.broken, disk.at_once) = (self.setup.broken, self.setup.at_once.max(1));
         // Most processes will crash in the middle of a request.

@@ -41,7 +41,7 @@ impl World {
         if self.scale.is_some() {
             return self.steady_request(i);
         }
-        let next = self.rng.u64(3..80);
+        let next = self.rng.u64(3..80) * self.setup.load_divisor();
         // The timing of the product, and a guest that is often idle.
         let next = if self.setup.calm { 200 * next } else { next };
         self.later(next, i, HostEvent::RequestLock);
@@ -223,12 +223,14 @@ impl World {
         self.log_event(format!("host {i} leaves"));
         self.check.progress.remove_host(i);
         self.input(i, RouterInput::Cluster(Input::LeaveRequested))?;
-        if self.fs.is_some() {
+        if !self.setup.availability {
             self.later(20_000, i, HostEvent::Exit);
+        }
+        if self.fs.is_some() {
             return self.fs_leave(i);
         }
-        self.later(2 * self.timing.request_ms, i, HostEvent::Input(Box::new(RouterInput::Cluster(Input::JournalClean))));
-        self.later(20_000, i, HostEvent::Exit);
+        let drain_ms = if self.setup.availability { 500 } else { 2 * self.timing.request_ms };
+        self.later(drain_ms, i, HostEvent::Input(Box::new(RouterInput::Cluster(Input::JournalClean))));
         Ok(())
     }
 }

@@ -19,12 +19,23 @@ impl World {
             return if s.slow_ms == 0 { 0 } else { self.rng.u64(0..=s.slow_ms) };
         }
         let slow = if self.lun.calm { 0 } else { 10 };
-        if self.rng.u8(0..100) < slow { self.rng.u64(1..self.timing.request_ms - 20) } else { self.rng.u64(1..4) }
+        if self.rng.u8(0..100) < slow {
+            self.rng.u64(1..self.timing.request_ms - 20)
+        } else {
+            self.rng.u64(1..4) + self.lun.extra_latency_ms
+        }
     }
 
     pub(crate) fn lun_job(&mut self, host: usize, life: u64, job: DiskJob, sent: Sent) -> Fallible {
         if sent.power != self.fs.as_ref().map_or(0, |f| f.power) {
             // The request was lost with the power of the target.
+            return Ok(());
+        }
+        let outage_ms = self.hosts[host].away_until.saturating_sub(self.now);
+        // Multipath queues requests or fails them, depending on its settings. The daemon repeats a failed write of its register.
+        let is_register = matches!(job, DiskJob::Write(_, block, ..) if (self.layout.px_start..self.layout.log_start).contains(&block));
+        if self.setup.availability && outage_ms > 0 && (is_register || !self.setup.seed.is_multiple_of(3)) {
+            self.at(outage_ms, WorldEvent::Lun { host, life, job, sent });
             return Ok(());
         }
         let refused = self.lun.medium.lock().rejects(sent.who);

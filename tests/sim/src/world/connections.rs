@@ -23,6 +23,8 @@ pub(crate) struct Net {
     pub(super) conns: BTreeMap<u64, Conn>,
     pub(super) next: u64,
     cut: BTreeSet<(usize, usize)>,
+    /// The hosts whose link is down, once for each fault that causes it.
+    unplugged: Vec<usize>,
 }
 
 impl Net {
@@ -39,7 +41,21 @@ impl Net {
     }
 
     pub(super) fn is_cut(&self, a: usize, b: usize) -> bool {
-        self.cut.contains(&(a.min(b), a.max(b)))
+        self.cut.contains(&(a.min(b), a.max(b))) || self.is_unplugged(a, b)
+    }
+
+    pub(super) fn is_unplugged(&self, a: usize, b: usize) -> bool {
+        self.unplugged.contains(&a) || self.unplugged.contains(&b)
+    }
+
+    pub(crate) fn unplug(&mut self, host: usize) {
+        self.unplugged.push(host);
+    }
+
+    pub(crate) fn plug(&mut self, host: usize) {
+        if let Some(position) = self.unplugged.iter().position(|other| *other == host) {
+            self.unplugged.remove(position);
+        }
     }
 
     /// All connections between two hosts.

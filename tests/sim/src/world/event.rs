@@ -6,7 +6,6 @@ use luna_dlm::{Mode, Name};
 use luna_format::Block;
 use luna_node::cluster::router::{DiskJob, RouterInput};
 use luna_node::links::link::LinkFrame;
-use std::sync::Arc;
 
 pub(crate) type Fallible = Result<(), String>;
 
@@ -21,7 +20,6 @@ pub(crate) enum HostEvent {
     Frame { conn: u64, packet: LinkFrame },
     Closed { conn: u64, how: LinkState },
     Dial { slot: u16, incarnation: u64, target: Option<usize> },
-    Mail(Mail),
     MailRound,
     RequestLock,
     FsResume { id: u64 },
@@ -55,11 +53,4 @@ pub(crate) enum WorldEvent {
     Heal { pair: (usize, usize) },
     CalmLun,
     Start { host: usize },
-}
-
-/// Content of a mailbox on the LUN.
-pub(crate) struct Mail {
-    pub(super) from: (u16, u64),
-    pub(super) ack: u64,
-    pub(super) messages: Vec<(u64, Arc<[u8]>)>,
 }

@@ -6,6 +6,7 @@ use crate::files::host_fs::HostFs;
 use crate::locks::cache::Entry;
 use luna_dlm as dlm;
 use luna_node::cluster::router::{Inheritance, Router, RouterInput};
+use luna_node::links::mailboxes::Mailboxes;
 use std::collections::{BTreeMap, VecDeque};
 
 /// A machine that may run a process.
@@ -37,6 +38,7 @@ pub(crate) struct Process {
     pub(super) stepping: bool,
     pub(crate) identity: Option<(u16, u64)>,
     pub(crate) peers: BTreeMap<u16, Peer>,
+    pub(super) mailboxes: Option<Mailboxes>,
     pub(crate) serving: bool,
     pub(crate) withdrawn: bool,
     /// The target knows the identity of the host, so requests carry it.
@@ -55,6 +57,10 @@ impl Host {
     pub(crate) fn new(i: usize) -> Self {
         let name = format!("host-{i}");
         Self { name, life: 0, process: None, stopped_until: 0, is_off: false, away_until: 0, backlog: VecDeque::new(), saved: None }
+    }
+
+    pub(crate) fn is_restarting_since(&self, time_ms: u64) -> bool {
+        self.saved.as_ref().is_some_and(|saved| saved.not_before <= time_ms)
     }
 
     pub(crate) fn identity(&self) -> Option<(u16, u64)> {

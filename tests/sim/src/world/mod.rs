@@ -8,7 +8,7 @@
 //! | part | state | actions |
 //! |---|---|---|
 //! | a process on a host | `machine` | `process`, `restart`, `takeover` |
-//! | TCP and mailboxes | `connections` | `net` |
+//! | TCP and mailboxes | `connections` | `net`, `mail` |
 //! | cluster blocks of the LUN | [`Lun`] | `cluster_blocks` |
 //! | faults | | `faults` |
 
@@ -17,6 +17,7 @@ mod connections;
 pub(crate) mod event;
 mod faults;
 pub(crate) mod machine;
+mod mail;
 mod net;
 mod process;
 mod restart;
@@ -30,6 +31,8 @@ use crate::{Report, Setup};
 use connections::Net;
 use event::{Fallible, HostEvent, WorldEvent};
 use luna_cluster::{ClusterLayout, Timing};
+use luna_lun::memory::MemoryDisk;
+use luna_node::links::mailboxes::Rings;
 use machine::Host;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -39,6 +42,8 @@ pub(crate) struct Lun {
     pub(crate) medium: Shared,
     /// No slow requests and no errors.
     pub(crate) calm: bool,
+    pub(crate) extra_latency_ms: u64,
+    rings: Rings,
 }
 
 /// The complete state of a simulation.
@@ -91,7 +96,7 @@ impl World {
         let (fs, layout) = if setup.files {
             let (exact, full) = (rng.u8(0..3) > 0, rng.u8(0..4) == 0);
             // without an exact fence, attached disks get no shortcuts
-            let exact = exact || setup.attach && !setup.seed.is_multiple_of(4);
+            let exact = exact || setup.availability || setup.attach && !setup.seed.is_multiple_of(4);
             let journal = if setup.at_once > 1 { [None, Some(24), Some(40)][rng.usize(0..3)] } else { None };
             // a full volume with a quota is one whose quota is used up
             let quota = (setup.versions && setup.seed % 4 > 1).then_some(if full { 2 } else { 0 });
@@ -104,12 +109,16 @@ impl World {
             (None, plain)
         };
         let medium = fs.as_ref().map(|f| Arc::clone(&f.medium)).unwrap_or_default();
+        // In a short ring, the writer overtakes its readers more often.
+        let blocks_per_slot = if setup.availability { 64 } else { 8 };
+        let disk = Arc::new(MemoryDisk::new(s * blocks_per_slot * luna_format::BLOCK_U64));
+        let rings = Rings { disk, volume: layout.volume, start: 0, blocks_per_slot };
         Self {
             setup: *setup,
             now: 1000,
             hosts: (0..n).map(Host::new).collect(),
             net: Net::default(),
-            lun: Lun { medium, calm: true },
+            lun: Lun { medium, calm: true, extra_latency_ms: 0, rings },
             check: Checks::default(),
             timing,
             layout,
@@ -269,11 +278,7 @@ impl World {
             HostEvent::Frame { conn, packet } => self.frame(host, conn, packet),
             HostEvent::Closed { conn, how } => self.closed(host, conn, how),
             HostEvent::Dial { slot, incarnation, target } => self.dialed(host, slot, incarnation, target),
-            HostEvent::Mail(m) => self.mail(host, m),
-            HostEvent::MailRound => {
-                self.mail_round(host);
-                Ok(())
-            }
+            HostEvent::MailRound => self.mail_round(host),
             HostEvent::RequestLock => self.random_request(host),
             e @ (HostEvent::FsResume { .. } | HostEvent::FsGuest | HostEvent::FsRound | HostEvent::FsMap) => self.fs_event(host, e),
             HostEvent::HoldWork { name, id, mode } => self.use_data(host, name, id, mode),

@@ -1,4 +1,4 @@
-//! The network: connections between processes, the packets on them, and mailboxes on the LUN for hosts without a connection.
+//! The network: connections between processes, and the packets on them.
 //!
 //! The real [`Link`] decides when to dial, acknowledge, resend, close after silence, and use the mailbox. `node::peers` is not used,
 //! because it owns sockets and threads. A connection delivers in order, with a delay. Packets between disconnected hosts are lost. A
@@ -7,13 +7,12 @@
 
 use super::World;
 use super::connections::{Conn, Peer};
-use super::event::{Fallible, HostEvent, Mail};
+use super::event::{Fallible, HostEvent};
 use super::machine::Process;
 use crate::Broken;
 use luna_cluster::{Input, LinkState};
 use luna_node::cluster::router::RouterInput;
 use luna_node::links::link::{Arrival, Link, LinkFrame};
-use std::sync::Arc;
 
 /// Used for a host that has no slot yet.
 const NO_SLOT: u16 = u16::MAX;
@@ -72,6 +71,8 @@ impl World {
 
     fn end_connection(&mut self, conn: u64, how: LinkState) {
         let Some(c) = self.net.conns.remove(&conn) else { return };
+        // No reset crosses a link that is down.
+        let how = if self.net.is_unplugged(c.ends[0].0, c.ends[1].0) { LinkState::GivenUp } else { how };
         for (host, life) in c.ends {
             let late = self.rng.u64(0..5);
             if self.hosts[host].life == life {
@@ -136,7 +137,7 @@ impl World {
         if !reachable || !known {
             // The machine of a process that has ended refuses the connection. Some firewalls do that for running processes.
             let has_ended = self.hosts[j].process.is_none() && !self.hosts[j].is_off && self.hosts[j].saved.is_none();
-            let says_no = if self.net.is_cut(i, j) { (i + j) % 2 == 1 } else { has_ended };
+            let says_no = if self.net.is_cut(i, j) { (i + j) % 2 == 1 && !self.net.is_unplugged(i, j) } else { has_ended };
             return if says_no && known {
                 self.input(i, RouterInput::Cluster(Input::PeerLink { slot, now: LinkState::Refused }))
             } else {
@@ -212,7 +213,7 @@ impl World {
         Ok(())
     }
 
-    fn deliver(&mut self, i: usize, from: (u16, u64), payload: &Arc<[u8]>) -> Fallible {
+    pub(super) fn deliver(&mut self, i: usize, from: (u16, u64), payload: &[u8]) -> Fallible {
         if self.setup.broken == Some(Broken::DeliversTwice) && self.rng.u8(0..100) < 3 {
             let late = self.rng.u64(1..100);
             self.later(late, i, HostEvent::Input(Box::new(RouterInput::Deliver(from.0, from.1, payload.to_vec()))));
@@ -265,26 +266,6 @@ impl World {
         self.net.is_cut(i, other) || self.hosts[other].is_off || is_busy
     }
 
-    /// Writes the mailboxes: all messages that hosts without a connection have not acknowledged. They read them a little later.
-    pub(crate) fn mail_round(&mut self, i: usize) {
-        self.later(self.paced(50), i, HostEvent::MailRound);
-        let (now, open) = (self.now, self.has_lease(i));
-        let Some(p) = self.hosts[i].process.as_mut().filter(|_| open) else { return };
-        let Some(from) = p.identity else { return };
-        let silent = p.peers.iter_mut().filter(|(_, peer)| peer.link.needs_mailbox(now));
-        let mail = |(slot, peer): (&u16, &mut Peer)| {
-            let messages = peer.link.unacked().take(100).map(|n| (n.seq, Arc::clone(&n.payload))).collect();
-            ((*slot, peer.incarnation), Mail { from, ack: peer.link.ack(), messages })
-        };
-        let all: Vec<_> = silent.map(mail).collect();
-        for (to, mail) in all {
-            if let Some(j) = self.hosts.iter().position(|h| h.identity() == Some(to)) {
-                let late = self.latency() + self.rng.u64(1..50);
-                self.later(late, j, HostEvent::Mail(mail));
-            }
-        }
-    }
-
     /// State of the lock manager and of the links of a host, for an error message.
     pub(crate) fn describe_links(&self, i: usize) -> String {
         let Some(p) = &self.hosts[i].process else { return String::new() };
@@ -301,16 +282,12 @@ impl World {
         format!("host {i} is {:?}: locks {:?}; {}", p.identity, p.router.dlm().map(luna_dlm::Core::status), links.join("; "))
     }
 
-    pub(crate) fn mail(&mut self, i: usize, m: Mail) -> Fallible {
-        let now = self.now;
-        let peer = self.hosts[i].process.as_mut().and_then(|p| p.peers.get_mut(&m.from.0));
-        let silent = |q: &&mut Peer| q.incarnation == m.from.1 && q.link.needs_mailbox(now);
-        let Some(peer) = peer.filter(silent) else { return Ok(()) };
-        peer.link.acked(m.ack);
-        let fresh: Vec<_> = m.messages.into_iter().filter(|(seq, _)| peer.link.arrived(*seq) == Arrival::Deliver).collect();
-        for (_, payload) in fresh {
-            self.deliver(i, m.from, &payload)?;
-        }
-        Ok(())
+    /// Whether every process has a connection to each of its peers.
+    pub(crate) fn is_fully_connected(&self) -> bool {
+        self.hosts
+            .iter()
+            .flat_map(|host| &host.process)
+            .flat_map(|process| process.peers.values())
+            .all(|peer| !peer.link.connections().is_empty())
     }
 }

@@ -56,6 +56,7 @@ impl World {
             stepping: false,
             identity: None,
             peers: BTreeMap::new(),
+            mailboxes: None,
             serving: false,
             withdrawn: false,
             named: false,
@@ -70,6 +71,9 @@ impl World {
         self.log_event(format!("host {i} starts"));
         let phase = self.rng.u64(0..TICK);
         self.later(phase, i, HostEvent::Tick);
+        if self.setup.availability && self.hosts[i].saved.is_some() {
+            self.input(i, RouterInput::Cluster(Input::NamedAtTarget))?;
+        }
         if self.quick_evict {
             self.input(i, RouterInput::Cluster(Input::QuickEvict))?;
         }
@@ -243,7 +247,7 @@ impl World {
         let late = if self.scale.is_some() { 20 } else { self.rng.u64(5..300) };
         self.later(late, i, HostEvent::Serve);
         let named = || HostEvent::Input(Box::new(RouterInput::Cluster(Input::NamedAtTarget)));
-        if self.scale.as_ref().is_some_and(|s| s.exact) {
+        if self.setup.availability || self.scale.as_ref().is_some_and(|s| s.exact) {
             self.later(late, i, named());
         }
         if self.fs.is_some()
@@ -261,6 +265,9 @@ impl World {
             Notice::Joined(slot, incarnation) => return self.joined(i, (slot, incarnation)),
             Notice::Refused(Refusal::Stopped(why)) | Notice::Evicted(why) if is_alarm(&why) => {
                 return Err(format!("membership: a false alarm stops host {i}: {why}"));
+            }
+            Notice::Evicted(why) if self.setup.availability && !self.ending => {
+                return Err(format!("availability: host {i} has stopped: {why}"));
             }
             Notice::Refused(why) => {
                 self.log_event(format!("host {i} cannot join: {why}"));

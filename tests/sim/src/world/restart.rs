@@ -23,6 +23,15 @@ impl World {
         }
     }
 
+    /// Like `luna restart`, this does nothing while a host is known to miss its heartbeats.
+    pub(crate) fn request_restart(&mut self, host: usize) -> Fallible {
+        let is_responsive = self.hosts[host].away_until.max(self.hosts[host].stopped_until) <= self.now && self.has_lease(host);
+        let process = self.hosts[host].process.as_mut().filter(|process| is_responsive && process.router.cluster().late_members() == 0);
+        let Some(process) = process else { return Ok(()) };
+        process.wants_restart = true;
+        self.input(host, RouterInput::Cluster(Input::AnnounceRestart(true)))
+    }
+
     /// Called at each tick.
     pub(super) fn advance_restart(&mut self, host: usize) -> Fallible {
         let is_successor = self.hosts[host].saved.is_some();
@@ -36,7 +45,7 @@ impl World {
             } else if may_resume {
                 return self.resume(host);
             }
-        } else if process.wants_restart && self.faults_enabled {
+        } else if process.wants_restart && (self.faults_enabled || self.setup.availability) {
             return self.hand_over(host);
         } else if process.serving && self.faults_enabled && self.rng.u32(..TICKS_PER_RESTART) == 0 {
             process.wants_restart = process.router.cluster().settings().level >= RESTART_LEVEL;

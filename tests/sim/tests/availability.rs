@@ -1,0 +1,19 @@
+//! Tolerable faults cost no host its VMs.
+//!
+//! More seeds: `cargo run --release -p luna-sim -- --world availability --seeds 1000`.
+
+use luna_sim::Broken;
+use luna_sim::availability::{FILES_EVERY, run};
+
+#[test]
+fn tolerable_faults_only_pause_guests() {
+    let reports: Vec<_> = (1..=3 * FILES_EVERY).map(|seed| run(seed, None, false).unwrap_or_else(|v| panic!("{}\n{v}", v.tail))).collect();
+    assert!(reports.iter().any(|report| report.restarts > 0), "no host has restarted");
+    assert!(reports.iter().any(|report| report.files.versions > 0 && report.files.copies > 0), "no snapshots beside a LUN move");
+}
+
+#[test]
+fn an_eviction_that_helps_nobody_is_noticed() {
+    let found = (1..FILES_EVERY).find_map(|seed| run(seed, Some(Broken::EvictsForNobody), false).err());
+    assert!(found.is_some_and(|violation| violation.what.contains("evicted")));
+}
