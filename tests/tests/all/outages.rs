@@ -8,6 +8,7 @@ use rustix::process::Signal;
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::fs::FileExt;
+use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::sleep;
@@ -137,32 +138,41 @@ fn busy_hosts_return_from_a_common_outage_at_different_times() -> Result {
     site.finish(None)
 }
 
+/// Starts a paused VM, whose monitor runs `command` once the disk is attached.
+fn start_vm(image: &Path, command: &str) -> Result<Child> {
+    let mut qemu = Command::new("qemu-system-x86_64");
+    qemu.args(["-nodefaults", "-display", "none", "-m", "16", "-S", "-monitor", "stdio", "-drive"]);
+    qemu.arg(format!("file={},format=raw,if=virtio,cache=none", image.display()));
+    let vm = qemu.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
+    // A VM that was refused may have exited already.
+    let _ = writeln!(vm.stdin.as_ref().expect("a pipe"), "{command}");
+    Ok(vm)
+}
+
 /// The images are idle and have been read elsewhere, so only QEMU's own locks stand in the way. Their masters differ.
 #[test]
 fn the_vms_of_a_host_without_power_start_elsewhere_at_the_first_attempt() -> Result {
     let site = Site::new("out-vm")?;
-    let qemu = |host, vm| {
-        let mut command = Command::new("qemu-io");
-        command.args(["-f", "raw", "-t", "none"]).arg(site.cluster.path(host, format!("{vm}.raw")));
-        command
-    };
+    let image = |host, vm| site.cluster.path(host, format!("{vm}.raw"));
     let mut old_vms = Vec::new();
     for vm in 0..6 {
-        File::create(site.cluster.path(2, format!("{vm}.raw")))?.set_len(1 << 20)?;
-        let mut old = qemu(2, vm).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
-        writeln!(old.stdin.as_ref().expect("a pipe"), "write -f -P 7 0 4k")?;
-        BufReader::new(old.stdout.as_mut().expect("a pipe")).read_line(&mut String::new())?;
+        let file = File::create(image(2, vm))?;
+        file.set_len(1 << 20)?;
+        file.sync_all()?;
+        let mut old = start_vm(&image(2, vm), "info status")?;
+        let mut replies = BufReader::new(old.stdout.as_mut().expect("a pipe")).lines().map_while(std::io::Result::ok);
+        ensure!(replies.any(|line| line.contains("VM status")), "a VM did not start");
         old_vms.push(old);
     }
-    sleep(Duration::from_secs(4));
     for vm in 0..6 {
-        let refused = qemu(0, vm).args(["-c", "quit"]).output()?;
+        let refused = start_vm(&image(0, vm), "quit")?.wait_with_output()?;
         ensure!(String::from_utf8_lossy(&refused.stderr).contains("Failed to get"), "{refused:?}");
     }
     site.cut_power(2)?;
-    let new_vms: Vec<_> = (0..6).map(|vm| qemu(0, vm).args(["-c", "read -P 7 0 4k"]).spawn()).collect();
+    let new_vms: Vec<_> = (0..6).map(|vm| start_vm(&image(0, vm), "quit")).collect();
     for vm in new_vms {
-        ensure!(vm?.wait()?.success(), "a VM did not start");
+        let output = vm?.wait_with_output()?;
+        ensure!(output.status.success(), "{output:?}");
     }
     for mut vm in old_vms {
         vm.kill()?;
