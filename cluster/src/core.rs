@@ -13,6 +13,7 @@
 //! Each step computes what to do from the whole state. So a lost message or a failed read only delays an action.
 
 mod admission;
+pub(crate) mod bad_log_blocks;
 mod beat;
 mod decisions;
 mod discover;
@@ -180,6 +181,7 @@ pub struct Core {
     own_beats: OwnBeats,
     latency: HeartbeatLatency,
     registers: Registers,
+    bad_log_block: Option<bad_log_blocks::BadLogBlock>,
     /// Another process has the same identity.
     is_copied: bool,
     /// Not even a last heartbeat may be written after the end.
@@ -255,6 +257,7 @@ impl Core {
             own_beats: OwnBeats::default(),
             latency: HeartbeatLatency::default(),
             registers: Registers::default(),
+            bad_log_block: None,
             is_copied: false,
             suppresses_last_beat: false,
             beats_fail_since: None,
@@ -634,8 +637,7 @@ impl Core {
         if self.now >= self.next_beats_read && self.requests.may_add(of_beats, self.now, self.cfg.timing.beat_ms) {
             self.read_beats(out);
         }
-        let of_log = |o: &Op| if let Op::Log { issued, .. } | Op::LogScan { issued, .. } = o { Some(*issued) } else { None };
-        if self.now >= self.next_log_read && self.requests.may_add(of_log, self.now, self.cfg.timing.beat_ms) {
+        if self.now >= self.next_log_read && self.requests.may_add(Op::log_read_issued, self.now, self.cfg.timing.beat_ms) {
             self.read_log(out);
         }
         self.check_register(out);
@@ -661,6 +663,7 @@ impl Core {
             Op::OwnBeat { durable, .. } => self.own_beat_read(&blocks, durable, out),
             Op::Log { issued, from, known } => self.log_read(&blocks, (issued, from, known), out),
             Op::LogScan { issued, known } => self.log_scanned(&blocks, issued, known, out),
+            Op::LogEnd { issued, known, has_scanned } => self.log_end_checked(&blocks, (issued, known, has_scanned), out),
             Op::Skipped { from } => self.skipped_read(&blocks, from),
             Op::PxOwn => self.px_own_read(&blocks, out),
             Op::PxAll => self.px_all_read(&blocks, out),
@@ -676,7 +679,7 @@ impl Core {
         match op {
             Op::Beats { .. } => self.next_beats_read = later,
             Op::OwnBeat { .. } => self.own_beat_unreadable(out),
-            Op::Log { .. } | Op::LogScan { .. } => self.next_log_read = later,
+            Op::Log { .. } | Op::LogScan { .. } | Op::LogEnd { .. } => self.next_log_read = later,
             // The next read of the log retries this.
             Op::Skipped { .. } => {}
             _ => self.proposal.stop(later),

@@ -64,6 +64,7 @@ mod raft_group;
 mod types;
 
 pub use crate::core::Core;
+pub use crate::core::bad_log_blocks::registers_confirm_owner;
 pub use membership::{newest_record, owns_slot};
 pub use types::{
     ClusterLayout, Config, Doubts, Event, FailedHost, FenceMethod, Input, KnownSize, LeaseState, LinkState, Member, Ms, Msg, Output,

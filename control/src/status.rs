@@ -216,6 +216,12 @@ pub struct Member {
     pub fence: FenceState,
     /// Why it is not fenced.
     pub fence_error: String,
+    /// Why the replay of its journal has failed. Only the host that recovers it knows that.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub replay_error: String,
+    /// `luna restart` is replacing its daemon.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub restarting: bool,
     /// Its paths to the LUNs. Empty without a SAN, without a connection to the host, and for an earlier release.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub paths: Vec<LunPath>,

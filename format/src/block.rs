@@ -24,7 +24,20 @@ pub fn is_zero(bytes: &[u8]) -> bool {
     bytes.chunks(BLOCK_BYTES).all(|part| *part == ZEROES[..part.len()])
 }
 
+/// Fills [`Block::unreadable`].
+const UNREADABLE: &[u8; 16] = b"unreadable block";
+
 impl Block {
+    /// Stands in memory for a bad sector. It passes no check, so it counts as damaged and never as unused.
+    pub fn unreadable() -> Self {
+        Self(std::array::from_fn(|at| UNREADABLE[at % UNREADABLE.len()]))
+    }
+
+    /// Whether this is [`Self::unreadable`].
+    pub fn is_unreadable(&self) -> bool {
+        self.0.chunks(UNREADABLE.len()).all(|part| part == UNREADABLE)
+    }
+
     /// Whether all bytes are zero.
     pub fn is_zero(&self) -> bool {
         is_zero(&self.0)

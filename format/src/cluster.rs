@@ -208,6 +208,10 @@ pub const EVENT_RETAINED_FREED: u16 = 23;
 pub const EVENT_PAST_FAILURE: u16 = 24;
 /// Event: defragmentation has met an error at byte `nonce` of an image. `name` is the end of its path.
 pub const EVENT_DEFRAG_FAILED: u16 = 25;
+/// Event: block `nonce`, which belongs to the redundant structure `name`, is unreadable.
+pub const EVENT_BAD_BLOCK: u16 = 26;
+/// Event: such a block was rewritten.
+pub const EVENT_BAD_BLOCK_REWRITTEN: u16 = 27;
 
 /// What a record decides: the value that Disk Paxos chooses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, FromBytes, IntoBytes, Immutable, KnownLayout)]

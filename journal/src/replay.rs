@@ -7,6 +7,8 @@
 //! a *later* record of the same incarnation is valid, the log is damaged. Then `replay` returns an error unless the
 //! caller accepts the loss ([`Plan::accept_gap`]).
 //!
+//! An unreadable block is skipped only if no change can be lost with it. Unlike a torn one, it may belong to an acknowledged record.
+//!
 //! Invariants
 //! * Replay writes a home block only if it is permanently torn or has a smaller version than the image. So the result
 //!   is the maximum of all versions, and replay can be repeated or restarted at any point.
@@ -27,11 +29,11 @@ use crate::writer::{reach_ahead, write_header};
 use crate::{JournalError, ReplayProof, Result};
 use luna_format::journal::{Descriptor, ENTRIES_AT, ImageEntry, JournalHeader, MAX_IMAGES, STATE_CLEAN, STATE_DIRTY};
 use luna_format::{BLOCK_BYTES, BLOCK_U64, Block, BlockNo, Expect, HEADER_BYTES, Incarnation, Kind, Slot, VolumeId, open, peek};
-use luna_lun::{Disk, Durability};
+use luna_lun::{Disk, Durability, bad_blocks};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::Duration;
-use zerocopy::{FromZeros, IntoBytes};
+use zerocopy::FromZeros;
 
 /// Number of log blocks in one read request.
 const WINDOW_BLOCKS: u64 = 256;
@@ -179,6 +181,7 @@ pub fn plan(
     if dirty {
         let mut log = Log { disk, region, start: 0, window: Vec::new() };
         plan.read_records(&mut log)?;
+        plan.check_end(&mut log)?;
         plan.gap = plan.find_later_record(&mut log)?;
     }
     Ok(plan)
@@ -267,8 +270,11 @@ impl Plan {
     /// written back.
     fn home_versions(&self, disk: &dyn Disk, span: &[BlockNo]) -> Result<Vec<Option<u64>>> {
         let (Some(&first), Some(&last)) = (span.first(), span.last()) else { return Ok(Vec::new()) };
-        let mut home = Block::zeroed_vec((last - first + 1) as usize);
-        disk.read_at(home.as_mut_slice().as_mut_bytes(), first * BLOCK_U64).map_err(self.lun_error("reading home blocks"))?;
+        let home = bad_blocks::read_blocks(disk, first, last - first + 1).map_err(self.lun_error("reading home blocks"))?;
+        // Another host may have written a newer version than the image.
+        if let Some(block) = span.iter().find(|block| home.get((**block - first) as usize).is_some_and(Block::is_unreadable)) {
+            return Err(self.lun_error("reading home blocks")(bad_blocks::error_at(*block)));
+        }
         let version = |block: &BlockNo| {
             let home = home.get((block - first) as usize)?;
             let empty = || home.is_zero().then_some(0);
@@ -375,6 +381,41 @@ impl Plan {
         Ok(())
     }
 
+    /// Fails if the log seems to end only because a block of its last record is unreadable.
+    fn check_end(&self, log: &mut Log<'_>) -> Result<()> {
+        let unreadable = |at| Err(self.lun_error("reading the log")(bad_blocks::error_at(self.region.block_at(at))));
+        let mut at = self.end;
+        while let Some((descriptor, entries)) = self.descriptor(log, at)? {
+            let next = at + 1 + entries.len() as u64;
+            let is_last = descriptor.part.saturating_add(1) >= descriptor.parts;
+            for position in at + 1..next + u64::from(!is_last) {
+                if log.block(position)?.is_unreadable() {
+                    return unreadable(position);
+                }
+            }
+            if is_last {
+                break;
+            }
+            at = next;
+        }
+        if log.block(self.end)?.is_unreadable() && self.may_have_new_images(log, self.end + 1)? { unreadable(self.end) } else { Ok(()) }
+    }
+
+    /// Whether the blocks from `start` on may be changes whose descriptor is lost. Those of earlier rounds of the ring were written back.
+    fn may_have_new_images(&self, log: &mut Log<'_>, start: u64) -> Result<bool> {
+        for at in start..=start + MAX_IMAGES as u64 {
+            let image = log.block(at)?.clone();
+            let address = image.header().block;
+            if !self.homes.contains(&address) || peek(&image, &self.region.volume, address).is_err() {
+                return Ok(image.is_unreadable() || self.descriptor(log, at)?.is_some());
+            }
+            if self.home_versions(log.disk, &[address])?.iter().any(|home| *home < Some(image.header().version)) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
     /// Reads record `sequence` at `position`; `None` if it is not valid.
     fn record(&self, log: &mut Log<'_>, sequence: u64, position: u64) -> Result<Option<ValidRecord>> {
         let mut at = position;
@@ -479,10 +520,8 @@ impl Log<'_> {
         if position < self.start || position >= self.start + self.window.len() as u64 {
             let len = WINDOW_BLOCKS.min(self.region.run_at(position));
             self.window.clear();
-            let mut window = Block::zeroed_vec(len as usize);
-            let at = self.region.block_at(position) * BLOCK_U64;
             let slot = self.region.slot;
-            self.disk.read_at(window.as_mut_slice().as_mut_bytes(), at).map_err(|source| JournalError::Lun {
+            let window = bad_blocks::read_blocks(self.disk, self.region.block_at(position), len).map_err(|source| JournalError::Lun {
                 slot,
                 what: "reading the log",
                 source,

@@ -109,9 +109,9 @@ impl Journal {
         write_header(disk, &region, &h, 1)
     }
 
-    /// Replaces a journal whose header is damaged; all its records are lost. Only for offline repair. The ring is
-    /// erased, so that no old block can be taken for a record. Incarnations from `incarnation` on may open the journal.
-    /// `version` is the version of the new header.
+    /// Replaces a journal whose header is damaged; all its records are lost. Only for offline repair, or for the new owner of a
+    /// free slot. The ring is erased, so that no old block can be taken for a record. Incarnations from `incarnation` on may open
+    /// the journal. `version` is the version of the new header.
     pub fn reset(
         disk: &dyn Disk,
         volume: VolumeId,
@@ -146,7 +146,20 @@ impl Journal {
         incarnation: Incarnation,
         position: u64,
     ) -> Result<Self> {
-        Self::open_if(disk, Region::new(volume, slot, region), incarnation, |header| header.tail == position)
+        let region = Region::new(volume, slot, region);
+        let open = || Self::open_if(Arc::clone(&disk), region, incarnation, |header| header.tail == position);
+        match open() {
+            Err(JournalError::Lun { source: luna_lun::LunError::Io { op: "read", .. }, .. })
+                if luna_lun::bad_blocks::read_block(&*disk, region.start).is_ok_and(|block| block.is_unreadable()) =>
+            {
+                tracing::warn!(slot, "the journal header is unreadable, and is written again; check the storage");
+                // The ring has no record of this incarnation, so the sequence numbers can start again.
+                let header =
+                    JournalHeader { incarnation, state: STATE_CLEAN, tail: position, tail_sequence: 1, ..JournalHeader::new_zeroed() };
+                write_header(&*disk, &region, &header, 1).and_then(|()| open())
+            }
+            opened => opened,
+        }
     }
 
     /// The position of the next record, if the journal is empty both in memory and on the LUN.
@@ -361,6 +374,15 @@ impl Journal {
             return Ok(());
         }
         self.write_tail(s, STATE_DIRTY).map(drop)
+    }
+
+    /// Writes the header again if it has become unreadable, and then returns its address.
+    pub fn repair_header(&self) -> Result<Option<BlockNo>> {
+        let lun = |source| JournalError::Lun { slot: self.region.slot, what: "reading the header", source };
+        if self.is_read_only || !luna_lun::bad_blocks::read_block(&*self.disk, self.region.start).map_err(lun)?.is_unreadable() {
+            return Ok(None);
+        }
+        self.write_tail(self.wait_until_idle()?, STATE_DIRTY).map(|_| Some(self.region.start))
     }
 
     /// Marks the journal clean on the LUN. All batches must be durable and retired. After this, all changing calls fail.

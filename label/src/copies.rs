@@ -3,9 +3,9 @@
 //! Invariant: the copies are written one after the other, each with a flush, with a higher version than before. So after a crash, the copy
 //! with the highest version is the valid one.
 
+use luna_format::BLOCK_U64;
 use luna_format::superblock::{self, Superblock};
-use luna_format::{BLOCK_U64, Block};
-use luna_lun::{Disk, Durability, LunError};
+use luna_lun::{Disk, Durability, LunError, bad_blocks};
 use zerocopy::IntoBytes;
 
 use crate::superblock::{SuperblockError, read_superblock};
@@ -26,8 +26,7 @@ fn compare_copies(disk: &dyn Disk, sb: &Superblock) -> Result<(u64, Vec<(u64, bo
     let (id, _) = read_superblock(disk)?;
     let mut all = Vec::new();
     for block in sb.copies() {
-        let mut b = Block::zeroed();
-        disk.read_at(&mut b.0, block * BLOCK_U64)?;
+        let b = bad_blocks::read_block(disk, block)?;
         all.push((block, superblock::read(&b, block).ok().filter(|c| c.0 == id)));
     }
     let newest = all.iter().filter_map(|(_, c)| c.as_ref().map(|c| c.1)).max().unwrap_or(0);

@@ -4,8 +4,8 @@
 //! nothing may take it back unasked.
 
 use crate::probe::{self, GPT, HEAD_BYTES, LVM, MBR};
-use luna_format::{BLOCK_BYTES, BLOCK_U64, Block, mbr, superblock};
-use luna_lun::{Disk, Durability, LunError};
+use luna_format::{BLOCK_BYTES, BLOCK_U64, mbr, superblock};
+use luna_lun::{Disk, Durability, LunError, bad_blocks};
 
 const GPT_MAGIC: &[u8] = b"EFI PART";
 const SECTOR_SIZES: [usize; 2] = [512, 4096];
@@ -41,8 +41,10 @@ pub enum Head {
 impl Head {
     /// Reads the start of the LUN.
     pub fn read(lun: &dyn Disk) -> Result<Self, LunError> {
-        let mut first = Block::zeroed();
-        lun.read_at(&mut first.0, 0)?;
+        let first = bad_blocks::read_block(lun, 0)?;
+        if first.is_unreadable() {
+            return Ok(Self::Damaged);
+        }
         if let Ok((_, _, sb)) = superblock::read(&first, 0) {
             return Ok(Self::Superblock { has_mbr: mbr::is_in(&sb) });
         }

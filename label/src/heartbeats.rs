@@ -4,8 +4,8 @@
 
 use luna_format::cluster::{BEAT_LEAVING, BEAT_MEMBER, Beat, read_beat};
 use luna_format::superblock::Superblock;
-use luna_format::{BLOCK_BYTES, BLOCK_U64, Block, Slot, VolumeId};
-use luna_lun::{Disk, LunError};
+use luna_format::{Block, Slot, VolumeId};
+use luna_lun::{Disk, LunError, bad_blocks};
 use std::time::{Duration, Instant};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
@@ -14,9 +14,7 @@ const MAX_WATCH_MS: u64 = 20_000;
 
 /// The heartbeat of each slot; `None` where there is no valid one.
 pub fn read(disk: &dyn Disk, volume: VolumeId, sb: &Superblock) -> Result<Vec<Option<Beat>>, LunError> {
-    let mut bytes = vec![0; sb.slots as usize * BLOCK_BYTES];
-    disk.read_at(&mut bytes, sb.beat_start * BLOCK_U64)?;
-    let blocks = bytes.chunks_exact(BLOCK_BYTES).filter_map(Block::from_slice);
+    let blocks = bad_blocks::read_blocks(disk, sb.beat_start, sb.slots.into())?;
     let parse = |(slot, block): (Slot, Block)| read_beat(&block, volume, sb.beat_start + u64::from(slot), slot).ok().flatten();
     Ok((0..).zip(blocks).map(parse).collect())
 }

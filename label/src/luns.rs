@@ -18,7 +18,7 @@ use luna_format::map::{LABEL_BLOCK, LABEL_COPY_BLOCK, LAST_COPY_BLOCK, Label, Lu
 use luna_format::superblock::Superblock;
 use luna_format::{BLOCK_U64, Block, BlockNo, CheckError, VolumeId, mbr};
 use luna_lun::span::Span;
-use luna_lun::{Disk, Durability, Lun, LunError, LunSpec, OpenOptions, device};
+use luna_lun::{Disk, Durability, Lun, LunError, LunSpec, OpenOptions, bad_blocks, device};
 use std::cmp::Ordering;
 use std::ops::Range;
 use std::path::PathBuf;
@@ -123,11 +123,16 @@ pub fn label(disk: &dyn Disk) -> Result<Option<Label>, LunError> {
     if disk.geometry().size_bytes <= LABEL_BLOCK * BLOCK_U64 {
         return Ok(None);
     }
-    let at = |block| Ok(Label::read(&read(disk, block, 1)?[0]));
-    match at(LABEL_BLOCK) {
-        Ok(None) | Err(_) => at(LABEL_COPY_BLOCK),
-        found => found,
+    let first = bad_blocks::read_block(disk, LABEL_BLOCK)?;
+    if let Some(label) = Label::read(&first) {
+        return Ok(Some(label));
     }
+    let copy = bad_blocks::read_block(disk, LABEL_COPY_BLOCK)?;
+    // Only a volume without a map is known to need no label.
+    if first.is_unreadable() && copy.is_unreadable() && !newest_superblock(disk).is_ok_and(|(.., sb)| !sb.has_map()) {
+        return Err(bad_blocks::error_at(LABEL_BLOCK));
+    }
+    Ok(Label::read(&copy))
 }
 
 /// Whether new connections can recognize this LUN by its first blocks ([`is_lun`]). Not if they are damaged, and copies of them say which LUN it
@@ -329,7 +334,7 @@ fn read(disk: &dyn Disk, start: BlockNo, count: u64) -> Result<Vec<Block>, LunEr
 }
 
 fn newest_record(disk: &dyn Disk, volume: VolumeId, sb: &Superblock) -> Result<Option<Record>, LunsError> {
-    cluster::newest_record(&read(disk, sb.log_start, sb.log_blocks)?, volume, sb).map_err(LunsError::Log)
+    cluster::newest_record(&bad_blocks::read_blocks(disk, sb.log_start, sb.log_blocks)?, volume, sb).map_err(LunsError::Log)
 }
 
 /// Whether this LUN has a superblock, but no membership record.
@@ -440,8 +445,9 @@ impl VolumeLuns {
             // read last: a record that a heartbeat on another LUN knows must be in the front
             let newest = newest_record(&**disk, id, &sb)?.map_or(0, |r| r.index);
             let mut is_ahead = false;
-            for (own, other) in first.iter().zip(&theirs) {
-                match age(own.as_ref(), other.as_ref(), since, newest) {
+            for ((own, there), address) in first.iter().zip(&theirs).zip(sb.beat_start..) {
+                match age(own.as_ref(), there.as_ref(), since, newest) {
+                    Age::Older if bad_blocks::read_block(&**other, address)?.is_unreadable() => {}
                     Age::Same => {}
                     Age::Ahead => is_ahead = true,
                     Age::Older => return Err(LunsError::Age { lun: name(n), age: "older" }),

@@ -6,15 +6,12 @@
 
 use luna_format::map::Map;
 use luna_format::superblock::Superblock;
-use luna_format::{BLOCK_U64, Block, VolumeId};
-use luna_lun::{Disk, Durability, LunError};
+use luna_format::{BLOCK_U64, VolumeId};
+use luna_lun::{Disk, Durability, LunError, bad_blocks};
 
 /// The complete maps in both halves of the map's region on this LUN, whether it has the front or not.
 pub fn read(lun: &dyn Disk, volume: VolumeId, sb: &Superblock) -> Result<Vec<Map>, LunError> {
-    let read_block = |address: u64| {
-        let mut block = Block::zeroed();
-        lun.read_at(&mut block.0, address * BLOCK_U64).map(|()| block)
-    };
+    let read_block = |address: u64| bad_blocks::read_block(lun, address);
     let mut maps = Vec::new();
     for start in [Map::half(sb, 0), Map::half(sb, 1)] {
         let head = read_block(start)?;

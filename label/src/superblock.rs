@@ -10,7 +10,7 @@ use crate::traces::{self, Grid};
 use luna_format::map::{LABEL_BLOCK, Label};
 use luna_format::superblock::{self, Superblock};
 use luna_format::{BLOCK_U64, Block, BlockNo, CheckError, Kind, VolumeId, geometry};
-use luna_lun::{Disk, Durability, LunError};
+use luna_lun::{Disk, Durability, LunError, bad_blocks};
 
 /// What [`SuperblockError::Foreign`] has found on a LUN without a known format.
 const NO_SIGNATURE: &str = "nothing";
@@ -127,6 +127,7 @@ pub(crate) fn search(disk: &dyn Disk) -> Result<(VolumeId, u64, Superblock), Sup
     let blocks = lun_bytes / BLOCK_U64;
     let mut best: Option<(VolumeId, u64, Superblock)> = None;
     let mut first_error = None;
+    let mut unreadable = None;
     let mut looks_like_luna = false;
     let mut positions = vec![0, blocks.saturating_sub(1)];
     let mut has_all_candidates = false;
@@ -139,8 +140,8 @@ pub(crate) fn search(disk: &dyn Disk) -> Result<(VolumeId, u64, Superblock), Sup
         }
         let block = positions[at];
         at += 1;
-        let mut b = Block::zeroed();
-        disk.read_at(&mut b.0, block * BLOCK_U64)?;
+        let b = bad_blocks::read_block(disk, block)?;
+        unreadable = unreadable.or(b.is_unreadable().then_some(block));
         match superblock::read(&b, block) {
             Ok((id, version, sb)) if sb.copies().contains(&block) => {
                 if !positions.contains(&sb.copy_block) && sb.copy_block < blocks {
@@ -151,12 +152,17 @@ pub(crate) fn search(disk: &dyn Disk) -> Result<(VolumeId, u64, Superblock), Sup
                 }
             }
             Ok(_) => {}
+            Err(_) if b.is_unreadable() => {}
             Err(e @ CheckError::Future { .. }) => return Err(SuperblockError::Future { lun: disk.describe(), what: e }),
             Err(e) => {
                 looks_like_luna |= b.header().magic == luna_format::MAGIC;
                 first_error.get_or_insert(e);
             }
         }
+    }
+    // The LUN must not pass for an empty one.
+    if let Some(block) = unreadable.filter(|_| best.is_none()) {
+        return Err(bad_blocks::error_at(block).into());
     }
     search_result(disk, lun_bytes, best, first_error, looks_like_luna)
 }

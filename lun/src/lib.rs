@@ -25,6 +25,7 @@ use std::io;
 
 mod aligned;
 mod backlog;
+pub mod bad_blocks;
 mod buffers;
 mod chunks;
 pub mod clock;

@@ -18,7 +18,7 @@ use luna_format::{Block, Epoch, Slot};
 use std::collections::BTreeMap;
 
 /// New log blocks per read.
-const POLL_BLOCKS: u64 = 4;
+pub(super) const POLL_BLOCKS: u64 = 4;
 
 impl Core {
     /// Reads the whole log: at the start, and when this host is too far behind.
@@ -70,6 +70,10 @@ impl Core {
             // A wrong checksum: the block is being written or torn. The host that chooses this record again will write
             // it again.
             let Some(r) = record(i, b) else {
+                let is_newer = |(later, block)| record(later, block).is_some_and(|r| r.index > self.membership.epoch());
+                if blocks.iter().enumerate().skip(i + 1).any(is_newer) || b.is_unreadable() && self.phase != Phase::Member {
+                    return self.scan_log(out);
+                }
                 more = false;
                 break;
             };
@@ -96,7 +100,7 @@ impl Core {
         } else if more {
             self.read_log(out);
         } else {
-            self.renew_lease(issued, out);
+            self.log_end_read(blocks, from, issued, out);
         }
     }
 
@@ -113,17 +117,26 @@ impl Core {
                 self.apply_record(Membership::of(r, b), out);
             }
             // Each record is durable before the next one is proposed, so a power failure removes only the newest one.
-            Some((r, _)) if r.index + 1 < known => return self.stop_silently(LUN_ROLLED_BACK.into(), out),
+            Some((r, _)) if (r.index + 1..known).any(|index| !self.is_unreadable(blocks, 0, index)) => {
+                return self.stop_silently(LUN_ROLLED_BACK.into(), out);
+            }
             // This host read the record before it was durable, and the target lost it in a power failure. It was chosen
             // nevertheless, so write it again. Not during a proposal: the next read notices it again.
             Some((r, _)) if r.index < self.membership.epoch() && self.phase == Phase::Member && self.proposal.may_write_record() => {
                 self.write_record(self.membership.clone(), out);
             }
+            // No record shows that this is still the same volume, so only a host whose lease has not expired may write.
+            None if known > 0 && (1..=known).all(|index| self.is_unreadable(blocks, 0, index)) => {
+                if self.holds_register() && self.proposal.may_write_record() {
+                    self.write_record(self.membership.clone(), out);
+                }
+                return self.postpone_log_read();
+            }
             None if self.membership.epoch() > 0 => return self.stop_without_volume(out),
             _ => {}
         }
         if self.phase != Phase::Ended {
-            self.renew_lease(issued, out);
+            self.log_end_read(blocks, 0, issued, out);
         }
     }
 
@@ -308,7 +321,7 @@ impl Core {
             // The record is chosen, but its write failed.
             return self.write_record(m, out);
         }
-        let Some(wanted) = self.next_decision() else { return };
+        let Some(wanted) = self.next_decision().or_else(|| self.bad_block_decision()) else { return };
         let time = if self.day_offset_ms > 0 { self.day_offset_ms + self.now } else { 0 };
         match self.proposal.begin(self.membership.epoch(), wanted.at(time)) {
             FirstStep::ReadRegister => self.read(Op::PxOwn, self.cfg.layout.px(slot), 1, out),

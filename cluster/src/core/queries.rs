@@ -10,6 +10,21 @@ fn known_size_of(b: &Beat) -> KnownSize {
 }
 
 impl Core {
+    /// Whether no host owns the slot, asks for it or is still leaving it.
+    pub fn is_vacant(&self, slot: Slot) -> bool {
+        self.membership.slot(slot).state == SLOT_FREE && self.is_available(slot)
+    }
+
+    /// Why this host's last replay of that incarnation's journal has failed.
+    pub fn replay_error(&self, slot: Slot, incarnation: Incarnation) -> Option<&str> {
+        self.recovery.replay_errors.get(&(slot, incarnation)).map(String::as_str)
+    }
+
+    /// Whether the heartbeat of this member says that its daemon is being replaced.
+    pub fn is_restarting(&self, slot: Slot) -> bool {
+        self.monitor.is_restarting(slot)
+    }
+
     /// What the newest record says about the map.
     pub fn map(&self) -> MapState {
         self.membership.record.map

@@ -39,6 +39,8 @@ fn is_due<T>(request: Option<&RequestState<T>>, now: Ms) -> bool {
 pub(super) struct Recovery {
     fences: BTreeMap<Host, RequestState<FenceMethod>>,
     replays: BTreeMap<Host, RequestState<()>>,
+    /// The error of the last replay, which stays while the next one runs.
+    pub(super) replay_errors: BTreeMap<Host, String>,
     /// When this host knew that the EVICT record of a failed host was on the LUN.
     evicted_ms: BTreeMap<Host, Ms>,
 }
@@ -50,6 +52,7 @@ impl Recovery {
         let is_dead = |h: &Host| dead.iter().any(|d| (d.slot, d.incarnation) == *h);
         self.fences.retain(|host @ &(slot, incarnation), _| is_dead(host) || m.is_member(slot, incarnation));
         self.replays.retain(|h, _| is_dead(h));
+        self.replay_errors.retain(|h, _| is_dead(h));
         self.evicted_ms.retain(|h, _| is_dead(h));
         for host in dead.iter().filter(|d| !d.fenced).map(|d| (d.slot, d.incarnation)) {
             // A host that was fenced as a member may have registered its reservation key again: fence it again.

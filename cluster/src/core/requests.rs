@@ -30,6 +30,12 @@ pub(super) enum Op {
         issued: Ms,
         known: Epoch,
     },
+    /// The registers, because the log read of `issued` could not read the block after record `known`.
+    LogEnd {
+        issued: Ms,
+        known: Epoch,
+        has_scanned: bool,
+    },
     /// Records that this host has not seen one by one.
     Skipped {
         from: Epoch,
@@ -48,6 +54,13 @@ pub(super) enum Op {
     PxAll,
     LogWrite,
     FreeBeat,
+}
+
+impl Op {
+    /// When this read of the log was issued, if it is one.
+    pub(super) fn log_read_issued(&self) -> Option<Ms> {
+        if let Self::Log { issued, .. } | Self::LogScan { issued, .. } | Self::LogEnd { issued, .. } = self { Some(*issued) } else { None }
+    }
 }
 
 /// The purpose of a heartbeat.

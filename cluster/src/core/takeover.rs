@@ -202,8 +202,10 @@ impl Core {
     }
 
     pub(super) fn replay_done(&mut self, s: Slot, i: Incarnation, result: Result<(), String>, out: &mut Vec<Output>) {
+        self.recovery.replay_errors.remove(&(s, i));
         let result = result.map_err(|e| {
             out.push(Output::Log(format!("replay of slot {s} incarnation {i} failed, trying again: {e}")));
+            self.recovery.replay_errors.insert((s, i), e);
             self.now + self.cfg.timing.beat_ms
         });
         self.recovery.replay_done((s, i), result);

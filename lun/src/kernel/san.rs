@@ -241,9 +241,9 @@ impl SanDisk {
         Err(LunError::Gone(format!("{}: the LUN could not store all completed writes; mount again", self.inner.describe())))
     }
 
-    /// Whether block 0 can be read.
+    /// Whether one of two blocks can be read. The first alone could be a bad sector.
     fn is_reachable(&self) -> bool {
-        self.inner.read_at(&mut [0; BLOCK_BYTES as usize], 0).is_ok()
+        [0, 32 * BLOCK_BYTES].into_iter().any(|offset| self.inner.read_at(&mut [0; BLOCK_BYTES as usize], offset).is_ok())
     }
 
     /// Logs once when requests start to wait (`error` is the reason), and once when they continue.

@@ -2,7 +2,6 @@
 //!
 //! Heartbeats have their own connection and threads, so they never wait for file data.
 
-use crate::areas::{read_around_errors, read_by};
 use crate::cluster::host::{DiskJob, Host, RouterInput, now_ms};
 use crate::cluster::write_mark::WriteMark;
 use crossbeam_channel::Receiver;
@@ -10,7 +9,7 @@ use luna_cluster::Input;
 use luna_format::superblock::Superblock;
 use luna_format::{BLOCK_U64, Block, BlockNo, Slot};
 use luna_lun::span::Span;
-use luna_lun::{Disk, Durability};
+use luna_lun::{Disk, Durability, bad_blocks};
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use std::sync::Arc;
 use std::time::Duration;
@@ -110,8 +109,7 @@ pub fn serve_disk(host: &Arc<Host>, cluster_disk: &ClusterDisk, jobs: &Receiver<
                 // a host that looks only for its own heartbeat needs no other LUN for that
                 let is_beats = count > 1 && cluster_disk.beats.contains(&start);
                 let from = |buf: &mut [u8], at| if is_beats { disk.read_everywhere(buf, at) } else { disk.read_at(buf, at) };
-                let is_per_slot = is_beats || count > 1 && cluster_disk.registers.contains(&start);
-                let result = if is_per_slot { read_around_errors(from, start, count) } else { read_by(from, start, count) };
+                let result = bad_blocks::read_around_errors(from, start, count);
                 Input::ReadDone { token, result: result.map_err(|error| error.to_string()) }
             }
             DiskJob::Write(token, block, bytes, forced) => {
@@ -175,9 +173,4 @@ fn write_register(
         }
         std::thread::sleep(REGISTER_RETRY);
     }
-}
-
-/// Reads `count` blocks from the address `start`.
-pub(crate) fn read(disk: &dyn Disk, start: u64, count: u64) -> luna_lun::Result<Vec<Block>> {
-    read_by(|buf, at| disk.read_at(buf, at), start, count)
 }

@@ -163,14 +163,16 @@ fn all_full_luns(mount: &MountState) -> Vec<String> {
 }
 
 /// A host that is not recovered yet, and what this host's last attempt to fence it has shown.
-fn failed_host(mount: &MountState, d: &luna_cluster::FailedHost, name: &str) -> Member {
+fn failed_host(mount: &MountState, d: &luna_cluster::FailedHost, core: &luna_cluster::Core) -> Member {
     let (fence, error) = match mount.fencer.last_result(d.slot, d.incarnation).filter(|_| !d.fenced) {
         None => (FenceState::default(), String::new()),
         Some(Ok(_)) => (FenceState::Done, String::new()),
         Some(Err(failure)) => (failure.parts().0, failure.parts().1.to_owned()),
     };
     let state = if d.fenced { MemberState::Fenced } else { MemberState::Evicted };
-    Member { slot: d.slot, name: name.into(), incarnation: d.incarnation, state, fence, fence_error: error, ..Member::default() }
+    let name = core.name_of(d.slot, d.incarnation);
+    let replay_error = core.replay_error(d.slot, d.incarnation).unwrap_or_default().to_owned();
+    Member { slot: d.slot, name, incarnation: d.incarnation, state, fence, fence_error: error, replay_error, ..Member::default() }
 }
 
 /// All members and failed hosts.
@@ -195,6 +197,7 @@ fn members(mount: &MountState) -> Vec<Member> {
                 state: MemberState::Member,
                 // it cannot reach the LUN, or has failed and will be evicted soon
                 silent: !own && c.known_silence_ms(m.slot) > longest,
+                restarting: !own && c.is_restarting(m.slot),
                 addr: m.addresses.join(" "),
                 beat_age_ms: c.beat_age_ms(m.slot, now_ms()),
                 link: link.clone(),
@@ -213,7 +216,7 @@ fn members(mount: &MountState) -> Vec<Member> {
             }
         };
         let live = view.iter().flat_map(|v| &v.members).map(member);
-        live.chain(view.iter().flat_map(|v| &v.dead).map(|d| failed_host(mount, d, &c.name_of(d.slot, d.incarnation)))).collect()
+        live.chain(view.iter().flat_map(|v| &v.dead).map(|d| failed_host(mount, d, c))).collect()
     })
 }
 

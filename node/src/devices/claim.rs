@@ -12,7 +12,7 @@
 //! only when no request of this host is in flight. Nothing is registered while another machine with the identity of this one is a member: the
 //! first registration would remove the key of that one.
 
-use crate::cluster::blocks::{self, ClusterDisk};
+use crate::cluster::blocks::ClusterDisk;
 use crate::cluster::host::{Host, RouterInput, now_ms};
 use crate::devices::descriptors::Descriptors;
 use crate::error::NodeError;
@@ -22,7 +22,7 @@ use luna_format::cluster::*;
 use luna_format::superblock::Superblock;
 use luna_format::{Block, Slot, VolumeId};
 use luna_lun::reserve::{Keys, Listing, NoReservation, Policy, SavedReservation};
-use luna_lun::{Claim, Disk, LunSpec, Reservation, Watchdog, device};
+use luna_lun::{Claim, Disk, LunSpec, Reservation, Watchdog, bad_blocks, device};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -85,7 +85,7 @@ impl MembershipScan {
 /// Reads the newest record and the heartbeats. `me` is the name of this host.
 pub(crate) fn scan_members(disk: &dyn Disk, volume: VolumeId, sb: &Superblock, me: &str) -> Result<MembershipScan, NodeError> {
     let layout = cluster::ClusterLayout::of(volume, sb);
-    let log = blocks::read(disk, layout.log_start, layout.log_blocks).map_err(NodeError::Log)?;
+    let log = bad_blocks::read_blocks(disk, layout.log_start, layout.log_blocks).map_err(NodeError::Log)?;
     let Some(record) = cluster::newest_record(&layout, &log) else {
         let settings = Settings::default();
         let keys = Keys::default();
@@ -135,7 +135,7 @@ fn live_hosts_with_key(disk: &dyn Disk, found: &MembershipScan, at: ClusterConte
 }
 
 fn beats(disk: &dyn Disk, layout: &cluster::ClusterLayout) -> Result<Vec<(Slot, Beat)>, NodeError> {
-    let blocks = blocks::read(disk, layout.beat_start, u64::from(layout.slots)).map_err(NodeError::Log)?;
+    let blocks = bad_blocks::read_blocks(disk, layout.beat_start, u64::from(layout.slots)).map_err(NodeError::Log)?;
     let read = |(slot, b): (Slot, &Block)| Some((slot, read_beat(b, layout.volume, layout.beat(slot), slot).ok()??));
     Ok((0..layout.slots).zip(&blocks).filter_map(read).collect())
 }
@@ -349,12 +349,22 @@ fn without_reservation(
 /// Looks this host up in the membership log on the LUN.
 fn read_listing(host: &Host, disk: &dyn Disk, at: ClusterContext) -> luna_lun::Result<Listing> {
     // check this before reading the log: if the host joins after the read, the log cannot list it yet
-    let has_joined = host.inspect(|c, _, _| c.me()).is_some();
-    let log = blocks::read(disk, at.layout.log_start, at.layout.log_blocks)?;
+    let (me, epoch) = host.inspect(|c, _, _| (c.me(), c.epoch()));
+    let log = bad_blocks::read_blocks(disk, at.layout.log_start, at.layout.log_blocks)?;
     let newest = cluster::newest_record(&at.layout, &log);
+    let known = newest.map_or(0, |record| record.index);
+    if log[((known + 1) % at.layout.log_blocks) as usize].is_unreadable()
+        && let Some((slot, _)) = me
+    {
+        // That block may hold the eviction of this host.
+        let registers = bad_blocks::read_blocks(disk, at.layout.px_start, at.layout.slots.into())?;
+        if known < epoch || !cluster::registers_confirm_owner(&at.layout, &registers, known, slot) {
+            return Err(bad_blocks::error_at(at.layout.log(known + 1)));
+        }
+    }
     Ok(match newest.and_then(|r| cluster::owns_slot(&r, at.nonce)) {
         Some(true) => Listing::Member,
-        None if !has_joined => Listing::NotJoined,
+        None if me.is_none() => Listing::NotJoined,
         Some(false) | None => Listing::Removed,
     })
 }

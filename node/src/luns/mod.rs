@@ -7,6 +7,7 @@
 //! | `map` | each host follows the valid map |
 //! | `grow` | uses the space of a LUN that has grown |
 //! | `protect` | keeps the protective MBR and the backups of the superblock and the map up to date |
+//! | `scrub` | rewrites and reports unreadable blocks of redundant structures |
 
 pub(crate) mod background;
 pub(crate) mod changes;
@@ -17,3 +18,4 @@ pub(crate) mod grow;
 pub(crate) mod map;
 mod mover;
 pub(crate) mod protect;
+pub(crate) mod scrub;

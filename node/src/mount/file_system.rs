@@ -70,6 +70,11 @@ pub(super) fn create_fs(
     let journal = if let Some((saved, _)) = inherited {
         mount.cluster_disk.write_mark.around(|| Journal::take_over(disk, id, region, slot, incarnation, saved.journal_position))?
     } else {
+        if luna_lun::bad_blocks::read_block(&*disk, region.0)?.is_unreadable() {
+            // The slot was free, so its journal has nothing to replay.
+            Journal::reset(&*disk, id, region, slot, incarnation, 1)?;
+            crate::luns::scrub::report_journal_header(mount, region.0);
+        }
         provide_space(mount, beats, (id, region, slot));
         Journal::open(disk, id, region, slot, incarnation)?
     };
@@ -137,6 +142,8 @@ pub(super) fn start_background(mount: &Arc<MountState>) -> Result<Receiver<()>, 
     spawn("luna-map", move || crate::luns::map::follow(&s))?;
     let s = Arc::clone(mount);
     spawn("luna-mover", move || crate::luns::background::run(&s))?;
+    let s = Arc::clone(mount);
+    spawn("luna-scrub", move || crate::luns::scrub::run(&s))?;
     let s = Arc::clone(mount);
     spawn("luna-activity", move || crate::reports::exchange::run(&s))?;
     let s = Arc::clone(mount);

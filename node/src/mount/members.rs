@@ -2,7 +2,6 @@
 //!
 //! Invariant: no host is contacted while any member writes to this LUN, and then only with the question of `links::question`.
 
-use crate::cluster::blocks;
 use crate::error::NodeError;
 use crate::links::noise::Keys;
 use crate::links::question;
@@ -61,7 +60,7 @@ pub struct Members<'a> {
 impl<'a> Members<'a> {
     /// Reads the newest membership record and the heartbeats.
     pub fn read(disk: &'a dyn Disk, volume: VolumeId, sb: &Superblock) -> Result<Self, NodeError> {
-        let log = blocks::read(disk, sb.log_start, sb.log_blocks).map_err(NodeError::Log)?;
+        let log = luna_lun::bad_blocks::read_blocks(disk, sb.log_start, sb.log_blocks).map_err(NodeError::Log)?;
         let record = newest_record(&ClusterLayout::of(volume, sb), &log);
         let heartbeats = heartbeats::read(disk, volume, sb)?;
         let mut listed = Vec::new();

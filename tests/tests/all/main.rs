@@ -3,6 +3,7 @@
 mod aging;
 mod array_copies;
 mod backup;
+mod bad_blocks;
 mod bad_input;
 mod beside;
 mod calls;

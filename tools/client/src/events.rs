@@ -183,6 +183,10 @@ fn noticed(r: &Record, story: &Story) -> Option<(&'static str, String)> {
         EVENT_IMAGES_DELETED => Some(("images-deleted", format!("{host} deleted more images: {}; see its log", d.nonce))),
         EVENT_RETAINED_FREED => Some(("retained-freed", format!("{host} freed the retained image {subject}, because space was short"))),
         EVENT_DEFRAG_FAILED => Some(("defrag-failed", format!("{host} could not defragment {subject} at byte {}; see its log", d.nonce))),
+        EVENT_BAD_BLOCK => Some(("bad-block", format!("{host} cannot read block {} ({subject}); check the storage", d.nonce))),
+        EVENT_BAD_BLOCK_REWRITTEN => {
+            Some(("bad-block", format!("{host} has rewritten the unreadable block {} ({subject}); check the storage", d.nonce)))
+        }
         EVENT_FULL => Some(("full", format!("the volume is full: a process on {host} got an error"))),
         EVENT_SPACE => Some(("space", format!("the volume has space again: {} free", human(d.nonce)))),
         EVENT_STORAGE_FULL => {

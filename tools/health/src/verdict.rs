@@ -70,6 +70,8 @@ pub enum Kind {
     BeingFenced,
     /// The journal of a failed host is being replayed.
     BeingReplayed,
+    /// That replay fails.
+    ReplayFailing,
     /// A write of a failed host may still be in flight.
     WriteInStorage,
     /// No fencing method works for a failed host.
@@ -131,6 +133,7 @@ impl Kind {
             Self::BypassStuck => "others that need the image are waiting",
             Self::BeingFenced => "has failed and is being fenced",
             Self::BeingReplayed => "its journal is being replayed",
+            Self::ReplayFailing => "its journal cannot be replayed",
             Self::WriteInStorage => "one of its writes may still be in flight in the storage",
             Self::CannotBeFenced => "failed and cannot be fenced",
             Self::FenceInDoubt => "the files it was writing would stay blocked",
@@ -164,7 +167,7 @@ impl Kind {
             Self::Damage | Self::DamagedSlot => "The volume is damaged",
             Self::TwoWriters => "Two hosts write to the same image",
             Self::BeingFenced | Self::BeingReplayed | Self::Silent | Self::NotLeft | Self::Missing => "A host has failed",
-            Self::WriteInStorage | Self::CannotBeFenced | Self::FenceInDoubt => "Recovery is stuck",
+            Self::WriteInStorage | Self::CannotBeFenced | Self::FenceInDoubt | Self::ReplayFailing => "Recovery is stuck",
             Self::LowSpace | Self::StorageFull => "The volume is full",
             Self::LowMetadataSpace => "Metadata has no room",
             Self::NoConnection | Self::LossyNetwork => "The network fails",
@@ -410,11 +413,22 @@ fn failed_hosts(r: &Status, target: &str) -> Vec<Problem> {
         let host = name(r, m.slot);
         let error = &m.fence_error;
         let blocked = "Only the files it was writing are blocked";
+        let leader = r.leader.filter(|leader| Some(*leader) != r.slot).map(|leader| name(r, leader));
+        let ask_leader = leader.map_or("wait".into(), |other| format!("wait; if this persists, run 'luna status' on {other}"));
         // Recommend `confirm-dead` only if the daemon knows that the host has no write in flight, which could overwrite newer data.
         let (kind, health, why, action) = match &m.fence {
+            _ if !m.replay_error.is_empty() => (
+                Kind::ReplayFailing,
+                Health::Degraded,
+                format!("{host} has failed, and its journal cannot be replayed: {}. {blocked}", m.replay_error),
+                format!(
+                    "check the storage; the replay is retried. If this persists, unmount the volume on all hosts and run: luna fsck -y {}",
+                    word(r.volume.first_lun())
+                ),
+            ),
             _ if m.state == MemberState::Fenced => {
                 let why = format!("{host} has failed, and its journal is being replayed. {blocked}");
-                (Kind::BeingReplayed, Health::Recovering, why, "wait".to_owned())
+                (Kind::BeingReplayed, Health::Recovering, why, ask_leader)
             }
             FenceState::MayStillRun => (
                 Kind::WriteInStorage,
@@ -440,8 +454,7 @@ fn failed_hosts(r: &Status, target: &str) -> Vec<Problem> {
                 ),
             ),
             fence => {
-                let other = r.leader.filter(|leader| fence.as_str().is_empty() && Some(*leader) != r.slot).map(|leader| name(r, leader));
-                let action = other.map_or("wait".into(), |other| format!("wait; if this persists, run 'luna status' on {other}"));
+                let action = if fence.as_str().is_empty() { ask_leader } else { "wait".into() };
                 let why = format!("{host} has failed and is being fenced. {blocked}");
                 (Kind::BeingFenced, Health::Recovering, why, action)
             }

@@ -35,6 +35,7 @@ fn troubled_replies() -> Vec<Value> {
             { "slot": 5, "state": "evicted", "fence": "may_still_run" },
             { "slot": 6, "state": "evicted", "fence": "no_method" },
             { "slot": 7, "state": "fenced" },
+            { "slot": 8, "state": "fenced", "replay_error": "a read has failed" },
         ],
     });
     let paused = json!({ "slot": 0, "state": "paused" });

@@ -1,11 +1,12 @@
 //! The hosts of a freeze. A host that joins later is not frozen, and the recovery of a failed one writes to the LUN, so any change ends it.
 
 use super::error::FreezeError;
-use crate::cluster::blocks;
 use crate::state::MountState;
 use luna_cluster::{Member, View};
 use luna_format::Epoch;
 use luna_format::cluster::{Record, SLOT_FREE, SLOT_MEMBER, read_record};
+use luna_format::{BLOCK_U64, Block};
+use luna_lun::Disk;
 use std::time::{Duration, Instant};
 
 /// How long to wait for a mount or an unmount in progress to show in this host's view.
@@ -72,9 +73,10 @@ pub(super) fn newest_record(mount: &MountState) -> Result<Record, FreezeError> {
     let sb = &mount.sb;
     let read = |index: Epoch| -> Result<Option<Record>, FreezeError> {
         let position = index % sb.log_blocks;
-        let blocks = blocks::read(&*disk, sb.log_start + position, 1).map_err(FreezeError::ReadLog)?;
+        let mut block = Block::zeroed();
+        disk.read_at(&mut block.0, (sb.log_start + position) * BLOCK_U64).map_err(FreezeError::ReadLog)?;
         // A block that is being written may be torn. Nobody acts on its record before the write has completed.
-        let record = blocks.first().and_then(|block| read_record(block, mount.volume_id, sb.log_start, sb.log_blocks, position).ok()?);
+        let record = read_record(&block, mount.volume_id, sb.log_start, sb.log_blocks, position).ok().flatten();
         Ok(record.filter(|record| record.index == index))
     };
     let known = mount.host.inspect(|core, _, _| core.epoch());

@@ -11,20 +11,19 @@ use super::witness::{Doubt, Witness};
 use crate::error::NodeError;
 use crate::options::MountOptions;
 use luna_control::status::Standalone;
+use luna_format::VolumeId;
 use luna_format::cluster::{self, BEAT_JOINING, BEAT_LEAVING, BEAT_MEMBER, Beat, FEATURE_LEVEL, Settings, untext};
 use luna_format::map::Map;
 use luna_format::superblock::Superblock;
-use luna_format::{BLOCK_U64, Block, VolumeId};
 use luna_journal::Overlay;
 use luna_label::head::Head;
 use luna_label::heartbeats;
 use luna_label::luns::{self, LunsError};
 use luna_label::superblock::read_superblock;
 use luna_lun::span::Span;
-use luna_lun::{Disk, LunSpec, OpenOptions, Reminder};
+use luna_lun::{LunSpec, OpenOptions, Reminder};
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use zerocopy::IntoBytes;
 
 /// On LUNs that were captured at the same moment, the heartbeats of a host differ only by those that were in flight.
 const MAX_BEATS_IN_FLIGHT: u64 = 2;
@@ -123,8 +122,7 @@ fn read_content(span: &Span) -> Result<Content, StandaloneError> {
     if sb.is_under_repair() {
         return Err(StandaloneError::UnderRepair);
     }
-    let mut log = Block::zeroed_vec(sb.log_blocks as usize);
-    span.read_at(log.as_mut_slice().as_mut_bytes(), sb.log_start * BLOCK_U64)?;
+    let log = luna_lun::bad_blocks::read_blocks(span, sb.log_start, sb.log_blocks)?;
     let record = cluster::newest_record(&log, id, &sb).map_err(LunsError::Log)?;
     // The map was read before the witnesses were taken.
     if record.map_or(0, |record| record.map.version) != span.map().map_or(0, |map| map.version) {

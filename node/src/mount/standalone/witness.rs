@@ -10,8 +10,8 @@
 use luna_format::cluster::{Beat, read_beat, untext};
 use luna_format::map::LABEL_BLOCK;
 use luna_format::superblock::Superblock;
-use luna_format::{BLOCK_BYTES, BLOCK_U64, Block, BlockNo, Slot, VolumeId};
-use luna_lun::{AlignedBuf, Disk, LunError};
+use luna_format::{BLOCK_BYTES, Block, BlockNo, Slot, VolumeId};
+use luna_lun::{AlignedBuf, Disk, LunError, bad_blocks};
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -51,7 +51,7 @@ impl Witness {
         let start = sb.beat_start.saturating_sub(LABEL_BLOCK + 1);
         let bytes = (sb.beat_start + u64::from(sb.slots) - start) as usize * BLOCK_BYTES;
         let mut expected = vec![0; bytes];
-        disk.read_at(&mut expected, start * BLOCK_U64)?;
+        bad_blocks::read_into(&*disk, &mut expected, start)?;
         let checker = Mutex::new(Checker { passed: 0, buffer: AlignedBuf::new(bytes) });
         Ok(Self { disk, volume, start, beat_start: sb.beat_start, expected, begun: AtomicU64::new(0), checker })
     }
@@ -65,7 +65,7 @@ impl Witness {
         }
         let number = self.begun.fetch_add(1, Ordering::SeqCst) + 1;
         let found = &mut checker.buffer.bytes_mut()[..self.expected.len()];
-        self.disk.read_at(found, self.start * BLOCK_U64).map_err(Doubt::Unreadable)?;
+        bad_blocks::read_into(&*self.disk, found, self.start).map_err(Doubt::Unreadable)?;
         if *found != *self.expected {
             return Err(Doubt::Changed(self.describe_change(found)));
         }

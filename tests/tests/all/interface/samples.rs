@@ -48,9 +48,10 @@ pub(super) fn status() -> Value {
         version: Some(String::new()),
         commit: Some(String::new()),
         data_waits: Some(false),
+        restarting: true,
         ..Member::default()
     };
-    let evicted = Member { state: "evicted".into(), ..Member::default() };
+    let evicted = Member { state: "evicted".into(), replay_error: "a read has failed".into(), ..Member::default() };
     let status = Status {
         slot: Some(0),
         reason: "evicted".into(),

@@ -10,7 +10,7 @@ use luna_format::{
     cluster::{self, BEAT_FREE, BEAT_JOINING, BEAT_LEAVING, BEAT_MEMBER, BEAT_WITHDRAWN, Beat, Record},
     superblock::Superblock,
 };
-use luna_lun::Disk;
+use luna_lun::{Disk, bad_blocks};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -27,7 +27,12 @@ pub fn beats(disk: &dyn Disk, volume: VolumeId, sb: &Superblock) -> Result<Vec<(
     let mut found = Vec::new();
     for slot in 0..sb.slots as u16 {
         let at = sb.beat_start + u64::from(slot);
-        let block = read_block(disk, at)?;
+        let mut block = bad_blocks::read_block(disk, at)?;
+        if block.is_unreadable() {
+            // A live owner must not be overlooked, and its next heartbeat repairs the block.
+            std::thread::sleep(luna_label::heartbeats::watch_time(0));
+            block = bad_blocks::read_block(disk, at)?;
+        }
         match cluster::read_beat(&block, volume, at, slot) {
             Ok(beat) => found.extend(beat.map(|b| (slot, b))),
             Err(e @ CheckError::Future { .. }) => bail!("{}: {e}", disk.describe()),
@@ -52,7 +57,7 @@ pub fn records(disk: &dyn Disk, volume: VolumeId, sb: &Superblock) -> Result<Vec
     while at < sb.log_blocks {
         let n = per_read.min(sb.log_blocks - at);
         let bytes = &mut buffer.bytes_mut()[..(n * luna_format::BLOCK_U64) as usize];
-        disk.read_at(bytes, (sb.log_start + at) * luna_format::BLOCK_U64)?;
+        bad_blocks::read_into(disk, bytes, sb.log_start + at)?;
         for (i, chunk) in bytes.chunks(luna_format::BLOCK_BYTES).enumerate() {
             let mut block = luna_format::Block::zeroed();
             block.0.copy_from_slice(chunk);

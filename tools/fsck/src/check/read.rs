@@ -84,6 +84,11 @@ impl<'a> Reader<'a> {
         }
     }
 
+    /// Whether this block is unreadable although the LUN works.
+    pub(crate) fn is_bad_sector(&self, block: BlockNo) -> bool {
+        luna_lun::bad_blocks::read_block(self.disk, block).is_ok_and(|content| content.is_unreadable())
+    }
+
     /// Sends one request. If it fails, reads the blocks one by one.
     fn read_span(&self, blocks: &[BlockNo], buf: &mut AlignedBuf) -> Result<Vec<(BlockNo, Fetched)>, LunError> {
         let (Some(first), Some(last)) = (blocks.first(), blocks.last()) else { return Ok(Vec::new()) };

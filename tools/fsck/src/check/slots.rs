@@ -23,14 +23,23 @@ pub(super) fn check_slots(c: &mut Check<'_>) -> Result<()> {
     Ok(())
 }
 
-/// Reads `[start, start + len)` and calls `visit` with the index and content of each block.
-fn for_each_block(c: &mut Check<'_>, start: BlockNo, len: u64, mut visit: impl FnMut(&mut Check<'_>, u64, &Block)) -> Result<()> {
+/// Reads `[start, start + len)` and calls `visit` with the index and content of each block. A bad sector is reported as `code`.
+fn for_each_block(
+    c: &mut Check<'_>,
+    code: Code,
+    start: BlockNo,
+    len: u64,
+    mut visit: impl FnMut(&mut Check<'_>, u64, &Block),
+) -> Result<()> {
     for from in (0..len).step_by(BATCH as usize) {
         let wanted: Vec<BlockNo> = (from..len.min(from + BATCH)).map(|n| start + n).collect();
         for (block, fetched) in wanted.iter().zip(c.reader.read_blocks(&wanted)?) {
             match fetched {
                 Ok(b) => visit(c, block - start, &b),
-                Err(why) => c.add_finding(Code::B09, Place::block(*block), format!("expected a readable block, found: {why}")),
+                Err(why) => {
+                    let code = if c.reader.is_bad_sector(*block) { code } else { Code::B09 };
+                    c.add_finding(code, Place::block(*block), format!("expected a readable block, found: {why}"));
+                }
             }
         }
     }
@@ -40,7 +49,7 @@ fn for_each_block(c: &mut Check<'_>, start: BlockNo, len: u64, mut visit: impl F
 fn check_heartbeats(c: &mut Check<'_>) -> Result<BTreeMap<Slot, String>> {
     let start = c.sb.beat_start;
     let mut names = BTreeMap::new();
-    for_each_block(c, start, u64::from(c.sb.slots), |c, n, b| match cluster::read_beat(b, c.id, start + n, n as Slot) {
+    for_each_block(c, Code::C01, start, u64::from(c.sb.slots), |c, n, b| match cluster::read_beat(b, c.id, start + n, n as Slot) {
         Ok(beat) => drop(beat.map(|beat: Beat| names.insert(n as Slot, untext(&beat.name)))),
         Err(e) => report_rejected(c, Code::C01, Place::slot(n as Slot).at_block(start + n), &e),
     })?;
@@ -59,7 +68,7 @@ fn report_rejected(c: &mut Check<'_>, code: Code, place: Place, e: &CheckError) 
 fn check_registers(c: &mut Check<'_>) -> Result<Vec<(Slot, u64)>> {
     let start = c.sb.px_start;
     let mut instances = Vec::new();
-    for_each_block(c, start, u64::from(c.sb.slots), |c, n, b| match cluster::read_paxos(b, c.id, start + n, n as Slot) {
+    for_each_block(c, Code::C02, start, u64::from(c.sb.slots), |c, n, b| match cluster::read_paxos(b, c.id, start + n, n as Slot) {
         Ok(px) => instances.extend(px.map(|p| (n as Slot, p.instance))),
         Err(e) => report_rejected(c, Code::C02, Place::slot(n as Slot).at_block(start + n), &e),
     })?;
@@ -88,7 +97,7 @@ fn check_log(c: &mut Check<'_>) -> Result<()> {
     let mut links = BTreeMap::<u64, Link>::new();
     let mut damaged = Vec::new();
     let mut newest: Option<Box<Record>> = None;
-    for_each_block(c, start, len, |c, n, b| match cluster::read_record(b, c.id, start, len, n) {
+    for_each_block(c, Code::C03, start, len, |c, n, b| match cluster::read_record(b, c.id, start, len, n) {
         Ok(None) => {}
         Ok(Some(r)) => {
             links.insert(r.index, Link { prev: r.prev, own: cluster::chain(b) });
@@ -117,7 +126,7 @@ fn check_log(c: &mut Check<'_>) -> Result<()> {
 fn check_mailboxes(c: &mut Check<'_>) -> Result<()> {
     let start = c.sb.mail_start;
     let each_slot = c.sb.mail_blocks;
-    for_each_block(c, start, u64::from(c.sb.slots) * each_slot, |c, n, b| {
+    for_each_block(c, Code::C05, start, u64::from(c.sb.slots) * each_slot, |c, n, b| {
         if let Err(e) = cluster::read_mail(b, c.id, start + n, (n / each_slot) as Slot) {
             report_rejected(c, Code::C05, Place::slot((n / each_slot) as Slot).at_block(start + n), &e);
         }

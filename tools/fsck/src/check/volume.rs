@@ -56,14 +56,19 @@ pub(super) fn check_journals(c: &mut Check<'_>) -> Result<()> {
 
 fn report_bad_journal(c: &mut Check<'_>, slot: Slot, e: JournalError) -> Result<()> {
     let place = Place::slot(slot);
+    let header = c.sb.journal_region(slot).0;
+    let is_free = c.record.as_ref().is_none_or(|record| record.slots[usize::from(slot)].state == SLOT_FREE);
     match e {
+        JournalError::Lun { source, .. } if is_free && c.reader.is_bad_sector(header) => {
+            c.add_finding(Code::J03, place.at_block(header), format!("expected a readable header, found: {source}"));
+        }
         JournalError::Lun { source: source @ luna_lun::LunError::Io { .. }, .. } => {
             c.add_finding(Code::B09, place, format!("expected a readable journal, found: {source}"));
         }
         JournalError::Lun { source, .. } => return Err(source.into()),
         JournalError::Check(e) => {
             let (code, text) = finding::describe_check_error(&e);
-            c.add_finding(code, place.at_block(c.sb.journal_region(slot).0), text);
+            c.add_finding(code, place.at_block(header), text);
         }
         JournalError::BadImage { block, .. } => {
             c.add_finding(Code::J02, place, format!("expected a sealed block for block {block}, found something else"));

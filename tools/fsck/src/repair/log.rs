@@ -15,7 +15,7 @@ use luna_format::superblock::Superblock;
 use luna_format::{BLOCK_U64, Slot, VolumeId};
 use luna_journal::{HeaderInfo, JournalError};
 use luna_label::traces::Grid;
-use luna_lun::{Disk, Durability};
+use luna_lun::{Disk, Durability, bad_blocks};
 
 /// Higher counters are damage, and are not continued.
 const MAX_PLAUSIBLE: u64 = 1 << 40;
@@ -26,6 +26,7 @@ pub(crate) const LOST_WITH_LOG: &str = "the event history, and the settings of '
 /// The header of each slot's journal; `None` if it is damaged.
 fn journal_headers(disk: &dyn Disk, volume: VolumeId, sb: &Superblock) -> Result<Vec<Option<HeaderInfo>>, RepairError> {
     let header = |slot: Slot| match luna_journal::inspect(disk, volume, sb.journal_region(slot), slot) {
+        Err(JournalError::Lun { .. }) if bad_blocks::read_block(disk, sb.journal_region(slot).0)?.is_unreadable() => Ok(None),
         Err(JournalError::Lun { source, .. }) => Err(source.into()),
         result => Ok(result.ok()),
     };

@@ -13,7 +13,7 @@
 //! Invariants
 //! 1. No host and no other repair writes to the volume. The caller ensures this with [`mark`] and [`repair_lock`].
 //! 2. Repairing a repaired volume writes nothing. Repairing after an interrupted repair leads to the same result.
-//! 3. An unreadable block (B09) or a block of a newer format (B07) ends the repair before anything is written.
+//! 3. An unreadable block with unique content (B09) or a block of a newer format (B07) ends the repair before anything is written.
 //! 4. The number of rounds is limited, and each round reads a limited multiple of the volume's metadata.
 
 mod apply;
@@ -39,6 +39,7 @@ mod slots;
 mod space;
 #[cfg(test)]
 mod tests;
+mod unreadable;
 
 pub use options::{Level, RepairOptions};
 pub use report::{Did, Losses, RepairError};
@@ -122,6 +123,8 @@ pub fn run_after_rescue(
         return Ok(out);
     }
     let (id, sb) = luna_label::superblock::read_superblock(disk).map_err(FsckError::from)?;
+    out.repairs = unreadable::rewrite(disk, &sb, &mut |did| on_event(Event::Did(did)))?;
+    out.written = out.repairs;
     if out.before.is_clean() && !dirty && partitions.is_empty() {
         journals::clear_damage(disk, id, &sb)?;
         return Ok(out);
@@ -167,7 +170,7 @@ pub fn run_after_rescue(
             break;
         }
     }
-    out.repairs = count;
+    out.repairs += count;
     if out.after.is_clean() {
         journals::clear_damage(disk, id, &sb)?;
     } else {

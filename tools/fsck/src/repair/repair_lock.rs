@@ -19,6 +19,7 @@
 use luna_format::cluster::{self, RepairBeat};
 use luna_format::superblock::{REPAIR_BEAT_BLOCK, REPAIR_HOLDER_BLOCK};
 use luna_format::{BLOCK_U64, Block, BlockNo, VolumeId};
+use luna_lun::bad_blocks::read_block as read;
 use luna_lun::{Disk, Durability, LunError};
 
 #[cfg(test)]
@@ -71,12 +72,6 @@ pub struct RepairLock<'a> {
     beat: RepairBeat,
     /// The last heartbeat may have overwritten the one of another repair, or may still do so.
     is_late: bool,
-}
-
-fn read(disk: &dyn Disk, at: BlockNo) -> Result<Block, LunError> {
-    let mut b = Block::zeroed();
-    disk.read_at(&mut b.0, at * BLOCK_U64)?;
-    Ok(b)
 }
 
 fn write(disk: &dyn Disk, at: BlockNo, b: &Block) -> Result<(), LunError> {

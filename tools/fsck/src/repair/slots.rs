@@ -16,8 +16,8 @@ use std::collections::BTreeMap;
 /// The newest valid membership record. A record of a newer format is an error: it may be the newest one, and this version cannot continue
 /// it.
 pub(super) fn newest_record(io: &BlockIo<'_>, id: VolumeId, sb: &Superblock) -> Result<Option<Record>, RepairError> {
-    let all: Vec<BlockNo> = (0..sb.log_blocks).map(|n| sb.log_start + n).collect();
-    cluster::newest_record(&io.read_blocks(&all)?, id, sb).map_err(|error| match error {
+    let log = luna_lun::bad_blocks::read_blocks(io.disk(), sb.log_start, sb.log_blocks)?;
+    cluster::newest_record(&log, id, sb).map_err(|error| match error {
         CheckError::Future { block, what, .. } => RepairError::Newer { block, why: what.into() },
         other => RepairError::Unreadable { block: sb.log_start, why: other.to_string() },
     })
