@@ -10,11 +10,13 @@ use std::{
     os::unix::net::{UnixListener, UnixStream},
     path::{Path, PathBuf},
     sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::{Duration, Instant},
 };
 
 #[derive(Default)]
 struct State {
     is_cut: bool,
+    request_delay: Duration,
     /// The next NBD write to this byte offset breaks its connection.
     breaks_at: Option<u64>,
     pairs: Vec<(UnixStream, UnixStream)>,
@@ -66,6 +68,11 @@ impl Proxy {
         lock(&self.state).breaks_at.is_some()
     }
 
+    /// Holds back each NBD request for this long. A new value also applies to those that are waiting.
+    pub fn delay_requests(&self, delay: Duration) {
+        lock(&self.state).request_delay = delay;
+    }
+
     /// Accepts connections again.
     pub fn heal(&self) {
         lock(&self.state).is_cut = false;
@@ -95,7 +102,12 @@ fn forward(state: &Mutex<State>, from: &mut UnixStream, to: &mut UnixStream) -> 
     loop {
         let count = from.read(&mut buffer)?;
         let bytes = &buffer[..count];
-        let write = bytes.first_chunk().and_then(wire::Request::decode).filter(|request| request.command == wire::cmd::WRITE);
+        let request = bytes.first_chunk().and_then(wire::Request::decode);
+        let arrived = Instant::now();
+        while request.is_some() && arrived.elapsed() < lock(state).request_delay {
+            std::thread::sleep(Duration::from_millis(2));
+        }
+        let write = request.filter(|request| request.command == wire::cmd::WRITE);
         if count == 0 || write.is_some_and(|write| lock(state).breaks_at.take_if(|offset| *offset == write.offset).is_some()) {
             return Ok(());
         }

@@ -64,10 +64,10 @@ impl Core {
     }
 
     /// Whether [`Self::beat_if_due`] may start. A member's read may overlap the write of its previous heartbeat; otherwise each heartbeat
-    /// would take twice as long on a slow LUN.
+    /// would take twice as long on a slow LUN. But a restart needs a moment without a write in flight.
     fn may_begin_beat(&self) -> bool {
         let is_claim = |o: &Op| matches!(o, Op::Beat { role: Role::Claim, .. });
-        if self.phase == Phase::Member { !self.requests.has(is_claim) } else { self.may_beat() }
+        if self.phase == Phase::Member && self.restart_announced_ms.is_none() { !self.requests.has(is_claim) } else { self.may_beat() }
     }
 
     /// Marks the slot as free, once no request of this host is in flight that could overwrite the register or the
@@ -125,11 +125,11 @@ impl Core {
 
     /// Retries after a short time. A host that has not joined yet gives up if no heartbeat reached the LUN for longer
     /// than any request takes. It may not be allowed to write there (a reservation, a read-only device), and only an
-    /// error tells the user.
+    /// error tells the user. A successor has applications, which wait for the LUN like those of any member.
     pub(super) fn beat_failed(&mut self, error: &str, out: &mut Vec<Output>) {
         let is_first = self.beats_fail_since.is_none();
         let since = *self.beats_fail_since.get_or_insert(self.now);
-        if !self.announced && self.now >= since + self.cfg.timing.request_ms {
+        if !self.announced && self.restart_announced_ms.is_none() && self.now >= since + self.cfg.timing.request_ms {
             return self.stop_core(format!("this host cannot write to the LUN: {error}"), out);
         }
         if is_first {

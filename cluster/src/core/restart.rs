@@ -30,6 +30,11 @@ impl Core {
         is_announced && !is_writing && self.membership.dead().is_empty() && matches!(self.lease_state(), LeaseState::Active { .. })
     }
 
+    /// Whether a request is in flight, or will be repeated because it has failed.
+    pub fn waits_for_lun(&self) -> bool {
+        self.phase != super::Phase::Ended && (!self.is_quiet() || self.reads_fail || self.beats_fail_since.is_some())
+    }
+
     /// The name of another member that has missed its heartbeats. A restart would have to wait for it.
     pub fn late_member(&self) -> Option<String> {
         let is_late = |(slot, _): &(Slot, Incarnation)| self.monitor.known_silence_ms(*slot) > MAX_SILENT_BEATS * self.cfg.timing.beat_ms;

@@ -3,6 +3,7 @@
 //! Heartbeats have their own connection and threads, so they never wait for file data.
 
 use crate::cluster::host::{DiskJob, Host, RouterInput, now_ms};
+use crate::cluster::log_copy::LogCopy;
 use crate::cluster::write_mark::WriteMark;
 use crossbeam_channel::Receiver;
 use luna_cluster::Input;
@@ -37,6 +38,8 @@ pub struct ClusterDisk {
     /// Addresses of the Paxos registers.
     registers: std::ops::Range<BlockNo>,
     pub(crate) write_mark: WriteMark,
+    /// Shortens the first scan of the log.
+    pub(crate) log_copy: Mutex<Option<LogCopy>>,
 }
 
 struct Connection(Arc<Span>);
@@ -52,6 +55,7 @@ impl ClusterDisk {
             unnamed_use: RwLock::default(),
             registers,
             write_mark: WriteMark::default(),
+            log_copy: Mutex::default(),
         })
     }
 
@@ -98,6 +102,16 @@ enum BlockError {
     Lun(#[from] luna_lun::LunError),
 }
 
+impl BlockError {
+    /// Whether the write can no longer take effect.
+    fn is_over(&self) -> bool {
+        match self {
+            Self::LeaseExpired => true,
+            Self::Lun(error) => error.is_over(),
+        }
+    }
+}
+
 /// Executes LUN requests of the membership core until the channel closes. Runs on [`LANES`] threads.
 pub fn serve_disk(host: &Arc<Host>, cluster_disk: &ClusterDisk, jobs: &Receiver<DiskJob>) {
     let mut reported = false;
@@ -109,7 +123,11 @@ pub fn serve_disk(host: &Arc<Host>, cluster_disk: &ClusterDisk, jobs: &Receiver<
                 // a host that looks only for its own heartbeat needs no other LUN for that
                 let is_beats = count > 1 && cluster_disk.beats.contains(&start);
                 let from = |buf: &mut [u8], at| if is_beats { disk.read_everywhere(buf, at) } else { disk.read_at(buf, at) };
-                let result = bad_blocks::read_around_errors(from, start, count);
+                let copy = cluster_disk.log_copy.lock().take_if(|copy| start == copy.layout.log_start && count == copy.layout.log_blocks);
+                let result = match copy {
+                    Some(mut copy) => copy.refresh(&**disk).map(|()| copy.blocks),
+                    None => bad_blocks::read_around_errors(from, start, count),
+                };
                 Input::ReadDone { token, result: result.map_err(|error| error.to_string()) }
             }
             DiskJob::Write(token, block, bytes, forced) => {
@@ -117,7 +135,7 @@ pub fn serve_disk(host: &Arc<Host>, cluster_disk: &ClusterDisk, jobs: &Receiver<
                 let result = if cluster_disk.registers.contains(&block) {
                     let slot = (block - cluster_disk.registers.start) as Slot;
                     let write = || write_register(host, &**disk, &bytes, (block, slot), durability);
-                    cluster_disk.write_mark.around_unless(write, |error| matches!(error, BlockError::LeaseExpired))
+                    cluster_disk.write_mark.around_unless(write, BlockError::is_over)
                 } else if cluster_disk.beats.contains(&block) {
                     // a host that does not reach all LUNs of the volume must not look alive: others would wait for what it cannot write
                     disk.write_everywhere(&bytes.0, block * BLOCK_U64, durability).map_err(BlockError::Lun)

@@ -8,5 +8,6 @@ pub mod blocks;
 pub(crate) mod changes;
 mod hold_time;
 pub mod host;
+pub(crate) mod log_copy;
 pub mod router;
 pub(crate) mod write_mark;

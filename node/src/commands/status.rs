@@ -188,6 +188,8 @@ fn members(mount: &MountState) -> Vec<Member> {
                 true => Link::Tcp,
                 false => Link::Lun,
             };
+            // it cannot reach the LUN, or has failed and will be evicted soon
+            let silent = !own && c.known_silence_ms(m.slot) > longest;
             let version = if own { Some(VERSION.to_owned()) } else { mount.activity.version(m.slot, m.incarnation) };
             let commit = if own { Some(mount.options.commit.to_owned()) } else { mount.activity.commit(m.slot, m.incarnation) };
             Member {
@@ -195,9 +197,9 @@ fn members(mount: &MountState) -> Vec<Member> {
                 name: m.name.clone(),
                 incarnation: m.incarnation,
                 state: MemberState::Member,
-                // it cannot reach the LUN, or has failed and will be evicted soon
-                silent: !own && c.known_silence_ms(m.slot) > longest,
-                restarting: !own && c.is_restarting(m.slot),
+                silent,
+                // This host may have read the last heartbeat some seconds ago, so a working connection outweighs it.
+                restarting: c.is_restarting(m.slot) && (link == Link::Lun || silent),
                 addr: m.addresses.join(" "),
                 beat_age_ms: c.beat_age_ms(m.slot, now_ms()),
                 link: link.clone(),

@@ -76,6 +76,19 @@ impl HeldLun {
         Ok(Self::new(options, (spec, id), at, attachment))
     }
 
+    /// Takes over the claim and the registration of a predecessor, without a request to the LUN.
+    pub(crate) fn inherit(
+        options: &MountOptions,
+        (saved, id): (&SavedLun, [u8; 16]),
+        at: ClusterContext,
+        descriptors: &mut Descriptors,
+    ) -> Result<Arc<Self>, NodeError> {
+        let spec = saved.address.parse()?;
+        let lun = Self::new(options, (&spec, id), at, Attachment::inherit(&spec, saved.reservation.clone(), descriptors)?);
+        lun.target.inherit();
+        Ok(lun)
+    }
+
     fn new(options: &MountOptions, (spec, id): (&LunSpec, [u8; 16]), at: ClusterContext, attachment: Attachment) -> Arc<Self> {
         let target = fencer::target(options, spec, at.layout.volume, attachment.reservation.clone());
         Arc::new(Self {
@@ -211,11 +224,7 @@ impl HeldLuns {
         for (number, spec) in found.specs.iter().enumerate().filter_map(|(n, spec)| Some((n, spec.as_ref()?))) {
             let id = found.map.as_ref().map_or(first_id, |map| map.luns[number].id);
             let lun = match saved.iter().find(|saved| saved.address == spec.to_string()) {
-                Some(saved) => {
-                    let lun = HeldLun::new(options, (spec, id), at, Attachment::inherit(spec, saved.reservation.clone(), descriptors)?);
-                    lun.target.inherit();
-                    lun
-                }
+                Some(saved) => HeldLun::inherit(options, (saved, id), at, descriptors)?,
                 None => HeldLun::take(options, (spec, id), (volume_disk, scan), at, me.has_watchdog())?,
             };
             lun.set_found(at.layout.volume)?;

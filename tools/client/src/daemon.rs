@@ -40,6 +40,52 @@ pub fn status(dir: &Path) -> Result<Reply<Status>> {
     ask(dir, &Command::Status)
 }
 
+/// Like [`status`], but fails with [`Restarting`] instead of waiting for a long restart.
+pub fn prompt_status(dir: &Path) -> Result<Reply<Status>> {
+    while let Some(restarting) = Restarting::find(dir) {
+        if restarting.elapsed >= QUICK_REPLY_TIMEOUT {
+            return Err(restarting.into());
+        }
+        std::thread::sleep(Duration::from_millis(50));
+    }
+    status(dir)
+}
+
+/// No daemon replies, because `luna restart` is replacing it.
+#[derive(Debug)]
+pub struct Restarting {
+    dir: std::path::PathBuf,
+    elapsed: Duration,
+}
+
+impl Restarting {
+    /// Between two daemons, the supervisor of every release listens on the socket and holds the saved state.
+    fn find(dir: &Path) -> Option<Self> {
+        let pid = peer_pid(&connect(dir).ok()?).filter(|pid| is_supervisor(*pid))?;
+        let name = format!("/memfd:{}", luna_node::mount::restart::STATE_FILE);
+        let mut files = std::fs::read_dir(format!("/proc/{pid}/fd")).ok()?.flatten().map(|entry| entry.path());
+        let state = files.find(|file| file.read_link().is_ok_and(|target| target.to_string_lossy().starts_with(&name)))?;
+        Some(Self { dir: dir.into(), elapsed: state.metadata().ok()?.modified().ok()?.elapsed().ok()? })
+    }
+}
+
+impl std::fmt::Display for Restarting {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(
+            f,
+            "the daemon of {} has been restarting for {} s; its I/O waits for the new daemon",
+            escaped(&self.dir),
+            self.elapsed.as_secs()
+        )
+    }
+}
+
+impl std::error::Error for Restarting {}
+
+fn reject_if_restarting(dir: &Path) -> Result<()> {
+    Restarting::find(dir).map_or(Ok(()), |restarting| Err(restarting.into()))
+}
+
 /// The images that all hosts have open on the volume of the mount on `dir`.
 pub fn disks(dir: &Path) -> Result<Disks> {
     let reply = ask(dir, &Command::Disks)?;
@@ -61,10 +107,10 @@ pub fn ask_with_timeout<T: DeserializeOwned + Default>(dir: &Path, command: &Com
     match luna_control::ask(&stream, command) {
         Ok(reply) => Ok(reply),
         Err(AskError::Send(e)) => Err(e).with_context(|| format!("cannot send a command to the daemon of {}", escaped(dir))),
-        Err(AskError::Receive(e)) => Err(e).with_context(|| {
+        Err(AskError::Receive(e)) => reject_if_restarting(dir).and(Err(e).with_context(|| {
             let pid = socket_peercred(&stream).map_or(0, |peer| peer.pid.as_raw_nonzero().get());
             format!("the daemon of {} (process {pid}) does not reply; if it was stopped, continue it with 'kill -CONT {pid}'", escaped(dir))
-        }),
+        })),
         Err(AskError::Failed(error)) => Err(reported_error(dir, &error)),
         // A dying successor may still hold the socket.
         Err(AskError::Empty) if matches!(command, Command::Restart(_)) => {
@@ -217,9 +263,11 @@ pub fn daemon(dir: &Path) -> Option<Daemon> {
 fn supervisor_of(daemon: Pid) -> Option<OwnedFd> {
     let status = std::fs::read_to_string(format!("/proc/{}/status", daemon.as_raw_nonzero())).ok()?;
     let parent: i32 = status.lines().find_map(|line| line.strip_prefix("PPid:"))?.trim().parse().ok()?;
-    let line = std::fs::read(format!("/proc/{parent}/cmdline")).ok()?;
-    let is_supervisor = line.starts_with(format!("luna\0{SUPERVISOR_COMMAND}\0").as_bytes());
-    pidfd_open(Pid::from_raw(parent).filter(|_| is_supervisor)?, PidfdFlags::empty()).ok()
+    pidfd_open(Pid::from_raw(parent).filter(|_| is_supervisor(parent))?, PidfdFlags::empty()).ok()
+}
+
+fn is_supervisor(pid: i32) -> bool {
+    std::fs::read(format!("/proc/{pid}/cmdline")).is_ok_and(|line| line.starts_with(format!("luna\0{SUPERVISOR_COMMAND}\0").as_bytes()))
 }
 
 /// A daemon that listens on its control socket.

@@ -45,6 +45,10 @@ impl Assessment {
         let has_ended = daemon::daemon(&mount.dir).is_none();
         let reason = if has_ended { "its daemon has exited".to_owned() } else { luna_client::failure::one_line(e) };
         let volume = Volume { lun: mount.source.clone(), luns: vec![mount.source.clone()], ..Volume::default() };
+        if e.is::<daemon::Restarting>() {
+            let report = Status { volume, state: HostState::Paused, ..Status::default() };
+            return Self::without_daemon(report, Health::Recovering, vec![verdict::restarting(reason, "this host")]);
+        }
         let report = Status { volume, state: HostState::Withdrawn, reason, ..Status::default() };
         let (health, mut problems) = verdict::judge(&report, &mount.dir.display().to_string());
         if !has_ended {

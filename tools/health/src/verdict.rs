@@ -80,6 +80,8 @@ pub enum Kind {
     FenceInDoubt,
     /// A host has stopped its heartbeats, but is not evicted yet.
     Silent,
+    /// `luna restart` is replacing the daemon of a host.
+    Restarting,
     /// The LUN shows a host that has stopped without unmounting.
     NotLeft,
     /// The volume is nearly full.
@@ -138,6 +140,7 @@ impl Kind {
             Self::CannotBeFenced => "failed and cannot be fenced",
             Self::FenceInDoubt => "the files it was writing would stay blocked",
             Self::Silent => "has not written a heartbeat for",
+            Self::Restarting => "its I/O waits for the new daemon",
             Self::NotLeft => "has stopped writing heartbeats without unmounting the volume",
             Self::LowSpace => "guests will get write errors when the volume is full",
             Self::LowMetadataSpace => "is left for metadata",
@@ -172,7 +175,7 @@ impl Kind {
             Self::LowMetadataSpace => "Metadata has no room",
             Self::NoConnection | Self::LossyNetwork => "The network fails",
             Self::VmUnprotected | Self::JobFailing => "A VM is not protected",
-            Self::UpgradePending => "What `luna status` says",
+            Self::UpgradePending | Self::Restarting => "What `luna status` says",
             Self::ReplicationLate | Self::ReplicationNoFirstCopy => "Replication needs attention",
             Self::ReplicationSplitBrain | Self::ReplicationIncomplete | Self::ReplicationDiskDeparted => "Replication needs attention",
             Self::ReplicationWrongClock | Self::ReplicationLowSpace => "Replication needs attention",
@@ -231,6 +234,7 @@ pub fn without_links(r: &Status, target: &str) -> Vec<Problem> {
         conflicts,
         stuck_bypass,
         failed_hosts,
+        restarting_hosts,
         silent_hosts,
         hosts_that_have_not_left,
         fencing,
@@ -498,7 +502,17 @@ fn silent_hosts(r: &Status, _: &str) -> Vec<Problem> {
     };
     // without a slot, the report was read from the LUN: unmounted hosts are not members there
     let can_know = r.slot.is_some() && r.state == HostState::Member && r.silent_luns.is_empty();
-    r.members.iter().filter(|m| is_silent(r, m) && can_know).map(one).collect()
+    r.members.iter().filter(|m| is_silent(r, m) && !m.restarting && can_know).map(one).collect()
+}
+
+fn restarting_hosts(r: &Status, _: &str) -> Vec<Problem> {
+    let hosts = r.members.iter().filter(|m| m.restarting).map(|m| name(r, m.slot));
+    hosts.map(|host| restarting(format!("{host} is restarting; its I/O waits for the new daemon"), &host)).collect()
+}
+
+pub(crate) fn restarting(why: String, host: &str) -> Problem {
+    let action = format!("wait; if this persists, check the log of {host} and its paths to the LUN");
+    Problem { kind: Kind::Restarting, health: Health::Recovering, why, action }
 }
 
 /// A host that has lost its connection and stopped its heartbeats is reported as silent, not as a network problem.
@@ -577,7 +591,7 @@ fn links(r: &Status) -> Vec<Problem> {
         Problem { kind: Kind::NoConnection, health: Health::Degraded, why, action }
     };
     let is_cut = |m: &&Member| m.link == Link::Lun && m.link_down_ms.is_none_or(|ms| ms > LINK_DOWN_MS);
-    r.members.iter().filter(|m| is_cut(m) && !is_silent(r, m) && m.state == MemberState::Member).map(one).collect()
+    r.members.iter().filter(|m| is_cut(m) && !m.restarting && !is_silent(r, m) && m.state == MemberState::Member).map(one).collect()
 }
 
 #[cfg(test)]

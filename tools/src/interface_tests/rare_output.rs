@@ -36,6 +36,7 @@ fn troubled_replies() -> Vec<Value> {
             { "slot": 6, "state": "evicted", "fence": "no_method" },
             { "slot": 7, "state": "fenced" },
             { "slot": 8, "state": "fenced", "replay_error": "a read has failed" },
+            { "slot": 10, "state": "member", "restarting": true },
         ],
     });
     let paused = json!({ "slot": 0, "state": "paused" });

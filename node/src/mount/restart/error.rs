@@ -17,6 +17,8 @@ pub enum RestartError {
     Unmounted,
     #[error("the LUN is unreachable or full; see 'luna status'")]
     Lun,
+    #[error("the LUN takes {0} ms per request, so I/O would pause for too long; try again when it is faster, or migrate the VMs")]
+    SlowLun(u128),
     #[error("{0} has failed or does not respond; try again when 'luna status' no longer shows that")]
     OtherHost(String),
     #[error("the volume is frozen; try again after the thaw")]

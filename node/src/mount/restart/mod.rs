@@ -9,11 +9,15 @@
 
 mod error;
 mod hand_over;
+mod progress;
+mod rehearsal;
+mod reopen;
 mod resume;
 mod saved;
 
 pub use crate::state::restarts::RestartRequest;
 pub use error::RestartError;
 pub use hand_over::Restarter;
+pub use progress::{Activity, Progress};
 pub use resume::resume;
-pub use saved::{CONTROL, Requirements, SavedMount};
+pub use saved::{CONTROL, Requirements, STATE_FILE, SavedMount};

@@ -2,22 +2,21 @@
 //!
 //! Invariant: after an error, the process must exit without unmounting or leaving, because another successor may follow.
 
-use super::saved::{self, SavedMount, find_luns};
+use super::progress::Progress;
+use super::reopen::{Reopened, evicted, reopen};
+use super::saved::{self, SavedMount};
 use crate::cluster::host::RouterInput;
 use crate::commands::{attach, control::Control};
-use crate::devices::claim::{self, ClusterContext};
 use crate::devices::descriptors::Descriptors;
-use crate::devices::luns::{self, HeldLuns, ReleaseOnDrop};
+use crate::devices::luns::ReleaseOnDrop;
 use crate::error::NodeError;
 use crate::mount::file_system::{commands, create_fs, start_background, start_mail};
 use crate::mount::join::{Started, reconnect_with_name, start_cluster};
 use crate::mount::notices::JoinResult;
-use crate::mount::{FAILOVER, MountedHost, reject_if_under_repair, start_protection};
+use crate::mount::{FAILOVER, MountedHost, start_protection};
 use crate::options::MountOptions;
 use crate::state::MountState;
-use luna_cluster::{ClusterLayout, Input};
-use luna_format::cluster::SLOT_MEMBER;
-use luna_lun::OpenOptions;
+use luna_cluster::Input;
 use std::fs::File;
 use std::io;
 use std::sync::Arc;
@@ -26,22 +25,18 @@ use std::time::Duration;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-fn evicted() -> NodeError {
-    NodeError::Refused("this host was evicted during the restart".into())
-}
-
 fn takeover_error(source: io::Error) -> NodeError {
     NodeError::System { what: "cannot take over the mount", source }
 }
 
 /// Takes over a mount. The predecessor must have been reaped.
 ///
-/// `on_lease` is called once the heartbeats protect this host from eviction again. `commit` must ensure that no rollback follows.
+/// `commit` must ensure that no rollback follows.
 pub fn resume(
     options: MountOptions,
     saved: SavedMount,
     descriptors: &mut Descriptors,
-    on_lease: impl FnOnce(),
+    progress: &Progress,
     commit: impl FnOnce() -> io::Result<()>,
 ) -> Result<MountedHost, NodeError> {
     let write_mark: Option<File> = descriptors.take(saved::WRITE_MARK);
@@ -49,17 +44,15 @@ pub fn resume(
         return Err(NodeError::Refused("the NBD server may still execute a write of the failed daemon".into()));
     }
     saved::feed_watchdog(descriptors).map_err(takeover_error)?;
+    progress.is_opening_luns.store(true, Ordering::Relaxed);
     let (luns, (mount, joined, left)) = open_volume(options, &saved, descriptors)?;
+    let _ = progress.host.set(Arc::clone(&mount.host));
     mount.cluster_disk.write_mark.use_file(write_mark);
     mount.restarts.is_successor.store(true, Ordering::SeqCst);
     if saved.is_fenced_by_storage {
         mount.host.post(RouterInput::Cluster(Input::NamedAtTarget));
     }
     mount.host.post(RouterInput::Resume(Box::new(saved.router.clone())));
-    while !mount.host.register().is_open() && joined.is_empty() {
-        std::thread::sleep(POLL_INTERVAL);
-    }
-    on_lease();
     let member_id = match joined.recv().map_err(|_| evicted())? {
         JoinResult::Joined(slot, incarnation) => *mount.member_id.get_or_init(|| (slot, incarnation)),
         JoinResult::Refused(reason) => return Err(NodeError::Join(reason)),
@@ -97,25 +90,15 @@ fn open_volume(
 ) -> Result<(ReleaseOnDrop, Started), NodeError> {
     options.lun = saved.named_lun.parse()?;
     options.more_luns = saved.more_luns.iter().map(|lun| lun.parse()).collect::<Result<_, _>>()?;
-    let volume = find_luns(&saved.luns)?;
-    let first = volume.span(&mut |_, spec| luns::open(&options, spec, OpenOptions::default()))?;
-    let (volume_id, sb) = luna_label::superblock::read_superblock_to_write(&*first)?;
-    if volume_id != saved.volume {
-        return Err(NodeError::Refused("the LUN holds another volume now".into()));
-    }
-    reject_if_under_repair(&options, &*first)?;
-    let found = claim::scan_members(&*first, volume_id, &sb, &options.name)?;
-    let (slot, owner) =
-        (0..).zip(&found.slots).find(|(_, owner)| owner.nonce == saved.nonce && owner.state == SLOT_MEMBER).ok_or_else(evicted)?;
-    let at = ClusterContext { layout: ClusterLayout::of(volume_id, &sb), nonce: saved.nonce };
-    let held = ReleaseOnDrop(HeldLuns::take(&options, (&volume, sb.lun_id), (&*first, &found), at, (&saved.luns, descriptors))?);
+    let Reopened { held, sb, map, member_id, log } = reopen(&options, saved, descriptors)?;
     if held.0.has_reservation() {
         options.timing.away_ms = FAILOVER.as_millis() as u64;
     }
-    let named = held.0.span(volume.map.as_ref(), &mut |lun| lun.open(&options, (slot, owner.incarnation), None))?;
+    let named = held.0.span(map.as_ref(), &mut |lun| lun.open(&options, member_id, None))?;
     let listener = descriptors.require(saved::PEERS).map_err(takeover_error)?;
-    let started = start_cluster(options, (volume_id, sb, saved.nonce), named, listener, &held.0)?;
-    Ok((held, started))
+    let (mount, joined, left) = start_cluster(options, (saved.volume, sb, saved.nonce), named, listener, &held.0)?;
+    *mount.cluster_disk.log_copy.lock() = log;
+    Ok((held, (mount, joined, left)))
 }
 
 /// Waits until the masters know the carried locks. If this host failed earlier, they would not keep them blocked until its recovery.

@@ -6,22 +6,25 @@
 //! - Release 0.3.0 ignores unknown fields instead, so a change that it must not ignore needs a new [`STATE_VERSION`].
 
 use super::error::RestartError;
+use super::rehearsal::Rehearsal;
 use crate::cluster::router::Inheritance;
 use crate::devices::claim::WATCHDOG;
 use crate::devices::descriptors::Descriptors;
 use crate::devices::luns::SavedLun;
 use crate::disks::attached_disk::saved::SavedDisk;
-use crate::error::NodeError;
 use crate::links::wire::WIRE;
 use luna_cluster::WireVersions;
-use luna_format::VolumeId;
 use luna_format::cluster::FEATURE_LEVEL;
+use luna_format::{BLOCK_U64, Block, VolumeId};
 use luna_fs::fuse::restart::SavedSession;
 use luna_fs::mount::SavedFs;
-use luna_label::luns::VolumeLuns;
+use luna_lun::Watchdog;
 use luna_lun::mapper::Number;
-use luna_lun::{LunSpec, Watchdog};
+use rustix::fs::{MemfdFlags, memfd_create};
 use serde::{Deserialize, Serialize};
+use std::fs::File;
+use std::os::unix::fs::FileExt;
+use zerocopy::IntoBytes;
 
 const STATE_VERSION: u32 = 1;
 /// Below this key, a later release may store what its successor can do without.
@@ -35,6 +38,10 @@ pub(super) const FUSE: &str = "fuse";
 pub const CONTROL: &str = "control";
 pub(super) const PEERS: &str = "peers";
 pub(super) const WRITE_MARK: &str = "write mark";
+const LOG: &str = "membership log";
+
+/// The name of the memfd with the state. Commands recognize a restart by it.
+pub const STATE_FILE: &str = "luna-state";
 
 /// Everything that a successor cannot read from the LUN.
 #[derive(Deserialize, Serialize)]
@@ -84,11 +91,13 @@ pub struct Requirements {
     wire_version: u16,
     /// Release 0.3.0 neither sends nor checks this.
     trial_state: Option<String>,
+    /// Likewise.
+    pub(super) rehearsal: Option<Rehearsal>,
 }
 
 impl Requirements {
     pub(super) fn new(feature_level: u32) -> Self {
-        Self { state_version: STATE_VERSION, feature_level, wire_version: WIRE.min, trial_state: Some(TRIAL_STATE.into()) }
+        Self { state_version: STATE_VERSION, feature_level, wire_version: WIRE.min, trial_state: Some(TRIAL_STATE.into()), rehearsal: None }
     }
 
     /// Fails unless this executable meets them.
@@ -107,6 +116,9 @@ impl Requirements {
         if let Some(state) = &self.trial_state {
             SavedMount::decode(state.as_bytes()).map_err(|error| incompatible(&format!("{UNREADABLE} ({error})")))?;
         }
+        if let Some(rehearsal) = &self.rehearsal {
+            rehearsal.run()?;
+        }
         Ok(())
     }
 }
@@ -116,11 +128,21 @@ pub(super) fn feed_watchdog(descriptors: &Descriptors) -> std::io::Result<()> {
     descriptors.0.get(WATCHDOG).map_or(Ok(()), |device| Watchdog::inherit(device.try_clone()?.into()).feed())
 }
 
-/// Finds the volume on the LUNs that the predecessor used. The one in the mount options may have been replaced.
-pub(super) fn find_luns(saved: &[SavedLun]) -> Result<VolumeLuns, NodeError> {
-    let specs = saved.iter().map(|lun| lun.address.parse()).collect::<Result<Vec<LunSpec>, _>>()?;
-    let (first, more) = specs.split_first().ok_or_else(|| NodeError::Refused("the saved state names no LUN".into()))?;
-    Ok(luna_label::luns::find(first, more)?)
+/// Passes on a copy of the membership log. A successor of release 0.3.0 ignores it.
+pub(super) fn put_log(descriptors: &mut Descriptors, log: &[Block]) -> std::io::Result<()> {
+    let file = File::from(memfd_create("luna-log", MemfdFlags::CLOEXEC)?);
+    file.write_all_at(log.as_bytes(), 0)?;
+    descriptors.put(LOG, file);
+    Ok(())
+}
+
+/// Empty if the predecessor has made no copy.
+pub(super) fn take_log(descriptors: &mut Descriptors) -> Vec<Block> {
+    let read = |file: File| {
+        let mut log = Block::zeroed_vec((file.metadata().ok()?.len() / BLOCK_U64) as usize);
+        file.read_exact_at(log.as_mut_slice().as_mut_bytes(), 0).ok().map(|()| log)
+    };
+    descriptors.take(LOG).and_then(read).unwrap_or_default()
 }
 
 #[cfg(test)]

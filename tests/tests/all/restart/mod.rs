@@ -7,4 +7,5 @@ pub(crate) mod kit;
 mod processes;
 mod refusals;
 mod releases;
+mod slow_luns;
 mod state;

@@ -98,7 +98,8 @@ pub fn run(args: &StatusArgs) -> Result<()> {
         // Keep going, because the other mounts may be healthy.
         if let Err(e) = show(args, &mount.dir) {
             ensure_root(&e)?;
-            println!("{}: {}", Health::Stopped, luna_client::failure::one_line(&e));
+            let health = if e.is::<daemon::Restarting>() { Health::Recovering } else { Health::Stopped };
+            println!("{health}: {}", luna_client::failure::one_line(&e));
         }
     }
     Ok(())
@@ -122,7 +123,7 @@ struct MountJson {
 fn all_as_json(all: &[Mount]) -> Result<()> {
     let mut mounts = Vec::new();
     for mount in all {
-        let assessment = match daemon::status(&mount.dir) {
+        let assessment = match daemon::prompt_status(&mount.dir) {
             Ok(status) => Assessment::of_mount(&mount.dir, status),
             Err(e) => {
                 ensure_root(&e)?;
@@ -144,7 +145,7 @@ fn show(args: &StatusArgs, target: &Path) -> Result<()> {
         name = mount.dir.display().to_string();
         // They would have the same labels as those of the original volume.
         ensure!(!args.metrics || !mount.is_standalone(), "{name} is a standalone mount, which has no metrics");
-        let reply = daemon::status(&mount.dir);
+        let reply = if args.metrics { daemon::status(&mount.dir) } else { daemon::prompt_status(&mount.dir) };
         if args.metrics {
             print!("{}", metrics_of(&mount.dir, reply)?);
             return Ok(());
@@ -324,7 +325,13 @@ fn member_table(status: &Status) -> String {
             format!("{:>3}{own}", member.slot),
             member.name.clone(),
             member.incarnation.to_string(),
-            if member.silent { "silent".into() } else { member.state.to_string() },
+            if member.restarting {
+                "restarting".into()
+            } else if member.silent {
+                "silent".into()
+            } else {
+                member.state.to_string()
+            },
             or_dash(member.beat_age_ms.map(|ms| format!("{ms} ms"))),
             member.link.to_string(),
             or_dash(member.version.clone()),

@@ -52,7 +52,7 @@ pub(super) struct TimeLimits {
 }
 
 impl TimeLimits {
-    /// The silence leaves half of the lease for a rollback. The total covers a path failover, or the eviction of another host.
+    /// The silence leaves half of the lease for a rollback. The total covers the eviction of another host. A successor extends both.
     pub(super) const UPGRADE: Self = Self { silence_ms: 4_000, total_ms: 120_000 };
     /// A rollback waits for the LUN as long as a mount waits for an NBD server.
     pub(super) const ROLLBACK: Self = Self { silence_ms: 600_000, total_ms: 600_000 };

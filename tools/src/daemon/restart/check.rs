@@ -13,7 +13,8 @@ use std::time::{Duration, Instant};
 /// The hidden `luna` subcommand that calls [`answer`].
 pub const COMMAND: &str = "restart-check";
 const COMPATIBLE: &str = "compatible";
-const MAX_CHECK_TIME: Duration = Duration::from_secs(10);
+/// The check includes finding and reading the volume. Applications keep running meanwhile.
+const MAX_CHECK_TIME: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Fails unless this executable accepts the command line of a daemon.
@@ -48,8 +49,10 @@ pub(super) fn ask(program: &File, question: &Question) -> Result<()> {
     let begun = Instant::now();
     while child.try_wait()?.is_none() {
         if begun.elapsed() > MAX_CHECK_TIME {
-            child.kill().and_then(|()| child.wait())?;
-            bail!("it does not respond");
+            child.kill()?;
+            // It cannot be reaped while one of its reads waits for a path.
+            std::thread::Builder::new().name("luna-restart".into()).spawn(move || child.wait())?;
+            bail!("it does not respond, or cannot read the volume in time");
         }
         std::thread::sleep(POLL_INTERVAL);
     }

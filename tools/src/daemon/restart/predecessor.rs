@@ -9,7 +9,7 @@ use luna_client::escape::escaped;
 use luna_client::failure::one_line;
 use luna_node::Descriptors;
 use luna_node::MountedHost;
-use luna_node::mount::restart::{RestartRequest, Restarter, SavedMount};
+use luna_node::mount::restart::{RestartRequest, Restarter, STATE_FILE, SavedMount};
 use nix::sys::signal::{SigSet, SigmaskHow};
 use rustix::fs::{MemfdFlags, memfd_create};
 use std::convert::Infallible;
@@ -86,7 +86,7 @@ impl Restartable {
 
     fn restart(&self, request: &RestartRequest) -> Result<Infallible> {
         let program = self.open_program(&request.program)?;
-        let question = check::Question::new(self.restarter.requirements(), &self.process.arguments);
+        let question = check::Question::new(self.restarter.requirements()?, &self.process.arguments);
         check::ask(&program, &question).with_context(|| format!("{} cannot take over", escaped(&request.program)))?;
         let log = self.process.log.as_deref().map(log::open).transpose()?;
         tracing::info!(program = %request.program.display(), "restarting the daemon");
@@ -95,7 +95,7 @@ impl Restartable {
             descriptors.put(NEW_PROGRAM, program.try_clone()?);
             self.process.exit(saved, descriptors, log.as_ref())
         };
-        Err(self.restarter.hand_over(&exit).into())
+        Ok(self.restarter.hand_over(&exit)?)
     }
 
     fn open_program(&self, path: &Path) -> Result<File> {
@@ -108,7 +108,7 @@ impl Restartable {
 
 impl Process {
     fn exit(&self, saved: &SavedMount, mut descriptors: Descriptors, log: Option<&File>) -> io::Result<Infallible> {
-        let mut state = File::from(memfd_create("luna-state", MemfdFlags::CLOEXEC)?);
+        let mut state = File::from(memfd_create(STATE_FILE, MemfdFlags::CLOEXEC)?);
         state.write_all(&saved.encode()?)?;
         descriptors.put(STATE, state);
         descriptors.put(OLD_PROGRAM, File::open(OWN_PROGRAM)?);
