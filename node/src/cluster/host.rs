@@ -11,6 +11,7 @@ use crate::cluster::changes::Changes;
 use crate::cluster::hold_time::{HoldTimes, Request};
 pub use crate::cluster::router::{DiskJob, Notice, RouterInput};
 use crate::cluster::router::{Inheritance, Router, RouterOutput};
+use crate::links::exchange::Exchange;
 use crate::links::peers::{Events, Peers};
 use crate::links::wire;
 use crossbeam_channel::Sender;
@@ -290,6 +291,7 @@ impl Host {
             RouterOutput::LocksGranted(..)
             | RouterOutput::LocksDenied(..)
             | RouterOutput::LocksBast(..)
+            | RouterOutput::LocksOverdue(..)
             | RouterOutput::PosixDone(..)
             | RouterOutput::LocksWithdrawn => {
                 self.to_locks(o);
@@ -304,7 +306,7 @@ impl Host {
             RouterOutput::SetMe(slot, incarnation) => peers.set_me(slot, incarnation),
             RouterOutput::UpdatePeer(slot, incarnation, addresses, key) => peers.update_peer(slot, incarnation, &addresses, &key),
             RouterOutput::RemovePeer(slot, incarnation) => {
-                peers.send_last(slot, incarnation, wire::dismissal(slot, incarnation));
+                peers.send_last(slot, incarnation, Exchange::Dismissal.encode(&(slot, incarnation)));
                 peers.remove_peer(slot, incarnation);
             }
             _ => {}
@@ -332,6 +334,9 @@ impl Host {
                     return self.wake();
                 }
                 locks.bast(&name, wanted, polite);
+            }
+            RouterOutput::LocksOverdue(names) if names.iter().any(|name| locks.has_foreground_waiter(name)) => {
+                self.queue(RouterInput::Cluster(cluster::Input::Waits(cluster::Waiter::Application)));
             }
             RouterOutput::PosixDone(token, result) => posix.done(token, result),
             RouterOutput::LocksWithdrawn => {
