@@ -64,9 +64,12 @@ impl Core {
     }
 
     /// A record that moves the log toward the bad block. The last one reports it.
+    ///
+    /// It precedes all other decisions, because a JOIN or RESTART just before that block would leave this host without a lease.
     pub(super) fn bad_block_decision(&self) -> Option<Decision> {
         let bad = self.bad_log_block.filter(|bad| self.membership.epoch() < bad.passed_at)?;
-        let (slot, incarnation) = self.me?;
+        let slot = self.register()?;
+        let incarnation = self.membership.slot(slot).incarnation;
         let filler =
             Decision { text: text("the log passes an unreadable block"), ..Decision::new(DECIDE_NOTHING, slot, incarnation, slot) };
         let event =

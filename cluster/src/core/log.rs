@@ -321,7 +321,7 @@ impl Core {
             // The record is chosen, but its write failed.
             return self.write_record(m, out);
         }
-        let Some(wanted) = self.next_decision().or_else(|| self.bad_block_decision()) else { return };
+        let Some(wanted) = self.bad_block_decision().or_else(|| self.next_decision()) else { return };
         let time = if self.day_offset_ms > 0 { self.day_offset_ms + self.now } else { 0 };
         match self.proposal.begin(self.membership.epoch(), wanted.at(time)) {
             FirstStep::ReadRegister => self.read(Op::PxOwn, self.cfg.layout.px(slot), 1, out),

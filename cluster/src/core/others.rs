@@ -51,7 +51,14 @@ impl Core {
             return;
         }
         self.update_latency();
-        let changed = self.monitor.update(&self.cfg.layout, blocks, issued, self.now, self.cfg.timing.beat_ms);
+        // The silence of a slot counts from its first read. Otherwise a failed host with an unreadable heartbeat would look alive forever.
+        let mut blocks = std::borrow::Cow::Borrowed(blocks);
+        for slot in 0..blocks.len() {
+            if blocks[slot].is_unreadable() && self.monitor.get(slot as Slot).is_none() {
+                blocks.to_mut()[slot] = Block::zeroed();
+            }
+        }
+        let changed = self.monitor.update(&self.cfg.layout, &blocks, issued, self.now, self.cfg.timing.beat_ms);
         self.beats_read_ms = Some(issued);
         let is_copy = |b: &Beat| b.nonce == self.cfg.nonce && self.own_beats.is_foreign(b);
         if (0..self.cfg.layout.slots).any(|s| self.monitor.beat(s).is_some_and(is_copy)) {

@@ -6,7 +6,7 @@ use luna_format::cluster::*;
 use luna_format::{Incarnation, Slot};
 
 impl Core {
-    fn other_members(&self) -> impl Iterator<Item = (Slot, Incarnation)> {
+    pub(super) fn other_members(&self) -> impl Iterator<Item = (Slot, Incarnation)> {
         self.membership.in_state(&self.cfg.layout, SLOT_MEMBER).filter(|member| Some(*member) != self.me)
     }
 

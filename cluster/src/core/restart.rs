@@ -9,7 +9,7 @@
 
 use super::{Core, Lease, Op};
 use crate::types::{Input, LeaseState, Output};
-use luna_format::cluster::{DECIDE_RESTART, Decision, RESTARTING, SLOT_MEMBER, text};
+use luna_format::cluster::{DECIDE_RESTART, Decision, GIVES_GRACE, RESTARTING, SLOT_MEMBER, text};
 use luna_format::{Incarnation, Slot};
 
 impl Core {
@@ -25,6 +25,13 @@ impl Core {
         let is_announced = self.restart_announced_ms.is_some_and(|since| self.own_beats.written > since);
         let is_writing = self.requests.has(|op| matches!(op, Op::Beat { .. } | Op::PxWrite | Op::LogWrite));
         is_announced && !is_writing && self.membership.dead().is_empty() && matches!(self.lease_state(), LeaseState::Active { .. })
+    }
+
+    /// How long the other members wait for the heartbeats of this host during a restart.
+    pub fn restart_grace_ms(&self) -> u64 {
+        let timing = &self.cfg.timing;
+        let is_granted = self.other_members().all(|(slot, _)| self.monitor.has_flag(slot, GIVES_GRACE));
+        if is_granted { timing.fenced_away_ms.max(timing.lease_ms) } else { timing.lease_ms }
     }
 
     /// Whether a request is in flight, or will be repeated because it has failed.

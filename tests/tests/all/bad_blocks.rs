@@ -1,6 +1,7 @@
 //! An unreadable block that holds nothing unique stops no mount, restart, recovery or repair.
 
 use crate::restart::kit::restart;
+use crate::several_luns;
 use anyhow::{Context, ensure};
 use luna_format::map::{LABEL_BLOCK, LABEL_COPY_BLOCK};
 use luna_format::superblock::{self, Superblock};
@@ -20,7 +21,11 @@ fn start(name: &str, hosts: usize) -> Result<(Cluster, Superblock)> {
 }
 
 fn read(cluster: &Cluster, address: u64) -> Result<Block> {
-    let lun = luna_lun::open(&cluster.lun().parse()?, &OpenOptions { read_only: true, connections: 1, ..OpenOptions::default() })?;
+    read_from(&cluster.lun(), address)
+}
+
+fn read_from(lun: &str, address: u64) -> Result<Block> {
+    let lun = luna_lun::open(&lun.parse()?, &OpenOptions { read_only: true, connections: 1, ..OpenOptions::default() })?;
     let mut block = Block::zeroed();
     lun.disk.read_at(&mut block.0, address * BLOCK_U64)?;
     Ok(block)
@@ -129,6 +134,35 @@ fn a_failed_host_is_recovered() -> Result {
         await_repair(&cluster, &sb.copies())?;
     }
     repair(&cluster)?;
+    cluster.finish()
+}
+
+#[test]
+fn a_mount_recovers_the_only_host_without_its_heartbeat() -> Result {
+    let (mut cluster, sb) = start("bad-alone", 1)?;
+    write(&cluster, 0, "file")?;
+    cluster.kill(0)?;
+    damage(&cluster, &[sb.beat_start])?;
+    cluster.mount(0)?;
+    ensure!(fs::read_to_string(cluster.path(0, "file"))? == "file");
+    await_repair(&cluster, &[sb.beat_start])?;
+    cluster.finish()
+}
+
+#[test]
+fn a_second_lun_is_repaired_too() -> Result {
+    let (cluster, sb) = start("bad-second", 2)?;
+    let second = several_luns::lun(&cluster, "second", 1 << 30, Kind::LunaVolatile, "")?;
+    several_luns::volume(&cluster, 0, "add", &[&second.lun])?;
+    restart(&cluster, 0)?;
+    ensure!(!fs::read_to_string(cluster.dir.join("host-a.log"))?.contains("searching for the LUNs"));
+    cluster.umount(1)?;
+    for is_restart in [true, false] {
+        let blocks = [0, LABEL_BLOCK, sb.beat_start + 1];
+        blocks.iter().try_for_each(|block| second.damage(*block))?;
+        if is_restart { restart(&cluster, 0).map(drop) } else { cluster.mount(1) }?;
+        wait_until("all are rewritten", LIMIT, || blocks.iter().all(|block| read_from(&second.lun, *block).is_ok()))?;
+    }
     cluster.finish()
 }
 

@@ -22,14 +22,14 @@ fn small() -> Setup {
 }
 
 /// Serves another LUN.
-fn lun(c: &Cluster, name: &str, bytes: u64, kind: Kind, delay: &str) -> Result<Server> {
+pub(crate) fn lun(c: &Cluster, name: &str, bytes: u64, kind: Kind, delay: &str) -> Result<Server> {
     let file = c.dir.join(format!("{name}.img"));
     File::create(&file)?.set_len(bytes)?;
     Server::start(kind, &file, &c.dir.join(format!("{name}.sock")), &c.dir.join(format!("{name}.log")), delay)
 }
 
 /// Runs `luna volume` on host `n`.
-fn volume(c: &Cluster, n: usize, command: &str, more: &[&str]) -> Result<Value> {
+pub(crate) fn volume(c: &Cluster, n: usize, command: &str, more: &[&str]) -> Result<Value> {
     let dir = c.hosts[n].dir.display().to_string();
     let out = c.luna(&[&["volume", command, &dir, "--json"], more].concat())?.ok("luna volume")?.out;
     serde_json::from_str(&out).with_context(|| format!("no JSON: {out}"))

@@ -30,7 +30,7 @@ impl Progress {
     pub fn activity(&self) -> Activity {
         let waits_if = |is_waiting| if is_waiting { Activity::WaitsForLun } else { Activity::Idle };
         let Some(host) = self.host.get() else { return waits_if(self.is_opening_luns.load(Ordering::Relaxed)) };
-        let (timing, is_waiting) = host.inspect(|core, _, _| (*core.timing(), core.waits_for_lun()));
-        if host.register().is_open() { Activity::HasLease { grace_ms: timing.away_ms.max(timing.lease_ms) } } else { waits_if(is_waiting) }
+        let (grace_ms, is_waiting) = host.inspect(|core, _, _| (core.restart_grace_ms(), core.waits_for_lun()));
+        if host.register().is_open() { Activity::HasLease { grace_ms } } else { waits_if(is_waiting) }
     }
 }
