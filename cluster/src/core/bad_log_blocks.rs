@@ -72,8 +72,12 @@ impl Core {
         let incarnation = self.membership.slot(slot).incarnation;
         let filler =
             Decision { text: text("the log passes an unreadable block"), ..Decision::new(DECIDE_NOTHING, slot, incarnation, slot) };
-        let event =
-            Decision { method: EVENT_BAD_BLOCK_REWRITTEN, nonce: self.cfg.layout.log(bad.index), name: text("membership log"), ..filler };
+        let event = Decision {
+            method: EVENT_BAD_BLOCK_REWRITTEN,
+            argument: self.cfg.layout.log(bad.index),
+            name: text("membership log"),
+            ..filler
+        };
         Some(if self.membership.epoch() + 1 == bad.passed_at { event } else { filler })
     }
 }
