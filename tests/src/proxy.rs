@@ -16,6 +16,7 @@ use std::{
 #[derive(Default)]
 struct State {
     is_cut: bool,
+    is_stalled: bool,
     request_delay: Duration,
     /// The next NBD write to this byte offset breaks its connection.
     breaks_at: Option<u64>,
@@ -73,9 +74,16 @@ impl Proxy {
         lock(&self.state).request_delay = delay;
     }
 
-    /// Accepts connections again.
+    /// Holds back all bytes, including those of handshakes.
+    pub fn stall(&self) {
+        lock(&self.state).is_stalled = true;
+    }
+
+    /// Ends a cut or a stall.
     pub fn heal(&self) {
-        lock(&self.state).is_cut = false;
+        let mut state = lock(&self.state);
+        state.is_cut = false;
+        state.is_stalled = false;
     }
 }
 
@@ -104,7 +112,8 @@ fn forward(state: &Mutex<State>, from: &mut UnixStream, to: &mut UnixStream) -> 
         let bytes = &buffer[..count];
         let request = bytes.first_chunk().and_then(wire::Request::decode);
         let arrived = Instant::now();
-        while request.is_some() && arrived.elapsed() < lock(state).request_delay {
+        let is_held = |state: &State| state.is_stalled || request.is_some() && arrived.elapsed() < state.request_delay;
+        while is_held(&lock(state)) {
             std::thread::sleep(Duration::from_millis(2));
         }
         let write = request.filter(|request| request.command == wire::cmd::WRITE);

@@ -15,9 +15,13 @@ use luna_format::cluster::{SLOT_MEMBER, SlotState};
 use luna_format::map::{LABEL_BLOCK, Label, Map};
 use luna_format::superblock::{self, Superblock};
 use luna_format::{Incarnation, Slot, VolumeId};
-use luna_label::luns::{VolumeLuns, read_map};
-use luna_lun::{Disk, LunSpec, OpenOptions, bad_blocks};
+use luna_label::luns::{LunsError, VolumeLuns, read_map};
+use luna_lun::{Disk, LunError, LunSpec, OpenOptions, bad_blocks};
+use std::io::ErrorKind;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The volume, with the claims and reservations of the predecessor.
 pub(super) struct Reopened {
@@ -31,6 +35,22 @@ pub(super) struct Reopened {
 
 pub(super) fn evicted() -> NodeError {
     NodeError::Refused("this host was evicted during the restart".into())
+}
+
+/// Repeats `open` while an NBD server does not answer, as a mount does for its later connections. A rollback would meet the same stall.
+pub(super) fn outlast_stall<T>(open: impl Fn() -> Result<T, NodeError>) -> Result<T, NodeError> {
+    let begun = Instant::now();
+    loop {
+        match open() {
+            Err(NodeError::Lun(LunError::Io { source, .. }) | NodeError::Luns(LunsError::Lun(LunError::Io { source, .. })))
+                if matches!(source.kind(), ErrorKind::TimedOut | ErrorKind::WouldBlock) && begun.elapsed() < luns::AWAY =>
+            {
+                tracing::warn!(error = %source, "the restart waits for the LUN");
+                std::thread::sleep(RETRY_DELAY);
+            }
+            result => return result,
+        }
+    }
 }
 
 pub(super) fn reopen(options: &MountOptions, saved: &SavedMount, descriptors: &mut Descriptors) -> Result<Reopened, NodeError> {
@@ -64,7 +84,7 @@ impl<'a> LunHead<'a> {
 
 /// `None` unless the volume is where the predecessor has left it.
 fn confirm(options: &MountOptions, saved: &SavedMount, descriptors: &mut Descriptors) -> Result<Option<Reopened>, NodeError> {
-    let heads = saved.luns.iter().map(|lun| LunHead::read(options, lun, saved.volume));
+    let heads = saved.luns.iter().map(|lun| outlast_stall(|| LunHead::read(options, lun, saved.volume)));
     let Some(heads) = heads.collect::<Result<Option<Vec<_>>, _>>()? else { return Ok(None) };
     let Some(front) = heads.iter().find(|head| head.has_front) else { return Ok(None) };
     let sb = front.sb;
@@ -97,8 +117,8 @@ fn confirm(options: &MountOptions, saved: &SavedMount, descriptors: &mut Descrip
 
 fn discover(options: &MountOptions, saved: &SavedMount, descriptors: &mut Descriptors) -> Result<Reopened, NodeError> {
     tracing::info!("searching for the LUNs of the volume again");
-    let volume = find_luns(saved.luns.iter().map(|lun| &lun.address))?;
-    let first = volume.span(&mut |_, spec| luns::open(options, spec, OpenOptions::default()))?;
+    let volume = outlast_stall(|| find_luns(saved.luns.iter().map(|lun| &lun.address)))?;
+    let first = volume.span(&mut |_, spec| outlast_stall(|| luns::open(options, spec, OpenOptions::default())))?;
     let sb = require_volume(&*first, saved.volume)?;
     let found = claim::scan_members(&*first, saved.volume, &sb, &options.name)?;
     let member_id = find_member(&found.slots, saved.nonce)?;

@@ -3,7 +3,7 @@
 //! Invariant: after an error, the process must exit without unmounting or leaving, because another successor may follow.
 
 use super::progress::Progress;
-use super::reopen::{Reopened, evicted, reopen};
+use super::reopen::{Reopened, evicted, outlast_stall, reopen};
 use super::saved::{self, SavedMount};
 use crate::cluster::host::RouterInput;
 use crate::commands::{attach, control::Control};
@@ -57,7 +57,7 @@ pub fn resume(
         JoinResult::Joined(slot, incarnation) => *mount.member_id.get_or_init(|| (slot, incarnation)),
         JoinResult::Refused(reason) => return Err(NodeError::Join(reason)),
     };
-    let (data, beats) = reconnect_with_name(&mount, &mount.cluster_disk.span(), member_id)?;
+    let (data, beats) = outlast_stall(|| reconnect_with_name(&mount, &mount.cluster_disk.span(), member_id))?;
     start_mail(&mount, &beats, member_id)?;
     wait_until_settled(&mount)?;
 
@@ -94,7 +94,7 @@ fn open_volume(
     if held.0.has_reservation() {
         options.timing.away_ms = FAILOVER.as_millis() as u64;
     }
-    let named = held.0.span(map.as_ref(), &mut |lun| lun.open(&options, member_id, None))?;
+    let named = held.0.span(map.as_ref(), &mut |lun| outlast_stall(|| lun.open(&options, member_id, None)))?;
     let listener = descriptors.require(saved::PEERS).map_err(takeover_error)?;
     let (mount, joined, left) = start_cluster(options, (saved.volume, sb, saved.nonce), named, listener, &held.0)?;
     *mount.cluster_disk.log_copy.lock() = log;

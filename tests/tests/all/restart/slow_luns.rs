@@ -35,7 +35,7 @@ fn a_slow_lun_prolongs_the_pause_and_a_slower_one_is_refused() -> Result {
 fn a_successor_waits_for_a_stalled_path_and_both_hosts_say_so() -> Result {
     let (cluster, cable) = start("rs-stall")?;
     let held = HeldRestart::begin(&cluster)?;
-    cable.delay_requests(Duration::MAX);
+    cable.stall();
     held.release();
     let is_restarting = |status: &serde_json::Value| status["health"] == "RECOVERING" && status["problems"][0]["kind"] == "restarting";
     let own = cluster.luna(&["status", "--json", &cluster.hosts[0].dir.to_string_lossy()])?;
@@ -44,7 +44,7 @@ fn a_successor_waits_for_a_stalled_path_and_both_hosts_say_so() -> Result {
     wait_until("the stall has outlasted the lease", LIMIT, || {
         cluster.status(1).is_ok_and(|status| is_restarting(&status) && status["members"][0]["beat_age_ms"].as_u64() > Some(16_000))
     })?;
-    cable.delay_requests(Duration::ZERO);
+    cable.heal();
     held.finish()?.ok("restart")?;
     Image::create(&cluster)?.check(&cluster)?;
     cluster.finish()
