@@ -10,11 +10,14 @@ use std::{
     os::unix::net::{UnixListener, UnixStream},
     path::{Path, PathBuf},
     sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::{Duration, Instant},
 };
 
 #[derive(Default)]
 struct State {
     is_cut: bool,
+    is_stalled: bool,
+    request_delay: Duration,
     /// The next NBD write to this byte offset breaks its connection.
     breaks_at: Option<u64>,
     pairs: Vec<(UnixStream, UnixStream)>,
@@ -66,9 +69,21 @@ impl Proxy {
         lock(&self.state).breaks_at.is_some()
     }
 
-    /// Accepts connections again.
+    /// Holds back each NBD request for this long. A new value also applies to those that are waiting.
+    pub fn delay_requests(&self, delay: Duration) {
+        lock(&self.state).request_delay = delay;
+    }
+
+    /// Holds back all bytes, including those of handshakes.
+    pub fn stall(&self) {
+        lock(&self.state).is_stalled = true;
+    }
+
+    /// Ends a cut or a stall.
     pub fn heal(&self) {
-        lock(&self.state).is_cut = false;
+        let mut state = lock(&self.state);
+        state.is_cut = false;
+        state.is_stalled = false;
     }
 }
 
@@ -95,7 +110,13 @@ fn forward(state: &Mutex<State>, from: &mut UnixStream, to: &mut UnixStream) -> 
     loop {
         let count = from.read(&mut buffer)?;
         let bytes = &buffer[..count];
-        let write = bytes.first_chunk().and_then(wire::Request::decode).filter(|request| request.command == wire::cmd::WRITE);
+        let request = bytes.first_chunk().and_then(wire::Request::decode);
+        let arrived = Instant::now();
+        let is_held = |state: &State| state.is_stalled || request.is_some() && arrived.elapsed() < state.request_delay;
+        while is_held(&lock(state)) {
+            std::thread::sleep(Duration::from_millis(2));
+        }
+        let write = request.filter(|request| request.command == wire::cmd::WRITE);
         if count == 0 || write.is_some_and(|write| lock(state).breaks_at.take_if(|offset| *offset == write.offset).is_some()) {
             return Ok(());
         }

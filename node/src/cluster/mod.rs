@@ -9,5 +9,6 @@ pub(crate) mod changes;
 mod file_lock_waits;
 mod hold_time;
 pub mod host;
+pub(crate) mod log_copy;
 pub mod router;
 pub(crate) mod write_mark;

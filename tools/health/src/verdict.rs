@@ -70,6 +70,8 @@ pub enum Kind {
     BeingFenced,
     /// The journal of a failed host is being replayed.
     BeingReplayed,
+    /// That replay fails.
+    ReplayFailing,
     /// A write of a failed host may still be in flight.
     WriteInStorage,
     /// No fencing method works for a failed host.
@@ -78,6 +80,8 @@ pub enum Kind {
     FenceInDoubt,
     /// A host has stopped its heartbeats, but is not evicted yet.
     Silent,
+    /// `luna restart` is replacing the daemon of a host.
+    Restarting,
     /// The LUN shows a host that has stopped without unmounting.
     NotLeft,
     /// The volume is nearly full.
@@ -131,10 +135,12 @@ impl Kind {
             Self::BypassStuck => "others that need the image are waiting",
             Self::BeingFenced => "has failed and is being fenced",
             Self::BeingReplayed => "its journal is being replayed",
+            Self::ReplayFailing => "its journal cannot be replayed",
             Self::WriteInStorage => "one of its writes may still be in flight in the storage",
             Self::CannotBeFenced => "failed and cannot be fenced",
             Self::FenceInDoubt => "the files it was writing would stay blocked",
             Self::Silent => "has not written a heartbeat for",
+            Self::Restarting => "its I/O waits for the new daemon",
             Self::NotLeft => "has stopped writing heartbeats without unmounting the volume",
             Self::LowSpace => "guests will get write errors when the volume is full",
             Self::LowMetadataSpace => "is left for metadata",
@@ -164,12 +170,12 @@ impl Kind {
             Self::Damage | Self::DamagedSlot => "The volume is damaged",
             Self::TwoWriters => "Two hosts write to the same image",
             Self::BeingFenced | Self::BeingReplayed | Self::Silent | Self::NotLeft | Self::Missing => "A host has failed",
-            Self::WriteInStorage | Self::CannotBeFenced | Self::FenceInDoubt => "Recovery is stuck",
+            Self::WriteInStorage | Self::CannotBeFenced | Self::FenceInDoubt | Self::ReplayFailing => "Recovery is stuck",
             Self::LowSpace | Self::StorageFull => "The volume is full",
             Self::LowMetadataSpace => "Metadata has no room",
             Self::NoConnection | Self::LossyNetwork => "The network fails",
             Self::VmUnprotected | Self::JobFailing => "A VM is not protected",
-            Self::UpgradePending => "What `luna status` says",
+            Self::UpgradePending | Self::Restarting => "What `luna status` says",
             Self::ReplicationLate | Self::ReplicationNoFirstCopy => "Replication needs attention",
             Self::ReplicationSplitBrain | Self::ReplicationIncomplete | Self::ReplicationDiskDeparted => "Replication needs attention",
             Self::ReplicationWrongClock | Self::ReplicationLowSpace => "Replication needs attention",
@@ -228,6 +234,7 @@ pub fn without_links(r: &Status, target: &str) -> Vec<Problem> {
         conflicts,
         stuck_bypass,
         failed_hosts,
+        restarting_hosts,
         silent_hosts,
         hosts_that_have_not_left,
         fencing,
@@ -410,11 +417,22 @@ fn failed_hosts(r: &Status, target: &str) -> Vec<Problem> {
         let host = name(r, m.slot);
         let error = &m.fence_error;
         let blocked = "Only the files it was writing are blocked";
+        let leader = r.leader.filter(|leader| Some(*leader) != r.slot).map(|leader| name(r, leader));
+        let ask_leader = leader.map_or("wait".into(), |other| format!("wait; if this persists, run 'luna status' on {other}"));
         // Recommend `confirm-dead` only if the daemon knows that the host has no write in flight, which could overwrite newer data.
         let (kind, health, why, action) = match &m.fence {
+            _ if !m.replay_error.is_empty() => (
+                Kind::ReplayFailing,
+                Health::Degraded,
+                format!("{host} has failed, and its journal cannot be replayed: {}. {blocked}", m.replay_error),
+                format!(
+                    "check the storage; the replay is retried. If this persists, unmount the volume on all hosts and run: luna fsck -y {}",
+                    word(r.volume.first_lun())
+                ),
+            ),
             _ if m.state == MemberState::Fenced => {
                 let why = format!("{host} has failed, and its journal is being replayed. {blocked}");
-                (Kind::BeingReplayed, Health::Recovering, why, "wait".to_owned())
+                (Kind::BeingReplayed, Health::Recovering, why, ask_leader)
             }
             FenceState::MayStillRun => (
                 Kind::WriteInStorage,
@@ -440,8 +458,7 @@ fn failed_hosts(r: &Status, target: &str) -> Vec<Problem> {
                 ),
             ),
             fence => {
-                let other = r.leader.filter(|leader| fence.as_str().is_empty() && Some(*leader) != r.slot).map(|leader| name(r, leader));
-                let action = other.map_or("wait".into(), |other| format!("wait; if this persists, run 'luna status' on {other}"));
+                let action = if fence.as_str().is_empty() { ask_leader } else { "wait".into() };
                 let why = format!("{host} has failed and is being fenced. {blocked}");
                 (Kind::BeingFenced, Health::Recovering, why, action)
             }
@@ -490,7 +507,17 @@ fn silent_hosts(r: &Status, _: &str) -> Vec<Problem> {
     };
     // without a slot, the report was read from the LUN: unmounted hosts are not members there
     let can_know = r.slot.is_some() && r.state == HostState::Member && r.silent_luns.is_empty();
-    r.members.iter().filter(|m| is_silent(r, m) && can_know).map(one).collect()
+    r.members.iter().filter(|m| is_silent(r, m) && !m.restarting && can_know).map(one).collect()
+}
+
+fn restarting_hosts(r: &Status, _: &str) -> Vec<Problem> {
+    let hosts = r.members.iter().filter(|m| m.restarting).map(|m| name(r, m.slot));
+    hosts.map(|host| restarting(format!("{host} is restarting; its I/O waits for the new daemon"), &host)).collect()
+}
+
+pub(crate) fn restarting(why: String, host: &str) -> Problem {
+    let action = format!("wait; if this persists, check the log of {host} and its paths to the LUN");
+    Problem { kind: Kind::Restarting, health: Health::Recovering, why, action }
 }
 
 /// A host that has lost its connection and stopped its heartbeats is reported as silent, not as a network problem.
@@ -569,7 +596,7 @@ fn links(r: &Status) -> Vec<Problem> {
         Problem { kind: Kind::NoConnection, health: Health::Degraded, why, action }
     };
     let is_cut = |m: &&Member| m.link == Link::Lun && m.link_down_ms.is_none_or(|ms| ms > LINK_DOWN_MS);
-    r.members.iter().filter(|m| is_cut(m) && !is_silent(r, m) && m.state == MemberState::Member).map(one).collect()
+    r.members.iter().filter(|m| is_cut(m) && !m.restarting && !is_silent(r, m) && m.state == MemberState::Member).map(one).collect()
 }
 
 #[cfg(test)]

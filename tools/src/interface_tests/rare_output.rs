@@ -35,6 +35,8 @@ fn troubled_replies() -> Vec<Value> {
             { "slot": 5, "state": "evicted", "fence": "may_still_run" },
             { "slot": 6, "state": "evicted", "fence": "no_method" },
             { "slot": 7, "state": "fenced" },
+            { "slot": 8, "state": "fenced", "replay_error": "a read has failed" },
+            { "slot": 10, "state": "member", "restarting": true },
         ],
     });
     let paused = json!({ "slot": 0, "state": "paused" });
