@@ -179,7 +179,7 @@ impl SanDisk {
                     continue;
                 }
                 // The LUN may have come back since the failure, so one readable block does not prove that this request is at fault.
-                Cause::Unknown if !self.is_reachable() => tries = 0,
+                Cause::Unknown if !self.is_reachable() && !self.is_first_block_bad(&error) => tries = 0,
                 Cause::Unknown => {
                     tries += 1;
                     if tries > MAX_RETRIES {
@@ -244,6 +244,12 @@ impl SanDisk {
     /// Whether one of two blocks can be read. The first alone could be a bad sector.
     fn is_reachable(&self) -> bool {
         [0, 32 * BLOCK_BYTES].into_iter().any(|offset| self.inner.read_at(&mut [0; BLOCK_BYTES as usize], offset).is_ok())
+    }
+
+    /// Whether a read of block 0 has failed although another block is readable. It would wait forever for [`Self::is_reachable`].
+    fn is_first_block_bad(&self, error: &LunError) -> bool {
+        matches!(error, LunError::Io { op: "read", offset: 0, .. })
+            && self.inner.read_at(&mut [0; BLOCK_BYTES as usize], 32 * BLOCK_BYTES).is_ok()
     }
 
     /// Logs once when requests start to wait (`error` is the reason), and once when they continue.
