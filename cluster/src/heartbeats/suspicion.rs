@@ -21,6 +21,8 @@ use luna_format::cluster::{BEAT_LEAVING, BEAT_MEMBER, QUICK_EVICT, RESTARTING};
 const WAIT_REPORT_MS: Ms = 750;
 /// A heartbeat counts as missing only after this multiple of the highest recent latency.
 const SLOW_FACTOR: Ms = 4;
+/// Even a read-only mount then gives up a host that answers nobody, because the messages to that host pile up.
+const MAX_SILENCE_MS: Ms = 3_600_000;
 /// After this many periods without a heartbeat, a member is late.
 const LATE_BEATS: Ms = 3;
 
@@ -64,7 +66,7 @@ impl HeartbeatMonitor {
             return Some("no heartbeat for longer than the lease");
         }
         if is_failover_over {
-            let is_useful = !self.is_read_only || self.is_waiting(Waiter::Application);
+            let is_useful = !self.is_read_only || self.is_waiting(Waiter::Application) || silent_ms >= MAX_SILENCE_MS;
             return is_useful.then_some("no heartbeat for longer than the failover time");
         }
         is_needed.then_some("no heartbeat for longer than the lease, and others wait")

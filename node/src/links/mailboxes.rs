@@ -21,6 +21,8 @@ use std::sync::Arc;
 
 /// Frames written in one round (a ring has 64 blocks), so that readers can keep up.
 const BURST: usize = 24;
+/// More than can be written before the oldest one is repeated. The backlog for a host in an outage must not slow down each round.
+const MAX_UNACKED: usize = 1200;
 /// Messages that are not acknowledged within this time are written again.
 const RESEND_MS: u64 = 500;
 /// A message begins with these bytes, then its wire version and the incarnations of receiver and sender.
@@ -47,7 +49,7 @@ impl Outgoing {
             slot,
             incarnation,
             ack: link.ack(),
-            messages: link.unacked().map(|message| (message.seq, for_mail(&message.payload))).collect(),
+            messages: link.unacked().take(MAX_UNACKED).map(|message| (message.seq, Arc::clone(&message.payload))).collect(),
         }
     }
 }
@@ -89,7 +91,7 @@ impl Written {
         for (seq, payload) in &outgoing.messages {
             if *seq > self.upto && frames.len() <= BURST {
                 self.upto = *seq;
-                frames.extend(encode(&FrameRef::Data { seq: *seq, ack: outgoing.ack, payload }));
+                frames.extend(encode(&FrameRef::Data { seq: *seq, ack: outgoing.ack, payload: &for_mail(payload) }));
             }
         }
     }

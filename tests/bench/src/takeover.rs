@@ -66,7 +66,7 @@ impl FencingMethod {
     fn bar(self) -> f64 {
         match self {
             Self::Target | Self::StorageDaemon => 500.0,
-            Self::Power => 5000.0,
+            Self::Power => 13_800.0,
             Self::Lease => 16_400.0,
         }
     }
