@@ -241,9 +241,9 @@ impl SanDisk {
         Err(LunError::Gone(format!("{}: the LUN could not store all completed writes; mount again", self.inner.describe())))
     }
 
-    /// Whether one of two blocks can be read. The first alone could be a bad sector.
+    /// Whether block 0 can be read.
     fn is_reachable(&self) -> bool {
-        [0, 32 * BLOCK_BYTES].into_iter().any(|offset| self.inner.read_at(&mut [0; BLOCK_BYTES as usize], offset).is_ok())
+        self.inner.read_at(&mut [0; BLOCK_BYTES as usize], 0).is_ok()
     }
 
     /// Whether a read of block 0 has failed although another block is readable. It would wait forever for [`Self::is_reachable`].
