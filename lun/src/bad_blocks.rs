@@ -80,8 +80,10 @@ impl<F: Fn(&mut [u8], u64) -> Result<()>> Bisection<F> {
     }
 
     fn fill_block(&mut self, bytes: &mut [u8], address: BlockNo) -> Result<()> {
-        for _ in 0..2 {
-            match (self.read_at)(bytes, address * BLOCK_BYTES) {
+        for round in 0..2 {
+            // With round-robin over a failing path, only every other request fails.
+            let mut read = || (self.read_at)(bytes, address * BLOCK_BYTES);
+            match read().or_else(|error| if round == 0 && may_be_medium_error(&error) { read() } else { Err(error) }) {
                 Err(error) if may_be_medium_error(&error) && self.bad_blocks < MAX_BAD_BLOCKS && self.has_readable_neighbor(address) => {}
                 result => return result,
             }

@@ -42,3 +42,12 @@ fn a_transport_error_is_not_damage() {
     let timeout = || LunError::io("read", 0, std::io::Error::from_raw_os_error(libc::ETIMEDOUT));
     assert!(bad_blocks::read_around_errors(|_, offset| if offset == 0 { Err(timeout()) } else { Ok(()) }, 0, 1).is_err());
 }
+
+#[test]
+fn a_path_that_fails_every_other_request_is_not_damage() {
+    for parity in 0..2 {
+        let rule = move |number: u64, _: Operation| if number % 2 == parity { Verdict::Fail } else { Verdict::Pass };
+        let disk = FaultyDisk::new(Arc::new(MemoryDisk::new(BLOCKS * BLOCK_BYTES)), Box::new(rule));
+        assert!(!bad_blocks::read_block(&disk, 11).unwrap().is_unreadable());
+    }
+}

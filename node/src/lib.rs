@@ -15,12 +15,10 @@
 //! | [`fencing`] | the methods to fence a host |
 //! | [`cluster`] | runs the membership core and the lock manager |
 //! | [`links`] | messages to other hosts, over TCP or through the LUN |
-//! | `areas` | reads the blocks of the cluster, around bad sectors |
 //!
 //! Invariant: this crate makes no decision that belongs to the membership core or the lock manager.
 #![forbid(unsafe_code)]
 
-mod areas;
 pub mod cluster;
 pub mod commands;
 mod devices;

@@ -57,6 +57,11 @@ impl Core {
         }
     }
 
+    /// Whether the block after the newest known record may be unreadable. Only the last of several bad blocks is remembered.
+    pub(super) fn is_next_log_block_bad(&self) -> bool {
+        self.bad_log_block.is_some_and(|bad| bad.index > self.membership.epoch())
+    }
+
     /// Treats a read that has proved nothing like one that has failed.
     pub(super) fn postpone_log_read(&mut self) {
         self.reads_fail = true;

@@ -62,6 +62,7 @@ impl Core {
                 return;
             }
             (Err(_), Some(known)) => known,
+            (Err(_), None) if self.phase != Phase::Member && self.is_next_log_block_bad() => return self.abandon_claim(slot, out),
             // This host has not written it yet, and what earlier owners and claims have decided is in the log. Hosts that do not know the
             // newest record yet must see that they are behind.
             (Err(_), None) if self.phase == Phase::Member || self.has_settled(slot) => {
@@ -157,7 +158,8 @@ impl Core {
             return true;
         }
         let acts = self.is_acting() || matches!(self.phase, Phase::Claimed(..));
-        if !acts || self.monitor.suspicion(s, &self.cfg.timing).is_none() {
+        // What the owner has decided would not show in an unreadable block of the log.
+        if !acts || self.is_next_log_block_bad() || self.monitor.suspicion(s, &self.cfg.timing).is_none() {
             return false;
         }
         self.fence(s, incarnation, out);

@@ -353,8 +353,9 @@ fn read_listing(host: &Host, disk: &dyn Disk, at: ClusterContext) -> luna_lun::R
     let log = bad_blocks::read_blocks(disk, at.layout.log_start, at.layout.log_blocks)?;
     let newest = cluster::newest_record(&at.layout, &log);
     let known = newest.map_or(0, |record| record.index);
+    let inherited_slot = || (0..).zip(newest?.slots).find_map(|(slot, owner)| (owner.nonce == at.nonce).then_some(slot));
     if log[((known + 1) % at.layout.log_blocks) as usize].is_unreadable()
-        && let Some((slot, _)) = me
+        && let Some(slot) = me.map(|(slot, _)| slot).or_else(inherited_slot)
     {
         // That block may hold the eviction of this host.
         let registers = bad_blocks::read_blocks(disk, at.layout.px_start, at.layout.slots.into())?;

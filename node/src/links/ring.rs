@@ -6,7 +6,6 @@
 //! - A block that is lost or unreadable costs only its own messages, which the link sends again.
 //! - No content of a ring makes this host panic or allocate memory without limit.
 
-use crate::areas;
 use crate::links::wire::MAX_FRAME;
 use luna_format::cluster::{Frame, MailHead, read_mail, seal_mail};
 use luna_format::{BLOCK_U64, Block, BlockNo, COUNT_MAX, Incarnation, Slot, VolumeId};
@@ -61,7 +60,7 @@ impl Rings {
 
     /// All valid blocks of a ring, ordered by number.
     fn scan(&self, slot: Slot) -> Result<Vec<MailBlock>> {
-        let blocks = areas::read_around_errors(|buf, at| self.disk.read_at(buf, at), self.address(slot, 0), self.blocks_per_slot)?;
+        let blocks = luna_lun::bad_blocks::read_blocks(&*self.disk, self.address(slot, 0), self.blocks_per_slot)?;
         let mut valid: Vec<_> = (0..).zip(&blocks).filter_map(|(position, block)| self.open(slot, position, block)).collect();
         valid.sort_by_key(|block| block.head.number);
         Ok(valid)

@@ -181,6 +181,18 @@ fn fsck_rewrites_them() -> Result {
     cluster.finish()
 }
 
+#[test]
+fn fsck_does_not_undo_an_unreadable_record() -> Result {
+    let (cluster, sb) = start("bad-record", 1)?;
+    let leave = cluster.ask_status(0)?.epoch + 1;
+    cluster.umount_all()?;
+    damage(&cluster, &[sb.log_start + leave - 1, sb.log_start + leave])?;
+    let output = cluster.luna(&["fsck", "-y", &cluster.lun()])?;
+    ensure!(output.code > 1 && read(&cluster, sb.log_start + leave).is_err(), "{}{}", output.out, output.err);
+    cluster.discard();
+    Ok(())
+}
+
 /// The journal header of a failed host has no copy.
 #[test]
 fn a_recovery_that_keeps_failing_says_why() -> Result {

@@ -88,8 +88,8 @@ const FS_LAYERS: &[(&str, &[&str])] = &[
 
 /// The layers of `node/src`, from the top down. Each may import all below it.
 const NODE_LAYERS: &[&str] = &[
-    "mount", "commands", "luns", "reports", "state", "disks", "devices", "takeover", "fencing", "cluster", "links", "areas", "options",
-    "paste", "error",
+    "mount", "commands", "luns", "reports", "state", "disks", "devices", "takeover", "fencing", "cluster", "links", "options", "paste",
+    "error",
 ];
 
 /// Crates whose name in code may appear only below these paths.

@@ -426,7 +426,7 @@ fn failed_hosts(r: &Status, target: &str) -> Vec<Problem> {
                 Health::Degraded,
                 format!("{host} has failed, and its journal cannot be replayed: {}. {blocked}", m.replay_error),
                 format!(
-                    "check the storage; the replay is retried. If this persists, unmount the volume on all hosts and run: luna fsck -y {}",
+                    "check the storage; the replay is retried. If the journal is readable but damaged, unmount the volume on all hosts and run: luna fsck -y {}",
                     word(r.volume.first_lun())
                 ),
             ),

@@ -79,6 +79,11 @@ fn check_registers(c: &mut Check<'_>) -> Result<Vec<(Slot, u64)>> {
 /// cause a false finding.
 fn check_register_positions(c: &mut Check<'_>, instances: &[(Slot, u64)]) {
     let next = c.record.as_ref().map_or(1, |r| r.index + 1);
+    let block = c.sb.log_start + next % c.sb.log_blocks;
+    // Hosts may have acted on such a record, so a repair must not undo it.
+    if instances.iter().any(|(_, instance)| *instance >= next) && c.reader.is_bad_sector(block) {
+        c.add_finding(Code::B09, Place::block(block), format!("expected record {next}, found an unreadable block; a mount may restore it"));
+    }
     for (slot, instance) in instances.iter().filter(|(_, i)| *i > next) {
         let place = Place::slot(*slot).at_block(c.sb.px_start + u64::from(*slot));
         c.add_finding(Code::C09, place, format!("expected a register at record {next} at the most, found {instance}"));

@@ -35,7 +35,7 @@ pub(super) fn repair_journals(io: &mut BlockIo<'_>, id: VolumeId, sb: &Superbloc
         let mut plan = match luna_journal::plan(io.disk(), id, region, sb.homes(), slot, ReplayProof::FirstMount) {
             Ok(plan) => plan,
             Err(JournalError::Lun { .. }) if !was_mounted && io.reader().is_bad_sector(region.0) => {
-                recreate(io, on_fix, Code::J03, "recreated empty: its header was unreadable", None)?;
+                recreate(io, on_fix, Code::J03, "recreated empty: its header was unreadable", loss())?;
                 continue;
             }
             Err(JournalError::Lun { source, .. }) => return Err(source.into()),
