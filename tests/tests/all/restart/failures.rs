@@ -87,6 +87,7 @@ fn another_host_waits_for_the_successor_and_is_then_refused() -> Result {
 #[test]
 fn an_evicted_host_never_resumes() -> Result {
     let cluster = Cluster::with("rs-evict", two_hosts())?;
+    cluster.evict_after_lease()?;
     let image = Image::create(&cluster)?;
     let held = HeldRestart::begin(&cluster)?;
     wait_until("the host is recovered", LIMIT, || cluster.members(1) == Some(1))?;

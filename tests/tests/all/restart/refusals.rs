@@ -79,6 +79,7 @@ fn a_freeze_and_a_process_that_waits_for_a_lock_are_named() -> Result {
 #[test]
 fn a_host_without_its_lun_or_its_membership_is_not_restarted() -> Result {
     let cluster = Cluster::with("rs-lost", two_hosts())?;
+    cluster.evict_after_lease()?;
     let server = cluster.server.as_ref().context("no server")?.pid();
     signal(server, Signal::STOP)?;
     wait_until("the lease has expired", LIMIT, || cluster.is_in(0, "paused"))?;

@@ -13,6 +13,8 @@ use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
 const ALIVE_INTERVAL: Duration = Duration::from_millis(250);
+/// A process that hangs while it opens the LUNs looks like one that waits for them.
+const MAX_LUN_WAIT_MS: u64 = TimeLimits::ROLLBACK.total_ms;
 const MAX_IDLE_TIME: Duration = Duration::from_secs(2);
 
 /// Takes over the mount from the supervisor, whose channel is stdin. Adds the inherited descriptors to `process`.
@@ -46,7 +48,9 @@ fn report_progress(supervisor: &Channel, progress: &Progress, finished: &Receive
         let activity = progress.activity();
         match activity {
             Activity::Idle => {}
-            Activity::WaitsForLun => needed.total_ms = TimeLimits::UPGRADE.total_ms + begun.elapsed().as_millis() as u64,
+            Activity::WaitsForLun => {
+                needed.total_ms = TimeLimits::UPGRADE.total_ms + (begun.elapsed().as_millis() as u64).min(MAX_LUN_WAIT_MS)
+            }
             // Killing a starved process with a write in flight would cost the mount, so use the time that the other hosts grant.
             Activity::HasLease { grace_ms } => {
                 needed.extend_to(TimeLimits { silence_ms: grace_ms / 3, total_ms: 2 * grace_ms });
