@@ -93,7 +93,7 @@ pub(crate) struct HeartbeatMonitor {
     /// Lease, margin and period from the last heartbeat of each slot's owner. A later claim on the slot does not change
     /// them.
     announced: BTreeMap<Slot, AnnouncedTiming>,
-    /// When each slot's owner was last alive, as reported by the coordinator. Only for display; no decision uses it.
+    /// When each slot's owner was last alive, as reported by the coordinator. No eviction rests on it alone.
     reported_alive_ms: BTreeMap<Slot, Ms>,
     /// When the last digest arrived. Counts only while reads and digests follow each other without a gap.
     digest_ms: Ms,
@@ -241,7 +241,7 @@ impl HeartbeatMonitor {
         self.slots.get(&s).map(|x| x.owner_ms).max(self.reported_alive_ms.get(&s).copied())
     }
 
-    /// How long the slot's owner has been silent, as far as this host or the coordinator has read. Only for display.
+    /// How long the slot's owner has been silent, as far as this host or the coordinator has read. No eviction rests on it alone.
     pub(crate) fn known_silence_ms(&self, s: Slot) -> Ms {
         self.last_alive_ms(s).map_or(0, |at| self.read_ms.max(self.digest_ms).saturating_sub(at))
     }

@@ -412,7 +412,7 @@ mod tests {
     #[test]
     fn a_daemon_sends_the_keys_that_apply() {
         let json = status().json_of_daemon();
-        let always = "commit conflicts damaged_register discard disks epoch freeze full_luns leader lease lost members rung settings silent_luns \
+        let always = "commit conflicts damaged_register discard disks epoch freeze full_luns leader lease lost members outage rung settings silent_luns \
             slot state storage_full timing unwritten_bytes version volume";
         assert_eq!(keys(&json), always);
         assert_eq!(keys(&json["volume"]), "id label lun luns slots");
@@ -429,7 +429,7 @@ mod tests {
     #[test]
     fn without_a_daemon_the_keys_are_always_the_same() {
         let json = status().json_without_daemon();
-        let all = "commit conflicts counters damage damaged_register discard disks epoch full_luns journal leader lease locks lost members reason rung \
+        let all = "commit conflicts counters damage damaged_register discard disks epoch full_luns journal leader lease locks lost members outage reason rung \
             silent_luns slot space state version volume";
         assert_eq!(keys(&json), all);
         let member =

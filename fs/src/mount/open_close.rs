@@ -196,7 +196,7 @@ impl Fs {
             Ok(RunResult::Done(a, _)) if a.nlink == 0 => (self.wake_reaper)(ino),
             Ok(RunResult::WouldWait) => {
                 let fs = Arc::clone(self);
-                self.pool.spawn(move || fs.wake_reaper_if_unlinked(ino, Wait::Yes));
+                self.pool.spawn_background(move || fs.wake_reaper_if_unlinked(ino, Wait::Yes));
             }
             // It still has a name, or is freed already, or this host has withdrawn.
             Ok(RunResult::Done(..)) | Err(_) => {}

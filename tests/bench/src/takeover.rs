@@ -56,7 +56,7 @@ impl FencingMethod {
     fn title(self) -> &'static str {
         match self {
             Self::Target => "target (`luna serve`)",
-            Self::Power => "target (`luna serve`), loss of power",
+            Self::Power => "target (`luna serve`), loss of power with `quick_evict`",
             Self::StorageDaemon => "target (`qemu-storage-daemon`)",
             Self::Lease => "lease (`nbdkit`)",
         }
@@ -66,7 +66,7 @@ impl FencingMethod {
     fn bar(self) -> f64 {
         match self {
             Self::Target | Self::StorageDaemon => 500.0,
-            Self::Power => 13_800.0,
+            Self::Power => 5000.0,
             Self::Lease => 16_400.0,
         }
     }
@@ -104,6 +104,7 @@ fn measure(method: FencingMethod, runs: usize) -> anyhow::Result<Vec<Times>> {
     let mut setup = Setup { kind: method.server(), time_limit: Duration::from_secs(3600), ..Setup::default() };
     if let Some(net) = &net {
         (setup.namespaces, setup.listen) = (net.namespaces.clone(), "10.77.0.{}:7700");
+        setup.options = "quick_evict";
     }
     let c = Cluster::with("bench", setup)?;
     fs::create_dir(c.path(0, "d"))?;

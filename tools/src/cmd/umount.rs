@@ -28,8 +28,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Time limit for the daemon to leave the cluster and end.
-const LEAVE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Time limit for the daemon to leave the cluster and end. Its background work may wait out the failover time of a silent host.
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// After `--lazy`: a daemon that runs longer than this is still serving processes.
 const LAZY_LEAVE_TIMEOUT: Duration = Duration::from_secs(2);

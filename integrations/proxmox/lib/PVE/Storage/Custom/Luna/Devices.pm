@@ -22,7 +22,7 @@ sub attach {
 
     my $device;
     # The match also untaints the name.
-    luna(['attach', @args], outfunc => sub { $device = $1 if $_[0] =~ m!^(/dev/mapper/luna-[\w-]+)$! }, timeout => 30);
+    luna(['attach', @args], outfunc => sub { $device = $1 if $_[0] =~ m!^(/dev/mapper/luna-[\w-]+)$! }, timeout => 120);
     return $device;
 }
 
