@@ -102,7 +102,7 @@ impl Status {
         for (n, member) in self.members.iter().enumerate() {
             let keys: &[&str] = match member.state {
                 MemberState::Member => &["fence", "fence_error"],
-                _ => &["silent", "addr", "beat_age_ms", "level", "version", "commit", "link_down_ms", "link_loses", "data_waits"],
+                _ => &["silent", "late", "addr", "beat_age_ms", "level", "version", "commit", "link_down_ms", "link_loses", "data_waits"],
             };
             remove(&mut json["members"][n], keys);
         }
@@ -112,8 +112,8 @@ impl Status {
     /// What `luna status --json` prints if it has read the LUN, or the daemon does not reply.
     pub fn json_without_daemon(&self) -> Value {
         let mut json = json!(self);
-        remove(&mut json, &["timing", "settings", "storage_full", "unwritten_bytes", "times", "freeze"]);
-        (0..self.members.len()).for_each(|n| remove(&mut json["members"][n], &["level"]));
+        remove(&mut json, &["timing", "outage", "settings", "storage_full", "unwritten_bytes", "times", "freeze"]);
+        (0..self.members.len()).for_each(|n| remove(&mut json["members"][n], &["level", "late"]));
         json["counters"] = json!({});
         json
     }
@@ -416,7 +416,7 @@ mod tests {
             slot state storage_full timing unwritten_bytes version volume";
         assert_eq!(keys(&json), always);
         assert_eq!(keys(&json["volume"]), "id label lun luns slots");
-        let live = "addr beat_age_ms commit data_waits incarnation level link link_down_ms link_loses name silent slot state version";
+        let live = "addr beat_age_ms commit data_waits incarnation late level link link_down_ms link_loses name silent slot state version";
         assert_eq!(keys(&json["members"][0]), live);
         assert_eq!(keys(&json["members"][1]), "fence fence_error incarnation link name slot state");
         let json = Status { space: Some(Space::default()), reason: "evicted".into(), ..status() }.json_of_daemon();
@@ -429,7 +429,7 @@ mod tests {
     #[test]
     fn without_a_daemon_the_keys_are_always_the_same() {
         let json = status().json_without_daemon();
-        let all = "commit conflicts counters damage damaged_register discard disks epoch full_luns journal leader lease locks lost members outage reason rung \
+        let all = "commit conflicts counters damage damaged_register discard disks epoch full_luns journal leader lease locks lost members reason rung \
             silent_luns slot space state version volume";
         assert_eq!(keys(&json), all);
         let member =
