@@ -62,7 +62,6 @@ impl Core {
                 return;
             }
             (Err(_), Some(known)) => known,
-            (Err(_), None) if self.phase != Phase::Member && self.is_next_log_block_bad() => return self.abandon_claim(slot, out),
             // This host has not written it yet, and what earlier owners and claims have decided is in the log. Hosts that do not know the
             // newest record yet must see that they are behind.
             (Err(_), None) if self.phase == Phase::Member || self.has_settled(slot) => {
@@ -83,7 +82,7 @@ impl Core {
     fn has_settled(&self, s: Slot) -> bool {
         let incarnation = self.membership.slot(s).incarnation;
         let owner = (s, incarnation);
-        !self.membership.is_owner(s, incarnation) || self.is_permanently_fenced(owner)
+        !self.membership.is_owner(s, incarnation) || self.is_permanently_fenced(owner) && !self.is_next_log_block_bad()
     }
 
     /// Whether the owner of a slot can write nothing more, although the log still lists it.
