@@ -6,11 +6,11 @@ use luna_node::links::link::Arrival;
 use luna_node::links::mailboxes::{Incoming, Mailboxes, Outgoing};
 
 /// The time of one round, including its I/O.
-const ROUND_MS: u64 = 25;
+const ROUND_MS: u64 = 50;
 
 impl World {
     pub(crate) fn mail_round(&mut self, host: usize) -> Fallible {
-        let delay_ms = self.paced(ROUND_MS) + self.latency();
+        let delay_ms = self.paced(ROUND_MS) + self.lun.extra_latency_ms;
         self.later(delay_ms, host, HostEvent::MailRound);
         let now = self.now;
         let has_lease = self.has_lease(host);

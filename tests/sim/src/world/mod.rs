@@ -109,8 +109,8 @@ impl World {
             (None, plain)
         };
         let medium = fs.as_ref().map(|f| Arc::clone(&f.medium)).unwrap_or_default();
-        // In a short ring, the writer overtakes its readers more often.
-        let blocks_per_slot = if setup.availability { 64 } else { 8 };
+        // In a short ring, the writer overtakes its readers more often. It must still hold what one round writes.
+        let blocks_per_slot = if setup.availability { 64 } else { 32 };
         let disk = Arc::new(MemoryDisk::new(s * blocks_per_slot * luna_format::BLOCK_U64));
         let rings = Rings { disk, volume: layout.volume, start: 0, blocks_per_slot };
         Self {
