@@ -230,7 +230,7 @@ impl Kernel {
             Action::Write(_) => return Err(FsError::Invalid("a short write")),
             // The kernel writes pages of zeroes. The other half of these requests stand for discards.
             Action::WriteZeroes if self.one_of(2) && fs.run(|tx| luna_fs::op::getattr(tx, file.ino()))?.size >= offset + len => {
-                fs.pwrite(file, offset, &vec![0; len as usize], |_| ())?;
+                self.write_file(request, &vec![0; len as usize])?;
             }
             Action::WriteZeroes => fs.fallocate_wait(file, FALLOC_PUNCH_HOLE | FALLOC_KEEP_SIZE, offset, len)?,
             Action::Flush => fs.fsync(file)?,
@@ -239,9 +239,10 @@ impl Kernel {
     }
 
     /// If another program has truncated the file, a part of a write gives it a size that the whole write does not. The oracle must know that.
+    /// The same holds for pages of zeroes, which the oracle takes for a discard.
     fn write_file(&self, request: &Request, bytes: &[u8]) -> Result<u32, FsError> {
         let (host, end) = (&self.host, request.at + request.sectors);
-        let part = (end < request.whole_end).then(|| host.id());
+        let part = (end < request.whole_end || matches!(request.action, Action::WriteZeroes)).then(|| host.id());
         if let Some(id) = part {
             host.report(JobReport::Begin(self.session, id, Change::Grow(end * CELL as u64)));
         }

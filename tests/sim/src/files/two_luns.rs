@@ -283,7 +283,8 @@ impl Mover {
             self.runtime.report(JobReport::Input(Box::new(RouterInput::Cluster(set))));
             self.wait(|s| s.valid >= version || s.last_evict > copied_at)?;
         }
-        Some(())
+        // Like the real mover, this keeps the lock until all hosts use the last map. The next one would otherwise replace that map.
+        self.wait(|s| !s.has_failed_host)
     }
 
     fn first(&self) -> Option<Map> {
