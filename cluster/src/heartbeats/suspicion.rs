@@ -23,6 +23,9 @@ const WAIT_REPORT_MS: Ms = 750;
 const SLOW_FACTOR: Ms = 4;
 /// Even a read-only mount then gives up a host that answers nobody, because the messages to that host pile up.
 const MAX_SILENCE_MS: Ms = 3_600_000;
+const SLOW_LUN_MS: Ms = 500;
+/// The requests from noticing a silent host until its record has been read.
+const DECISION_ROUND_TRIPS: Ms = 8;
 /// After this many periods without a heartbeat, a member is late.
 const LATE_BEATS: Ms = 3;
 
@@ -195,7 +198,11 @@ impl HeartbeatMonitor {
         let bounds = self.bounds(s, t);
         let silent_ms = self.owner_silent_ms(s);
         let is_turn_of_acting_member = (bounds.away_ms..bounds.away_ms + 5 * t.beat_ms).contains(&silent_ms);
-        let is_needed = bounds.away_ms > bounds.lease_ms && silent_ms >= bounds.lease_ms && self.is_waiting(Waiter::Background);
+        // On a slow LUN, rival proposals abort each other for a long time, so the acting member gets a head start.
+        let head_start_ms =
+            if self.max_latency_ms < SLOW_LUN_MS { 0 } else { (DECISION_ROUND_TRIPS * self.max_latency_ms).min(t.lease_ms) };
+        let is_needed =
+            bounds.away_ms > bounds.lease_ms && silent_ms >= bounds.lease_ms + head_start_ms && self.is_waiting(Waiter::Background);
         (is_needed || silent_ms >= 2 * bounds.lease_ms && !is_turn_of_acting_member) && self.suspicion(s, t).is_some()
     }
 
