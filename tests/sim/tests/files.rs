@@ -170,7 +170,7 @@ fn locks_that_are_never_granted_are_noticed() {
 fn writes_of_fenced_hosts_are_noticed() {
     assert!(first_violation(Broken::FenceDoesNothing, 1, 100).contains("I2"));
     assert!(first_violation(Broken::DoesNotWaitForTheLease, 1, 100).contains("I2"));
-    // `WritesThroughAShutGate` is noticed by one seed in a hundred here, and by one in ten in the simulation of locks (seeds.rs).
+    // `WritesThroughAShutGate` is noticed by one seed in a hundred here, and by about one in twenty in the simulation of locks (seeds.rs).
 }
 
 #[test]

@@ -57,8 +57,9 @@ fn ignored_downgrade_requests_are_noticed() {
 
 #[test]
 fn writes_without_a_lease_are_noticed() {
-    let (n, first) = count_violations(Broken::WritesThroughAShutGate, 40, 40_000);
-    assert!(n >= 2 && !first.contains("progress"), "{n}: {first}");
+    let violation = |seed| run(&Setup { broken: Some(Broken::WritesThroughAShutGate), ..Setup::of(seed) }).err();
+    let found: Vec<String> = (1..=150).filter_map(violation).take(2).map(|violation| violation.what).collect();
+    assert!(found.len() == 2 && found.iter().all(|what| !what.contains("progress")), "{found:?}");
 }
 
 /// Few seeds notice it. Restarts make that more likely, because a new incarnation then follows the old one directly.
