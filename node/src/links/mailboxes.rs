@@ -106,12 +106,14 @@ pub struct Mailboxes {
     writer: Option<RingWriter>,
     readers: BTreeMap<(Slot, Incarnation), RingReader>,
     written: BTreeMap<(Slot, Incarnation), Written>,
+    /// The position of the peer that came first in the last round.
+    first_peer: usize,
 }
 
 impl Mailboxes {
     /// Does no I/O.
     pub fn new(rings: Rings, (slot, incarnation): (Slot, Incarnation)) -> Self {
-        Self { rings, slot, incarnation, writer: None, readers: BTreeMap::new(), written: BTreeMap::new() }
+        Self { rings, slot, incarnation, writer: None, readers: BTreeMap::new(), written: BTreeMap::new(), first_peer: 0 }
     }
 
     /// Forgets all peers but these.
@@ -133,7 +135,11 @@ impl Mailboxes {
         let Some(writer) = self.writer.as_mut().filter(|_| has_lease()) else { return Ok(()) };
         writer.write(&self.rings, || {
             let mut frames = Vec::new();
-            for outgoing in outgoing() {
+            // The backlog for a host that acknowledges nothing can fill every round, and must not starve the others.
+            let mut peers = outgoing();
+            self.first_peer = (self.first_peer + 1) % peers.len().max(1);
+            peers.rotate_left(self.first_peer);
+            for outgoing in peers {
                 let written = self.written.entry((outgoing.slot, outgoing.incarnation)).or_default();
                 written.add_frames(&outgoing, self.incarnation, now_ms, &mut frames);
             }
@@ -197,6 +203,20 @@ fn split_header(m: &[u8]) -> Result<(Incarnation, Incarnation, &[u8]), Refused> 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_backlog_for_a_silent_peer_does_not_starve_the_others() {
+        let rings = Rings { disk: Arc::new(luna_lun::memory::MemoryDisk::new(1 << 20)), volume: [3; 16], start: 0, blocks_per_slot: 64 };
+        let backlog =
+            |slot, count| Outgoing { slot, incarnation: 1, ack: 0, messages: (1..=count).map(|seq| (seq, [0xff].into())).collect() };
+        let mut sender = Mailboxes::new(rings.clone(), (0, 1));
+        for now_ms in [0, 50] {
+            sender.write(now_ms, || true, || vec![backlog(1, 1000), backlog(2, 1)]).unwrap();
+        }
+        let mut received = Vec::new();
+        Mailboxes::new(rings, (2, 1)).read((0, 1), 100, |frame| received.extend(frame.unwrap().message)).unwrap();
+        assert_eq!(received, [(1, vec![0xff])]);
+    }
 
     /// Regression test: hosts without a common version have no TCP connection and use mail, and this host decoded messages of the other
     /// version wrongly.
