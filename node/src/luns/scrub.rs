@@ -134,13 +134,17 @@ impl Pass<'_> {
         let sb = &self.mount.sb;
         for lun in self.luns() {
             for address in bad_blocks::find(&*lun.disk, sb.beat_start, sb.slots.into())? {
-                let is_vacant = self.mount.host.inspect(|core, _, _| core.is_vacant((address - sb.beat_start) as Slot));
-                // The front comes first, because a LUN that lacks one of its heartbeats looks like an old copy.
-                let clear = || {
-                    self.data.write_at_once(&Block::zeroed().0, address * BLOCK_U64, Durability::Fua)?;
-                    lun.disk.write_at_once(&Block::zeroed().0, address * BLOCK_U64, Durability::Plain)
+                let slot = (address - sb.beat_start) as Slot;
+                // Pinning waits for the end of a freeze, during which a host may have taken the slot.
+                let clear = |disk: &dyn Disk| {
+                    let _no_freeze = self.data.pin_for_write();
+                    self.mount.host.inspect(|core, _, _| core.is_vacant(slot))
+                        && disk.write_at_once(&Block::zeroed().0, address * BLOCK_U64, Durability::Fua).is_ok()
                 };
-                let is_rewritten = is_vacant && clear().is_ok();
+                // The front comes first, because a LUN that lacks one of its heartbeats looks like an old copy.
+                let front = self.data.map().map_or(vec![0], |map| map.front.places().map(|place| usize::from(place.lun)).collect());
+                let is_front_clear = front.into_iter().all(|number| self.data.lun(number).is_some_and(|front| clear(&*front.disk)));
+                let is_rewritten = is_front_clear && clear(&*lun.disk);
                 self.findings.push(Finding { structure: "heartbeat", address, is_rewritten });
             }
         }

@@ -143,7 +143,7 @@ pub(super) fn start_background(mount: &Arc<MountState>) -> Result<Receiver<()>, 
     let s = Arc::clone(mount);
     spawn("luna-mover", move || luna_dlm::in_background(|| crate::luns::background::run(&s)))?;
     let s = Arc::clone(mount);
-    spawn("luna-scrub", move || luna_dlm::in_background(|| luna_dlm::in_background(|| crate::luns::scrub::run(&s))))?;
+    spawn("luna-scrub", move || luna_dlm::in_background(|| crate::luns::scrub::run(&s)))?;
     let s = Arc::clone(mount);
     spawn("luna-activity", move || luna_dlm::in_background(|| crate::reports::exchange::run(&s)))?;
     let s = Arc::clone(mount);
