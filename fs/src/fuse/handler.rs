@@ -616,8 +616,8 @@ impl Filesystem for FuseHandler {
         pid: u32,
         reply: ReplyLock,
     ) {
-        let request = self.begin();
-        locks::get_lock(&self.fs, &request.lock_request(req, ino, lock_owner, (start, end), typ, pid), self.watcher.count(reply));
+        let (request, reply) = self.begin_killable(req, reply);
+        locks::get_lock(&self.fs, &request.lock_request(req, ino, lock_owner, (start, end), typ, pid), reply);
     }
 
     fn setlk(

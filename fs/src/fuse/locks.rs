@@ -15,7 +15,7 @@
 //! Invariants: every request gets exactly one reply; a cancelled one gets EINTR. After RELEASE, no lock is left of an owner that used only
 //! that handle.
 
-use super::killable::Unsent;
+use super::killable::{Killable, Unsent};
 use super::signals::has_signal;
 use crate::file::open_inode::OpenInode;
 use crate::metadata::lock_names;
@@ -117,14 +117,17 @@ fn errno(e: PosixError) -> Errno {
 }
 
 /// F_GETLK.
-pub(super) fn get_lock(fs: &Fs, request: &LockRequest, reply: Unsent<ReplyLock>) {
-    let done = move |got: PosixResult| match got {
-        Ok(Some(l)) => {
-            let end = if l.end == u64::MAX { i64::MAX as u64 } else { l.end };
-            reply.send(|reply| reply.locked(l.start, end, if l.write { libc::F_WRLCK } else { libc::F_RDLCK }, l.pid));
+pub(super) fn get_lock(fs: &Fs, request: &LockRequest, reply: Killable<ReplyLock>) {
+    let done = move |got: PosixResult| {
+        let Some(reply) = reply.take() else { return };
+        match got {
+            Ok(Some(l)) => {
+                let end = if l.end == u64::MAX { i64::MAX as u64 } else { l.end };
+                reply.send(|reply| reply.locked(l.start, end, if l.write { libc::F_WRLCK } else { libc::F_RDLCK }, l.pid));
+            }
+            Ok(None) => reply.send(|reply| reply.locked(0, 0, libc::F_UNLCK, 0)),
+            Err(e) => reply.send(|reply| reply.error(errno(e))),
         }
-        Ok(None) => reply.send(|reply| reply.locked(0, 0, libc::F_UNLCK, 0)),
-        Err(e) => reply.send(|reply| reply.error(errno(e))),
     };
     fs.posix.start(&lock_names::posix(request.ino), Op::Get(request.lock(fs)), Box::new(done));
 }
