@@ -335,7 +335,10 @@ impl Host {
                 }
                 locks.bast(&name, wanted, polite);
             }
-            RouterOutput::LocksOverdue(names) if names.iter().any(|name| locks.has_foreground_waiter(name)) => {
+            RouterOutput::LocksOverdue(names, processes)
+                if names.iter().any(|name| locks.has_foreground_waiter(name))
+                    || !processes.iter().copied().all(super::file_lock_waits::is_luna_command) =>
+            {
                 self.queue(RouterInput::Cluster(cluster::Input::Waits(cluster::Waiter::Application)));
             }
             RouterOutput::PosixDone(token, result) => posix.done(token, result),

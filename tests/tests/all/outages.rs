@@ -200,6 +200,23 @@ fn a_process_that_was_already_waiting_for_a_file_lock_counts() -> Result {
 }
 
 #[test]
+fn a_queued_command_of_luna_itself_does_not_count() -> Result {
+    let site = Site::new("out-own")?;
+    fs::create_dir(site.cluster.path(0, "vm"))?;
+    File::create(site.cluster.path(0, "vm/disk.raw"))?.set_len(1 << 20)?;
+    let holder = direct(&site.cluster.path(2, "vm/.luna-snapshot.lock"))?;
+    ensure!(file_lock(&holder, Mode::Exclusive, (0, 1))?);
+    let mut command = Command::new(luna_bin());
+    let mut queued = command.arg("snapshot").arg(site.cluster.path(0, "vm")).args(["--name", "auto", "--keep", "hourly=1"]).spawn()?;
+    sleep(Duration::from_secs(3));
+    site.outage(&[(2, 20)])?;
+    let has_waited = queued.try_wait()?.is_none();
+    drop(holder);
+    ensure!(queued.wait()?.success() && has_waited);
+    site.finish(None)
+}
+
+#[test]
 fn status_says_when_an_earlier_release_would_evict_this_host_sooner() -> Result {
     let Some(previous) = crate::upgrade::previous_release() else { return Ok(()) };
     let mut cluster = Cluster::without_volume("out-old", Setup::default())?;

@@ -220,7 +220,7 @@ impl World {
                 self.withdraw(i);
             }
             // Every request counts as an application's here.
-            RouterOutput::LocksOverdue(_) => return self.input(i, RouterInput::Cluster(Input::Waits(Waiter::Application))),
+            RouterOutput::LocksOverdue(..) => return self.input(i, RouterInput::Cluster(Input::Waits(Waiter::Application))),
             RouterOutput::PosixDone(..) => {}
             RouterOutput::LeaseChanged { open } => self.add_to_trace(i, 4, &[u8::from(open)]),
             RouterOutput::Garbage => return Err(format!("wire: host {i} received bytes that are not a packet")),
