@@ -137,6 +137,8 @@ struct Registers {
     unusable: u64,
     /// When this host first knew that the owner of a damaged register was fenced.
     fenced: BTreeMap<(Slot, Incarnation), Ms>,
+    /// Per slot, the record after which another process may have claimed it. This host's own heartbeats can overwrite that evidence.
+    claimed_after: BTreeMap<Slot, Epoch>,
     next_check: Ms,
 }
 

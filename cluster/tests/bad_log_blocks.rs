@@ -56,3 +56,20 @@ fn a_mount_restores_the_newest_record_from_the_registers() {
     assert!(world.run_until(20_000, |world| is_active(world, 0)), "{}", world.tail());
     assert!(!world.content().values().any(Block::is_unreadable));
 }
+
+#[test]
+fn a_mount_does_not_replace_a_join_whose_register_is_unreadable_too() {
+    for slots in [1, 4] {
+        let mut world = up_of(1, 2, slots, quick());
+        let (slot, _) = world.hosts[0].joined.unwrap();
+        world.vanish(0);
+        world.run(world.now + 1000);
+        (1..=world.newest().index).for_each(|index| world.put(world.layout.log(index), Block::unreadable()));
+        world.put(world.layout.px(slot), Block::unreadable());
+        for attempt in 0..2 {
+            world.start(1);
+            assert!(!world.run_until(30_000, |world| is_active(world, 1)), "attempt {attempt}\n{}", world.tail());
+            world.vanish(1);
+        }
+    }
+}

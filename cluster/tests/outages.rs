@@ -109,16 +109,26 @@ fn a_mount_waits_for_a_silent_member_instead_of_having_it_evicted() {
 }
 
 #[test]
-fn the_first_mount_after_a_total_failure_does_not_wait_for_the_failover_time() {
-    for is_read_only in [false, true] {
+fn a_mount_that_finds_no_host_waits_for_the_failover_time_unless_it_has_failed_with_them() {
+    for (host, is_read_only, expected) in [(0, false, 12..18), (0, true, 75..80), (3, false, 75..80), (3, true, 75..80)] {
         let mut world = cluster();
         (0..3).for_each(|host| world.vanish(host));
-        world.start(3);
+        world.start(host);
         if is_read_only {
-            world.give(3, Input::ReadOnly);
+            world.give(host, Input::ReadOnly);
         }
-        assert!(evicted_after(&mut world, None).unwrap() <= 16, "{}", world.tail());
+        assert!(expected.contains(&evicted_after(&mut world, None).unwrap()), "{}", world.tail());
     }
+}
+
+#[test]
+fn a_mount_does_not_wait_for_hosts_whose_daemons_are_gone() {
+    let mut world = cluster();
+    (0..3).for_each(|host| world.vanish(host));
+    world.start(3);
+    world.run(world.now + 1000);
+    (0..8).for_each(|slot| world.give(3, Input::PeerLink { slot, now: LinkState::Refused }));
+    assert!(evicted_after(&mut world, None).unwrap() <= 16, "{}", world.tail());
 }
 
 #[test]

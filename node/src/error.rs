@@ -98,6 +98,12 @@ pub enum NodeError {
          then try again"
     )]
     JoinTimeout(u64),
+    /// The Paxos registers do not say what the unreadable blocks at the end of the log contained.
+    #[error(
+        "could not join: the end of the membership log is unreadable, and this host cannot restore it; check the storage, and run \
+         'luna fsck' on the LUN"
+    )]
+    UnreadableLogEnd,
     /// The reservation key at this LUN was removed before this host had joined.
     #[error("could not join: this host lost its reservation key at {0}, probably to another host that is recovering the volume; try again")]
     FencedWhileJoining(String),

@@ -6,7 +6,9 @@
 
 use super::{Core, Op, Phase};
 use crate::types::{ClusterLayout, Ms, Output};
-use luna_format::cluster::{DECIDE_EVICT, DECIDE_LEAVE, DECIDE_NOTHING, Decision, EVENT_BAD_BLOCK_REWRITTEN, Paxos, read_paxos, text};
+use luna_format::cluster::{
+    BEAT_JOINING, Beat, DECIDE_EVICT, DECIDE_LEAVE, DECIDE_NOTHING, Decision, EVENT_BAD_BLOCK_REWRITTEN, Paxos, read_paxos, text,
+};
 use luna_format::{Block, Epoch, Slot};
 
 /// Whether the registers of all slots prove that no record after `known` has removed the owner of `slot`.
@@ -58,8 +60,29 @@ impl Core {
     }
 
     /// Whether the block after the newest known record may be unreadable. Only the last of several bad blocks is remembered.
-    pub(super) fn is_next_log_block_bad(&self) -> bool {
+    pub fn is_next_log_block_bad(&self) -> bool {
         self.bad_log_block.is_some_and(|bad| bad.index > self.membership.epoch())
+    }
+
+    /// Remembers the slots whose heartbeats show a claim, or an incarnation, that the known records do not explain.
+    pub(super) fn note_claims(&mut self) {
+        let known = self.membership.epoch();
+        for slot in 0..self.cfg.layout.slots {
+            let is_unexplained = |beat: &Beat| match beat.state {
+                BEAT_JOINING => beat.nonce != self.cfg.nonce && beat.epoch_seen >= known,
+                _ => beat.incarnation > self.membership.slot(slot).incarnation,
+            };
+            if self.monitor.beat(slot).is_some_and(is_unexplained) {
+                self.registers.claimed_after.insert(slot, known);
+            }
+        }
+    }
+
+    /// Whether the register of this slot may have been the only other copy of an unreadable JOIN. Choosing another record would hide a
+    /// member, which would then be neither fenced nor recovered. A member's lease already rules out such a record.
+    pub(super) fn may_hide_join(&self, slot: Slot) -> bool {
+        let is_claimed = self.registers.claimed_after.get(&slot) == Some(&self.membership.epoch());
+        is_claimed && self.phase != Phase::Member && self.is_next_log_block_bad()
     }
 
     /// Treats a read that has proved nothing like one that has failed.

@@ -6,8 +6,8 @@
 //!   grants until each of its members has confirmed it. So only a host that has just written to the LUN may enter. If
 //!   the last member disappears in between, the host enters by itself.
 //! - **Claim**, if the log has no member, or all members were silent for W (`Timing::wait_ms`: after this time a silent
-//!   host writes no more). A member that is silent on the LUN, but answers on the network, gets the time `away_ms`: it has
-//!   lost its paths, and they may return. The host writes its heartbeat into a slot, waits `claim_ms`, and reads everything
+//!   host writes no more). A member gets the failover time if it answers on the network, or may be in an outage
+//!   (`outages.rs`). The host writes its heartbeat into a slot, waits `claim_ms`, and reads everything
 //!   again. If the claim is unchanged *and there is no new record*, the host owns the Paxos register of the slot and
 //!   proposes its own JOIN. If failed hosts own all slots, it fences the owner of one, claims that slot, and recovers it
 //!   before its own JOIN.
@@ -33,6 +33,7 @@ impl Core {
         if self.log_read_ms.is_none() || self.beats_read_ms.is_none() {
             return;
         }
+        self.note_claims();
         if matches!(self.phase, Phase::Joining(Some(a)) if self.membership.slot(a.slot).state != SLOT_FREE) {
             self.phase = Phase::Joining(None);
         }
@@ -53,7 +54,7 @@ impl Core {
         if !alive && self.doubts.needs_admission {
             return self.refuse(Refusal::PossibleCopy, out);
         }
-        if !alive {
+        if !alive && !self.suspects_outage() {
             return self.claim(out);
         }
         if same.is_some_and(|(slot, _)| !self.monitor.has_storage_fencing(slot) || self.monitor.owner_silent_ms(slot) < t.lease_ms / 4) {

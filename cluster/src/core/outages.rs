@@ -41,6 +41,17 @@ impl Core {
         OutageLimits { unneeded_ms: t.fenced_away_ms.max(t.lease_ms) - t.margin_ms, ..always(t.act_ms()) }
     }
 
+    /// Whether this mount gives the members the failover time, although none of them responds.
+    ///
+    /// If the log still lists this host, it has failed together with them, which suggests a power failure rather than an outage. Even then,
+    /// a read-only mount is not worth the risk.
+    pub fn suspects_outage(&self) -> bool {
+        let is_own = |slot: Slot| self.membership.slot(slot).host_id == self.cfg.host_id;
+        let has_failed_too = self.other_members().any(|(slot, _)| is_own(slot));
+        (self.monitor.is_read_only || !has_failed_too)
+            && self.other_members().any(|(slot, _)| !is_own(slot) && self.monitor.may_be_in_outage(slot, &self.cfg.timing))
+    }
+
     /// A host that has claimed its slot has already waited for the silent members, and cannot serve anything until they are recovered.
     pub(super) fn note_own_mount(&mut self) {
         let is_first_member = self.phase == Phase::Member && self.monitor.is_reported(Waiter::Mount, self.now) && {

@@ -82,7 +82,11 @@ impl Core {
     fn has_settled(&self, s: Slot) -> bool {
         let incarnation = self.membership.slot(s).incarnation;
         let owner = (s, incarnation);
-        !self.membership.is_owner(s, incarnation) || self.is_permanently_fenced(owner) && !self.is_next_log_block_bad()
+        if self.membership.is_owner(s, incarnation) {
+            self.is_permanently_fenced(owner) && !self.is_next_log_block_bad()
+        } else {
+            !self.may_hide_join(s)
+        }
     }
 
     /// Whether the owner of a slot can write nothing more, although the log still lists it.
@@ -148,7 +152,8 @@ impl Core {
 
     /// Whether the next record can be decided without this damaged register. See the table above.
     fn may_ignore_register(&mut self, s: Slot, out: &mut Vec<Output>) -> bool {
-        if self.may_be_claimed(s, out) {
+        self.note_claims();
+        if self.may_be_claimed(s, out) || self.may_hide_join(s) {
             return false;
         }
         let incarnation = self.membership.slot(s).incarnation;

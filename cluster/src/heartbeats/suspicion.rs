@@ -64,8 +64,7 @@ impl HeartbeatMonitor {
         if self.is_connected(s, &t) {
             return (is_needed && silent_ms >= path_failover_ms).then_some("it cannot reach the LUN, and others wait for its locks");
         }
-        let has_grace = self.is_restarting(s) || self.has_storage_fencing(s) && !self.has_flag(s, QUICK_EVICT);
-        if !has_grace || self.links.is_refusing(s) || self.is_waiting(Waiter::Mount) {
+        if !self.has_grace(s) || self.is_waiting(Waiter::Mount) {
             return Some("no heartbeat for longer than the lease");
         }
         if is_failover_over {
@@ -73,6 +72,18 @@ impl HeartbeatMonitor {
             return is_useful.then_some("no heartbeat for longer than the failover time");
         }
         is_needed.then_some("no heartbeat for longer than the lease, and others wait")
+    }
+
+    /// Whether this member may get the failover time although it answers nobody.
+    fn has_grace(&self, s: Slot) -> bool {
+        let is_entitled = self.is_restarting(s) || self.has_storage_fencing(s) && !self.has_flag(s, QUICK_EVICT);
+        is_entitled && !self.links.is_refusing(s)
+    }
+
+    /// Whether this member could be running its VMs in an outage that is still tolerated.
+    pub(crate) fn may_be_in_outage(&self, s: Slot, t: &Timing) -> bool {
+        let is_serving = self.beat(s).is_some_and(|beat| beat.state == BEAT_MEMBER);
+        is_serving && self.has_grace(s) && self.owner_silent_ms(s) < self.bounds(s, t).away_ms
     }
 
     /// After an outage of the whole site, the links of different hosts do not return at the same moment.

@@ -162,13 +162,14 @@ pub(super) fn join(mount: &MountState, joined: &Receiver<JoinResult>, settings: 
     let timeout = Duration::from_millis(wait_ms + away_ms) + JOIN_SLACK;
     let early = joined.recv_timeout(REPORT_AFTER);
     if early.is_err() {
-        let (hosts, cut_off, has_slot) = mount.host.inspect(|c, _, _| (c.silent(), c.cut_off(), c.me().is_some()));
+        let (hosts, cut_off) = mount.host.inspect(|core, _, _| (core.silent(), core.cut_off()));
+        let awaits_return = mount.host.inspect(|core, _, _| core.me().is_some() || core.suspects_outage());
         let seconds = |ms: u64| ms.div_ceil(1000);
         if !cut_off.is_empty() {
             let names = cut_off.join(", ");
             let seconds = seconds(away_ms);
             (mount.options.report)(&format!("{names} is still running, but cannot reach the LUN; waiting up to {seconds} s for its paths"));
-        } else if !hosts.is_empty() && has_slot {
+        } else if !hosts.is_empty() && awaits_return {
             let names = hosts.join(", ");
             let seconds = seconds(away_ms);
             (mount.options.report)(&format!("{names} is not responding; waiting up to {seconds} s, until it returns or is evicted"));
@@ -197,6 +198,7 @@ fn wait_for_result(mount: &MountState, joined: &Receiver<JoinResult>, timeout: D
         match joined.recv_timeout(KEY_POLL_INTERVAL) {
             Ok(result) => return Ok(result),
             Err(error) if error.is_timeout() && begun.elapsed() < timeout => {}
+            Err(_) if mount.host.inspect(|core, _, _| core.is_next_log_block_bad()) => return Err(NodeError::UnreadableLogEnd),
             Err(_) => return Err(NodeError::JoinTimeout(timeout.as_secs())),
         }
     }

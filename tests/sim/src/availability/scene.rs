@@ -96,20 +96,8 @@ impl Scene {
             0 | 1 => scene.actions.push((rng.u64(..window_ms), Action::Remount(host))),
             _ => {}
         }
-        // Not tolerated: a mount that finds no responding host takes that for a total failure, and evicts the others after 16 s.
-        if (0..hosts).all(|other| other == host || scene.is_long_unreachable(other, host)) {
-            scene.actions.retain(|(_, action)| !matches!(action, Action::Remount(_)));
-        }
         scene.actions.sort_by_key(|(offset_ms, _)| *offset_ms);
         scene
-    }
-
-    fn is_long_unreachable(&self, member: usize, from: usize) -> bool {
-        let actions = || self.actions.iter().map(|(_, action)| *action);
-        let is_long = |host, ms| host == member && ms > MAX_SILENCE_NEEDED_MS;
-        let hangs = actions().any(|action| matches!(action, Action::Stop { host, ms } if is_long(host, ms)));
-        let loses_lun = actions().any(|action| matches!(action, Action::LoseLun { host, ms } if is_long(host, ms)));
-        hangs || loses_lun && actions().any(|action| matches!(action, Action::Unplug(host) if host == member || host == from))
     }
 
     fn limit_ms(&self, timing: &Timing) -> u64 {
