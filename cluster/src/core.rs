@@ -142,6 +142,15 @@ struct Registers {
     next_check: Ms,
 }
 
+/// An unreadable block among those that hosts poll.
+#[derive(Clone, Copy, Debug)]
+struct BadLogBlock {
+    /// The record that belongs there.
+    index: Epoch,
+    /// The block has been written once this record exists. If it is still unreadable, one more record leaves it behind.
+    passed_at: Epoch,
+}
+
 /// The membership core of one host.
 pub struct Core {
     /// `timing` includes the settings of the volume.
@@ -185,7 +194,7 @@ pub struct Core {
     own_beats: OwnBeats,
     latency: HeartbeatLatency,
     registers: Registers,
-    bad_log_block: Option<bad_log_blocks::BadLogBlock>,
+    bad_log_block: Option<BadLogBlock>,
     /// Another process has the same identity.
     is_copied: bool,
     /// Not even a last heartbeat may be written after the end.

@@ -14,6 +14,13 @@ use luna_format::{Block, Incarnation, Slot, block};
 use std::collections::BTreeMap;
 use zerocopy::IntoBytes;
 
+/// The time during which a wait was reported without interruption.
+#[derive(Clone, Copy, Debug)]
+struct Wait {
+    since_ms: Ms,
+    until_ms: Ms,
+}
+
 /// The last known heartbeat of one slot.
 #[derive(Clone, Debug)]
 pub(crate) struct SlotHeartbeat {
@@ -86,7 +93,7 @@ pub(crate) struct HeartbeatMonitor {
     join_requests: BTreeMap<Slot, JoinRequest>,
     /// This mount could not take over the VMs of another host.
     pub(crate) is_read_only: bool,
-    waits: BTreeMap<Waiter, suspicion::Wait>,
+    waits: BTreeMap<Waiter, Wait>,
     /// When the last read completed.
     read_done_ms: Ms,
     own_outage_end_ms: Option<Ms>,

@@ -307,6 +307,8 @@ pub enum LinkState {
     Reset,
     /// Connection refused: the host answers, but its daemon has exited. A firewall can cause the same.
     Refused,
+    /// One of its addresses refuses connections. That one may lead to another host.
+    PartlyRefused,
     /// This host closed the connection after a timeout. The other process may only be stopped.
     GivenUp,
     /// The connection still exists, but not even the peer's kernel acknowledges anything: the host is off or partitioned. If it answers

@@ -69,6 +69,19 @@ fn a_reset_at_the_end_of_an_outage_is_no_sign_of_a_crash() {
 }
 
 #[test]
+fn a_reset_shows_a_crash_only_together_with_a_closed_port() {
+    for (is_closed, expected) in [(false, 74..78), (true, 0..2)] {
+        let mut world = cluster();
+        world.vanish(2);
+        report_link(&mut world, 2, LinkState::Reset);
+        if is_closed {
+            report_link(&mut world, 2, LinkState::PartlyRefused);
+        }
+        assert!(expected.contains(&evicted_after(&mut world, None).unwrap()), "{}", world.tail());
+    }
+}
+
+#[test]
 fn a_rebooted_host_is_not_waited_for() {
     for refuses_connections in [true, false] {
         let mut world = cluster();

@@ -4,7 +4,7 @@
 //! - Such a block renews no lease. The registers can instead, because a record is written only after it was chosen there.
 //! - Only Paxos rewrites it: members propose events until the log has passed it, which restores any record that was chosen before.
 
-use super::{Core, Op, Phase};
+use super::{BadLogBlock, Core, Op, Phase};
 use crate::types::{ClusterLayout, Ms, Output};
 use luna_format::cluster::{
     BEAT_JOINING, Beat, DECIDE_EVICT, DECIDE_LEAVE, DECIDE_NOTHING, Decision, EVENT_BAD_BLOCK_REWRITTEN, Paxos, read_paxos, text,
@@ -108,13 +108,4 @@ impl Core {
         };
         Some(if self.membership.epoch() + 1 == bad.passed_at { event } else { filler })
     }
-}
-
-/// An unreadable block among those that hosts poll.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct BadLogBlock {
-    /// The record that belongs there.
-    index: Epoch,
-    /// The block has been written once this record exists. If it is still unreadable, one more record leaves it behind.
-    passed_at: Epoch,
 }

@@ -123,13 +123,13 @@ impl Core {
         out.push(Output::Write { token, block, bytes, forced });
     }
 
-    /// Retries after a short time. A host that has not joined yet gives up if no heartbeat reached the LUN for longer
+    /// Retries after a short time. A host that has no slot yet gives up if no heartbeat reached the LUN for longer
     /// than any request takes. It may not be allowed to write there (a reservation, a read-only device), and only an
     /// error tells the user. A successor has applications, which wait for the LUN like those of any member.
     pub(super) fn beat_failed(&mut self, error: &str, out: &mut Vec<Output>) {
         let is_first = self.beats_fail_since.is_none();
         let since = *self.beats_fail_since.get_or_insert(self.now);
-        if !self.announced && self.restart_announced_ms.is_none() && self.now >= since + self.cfg.timing.request_ms {
+        if self.me.is_none() && self.restart_announced_ms.is_none() && self.now >= since + self.cfg.timing.request_ms {
             return self.stop_core(format!("this host cannot write to the LUN: {error}"), out);
         }
         if is_first {

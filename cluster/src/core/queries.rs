@@ -115,6 +115,11 @@ impl Core {
         slot < self.cfg.layout.slots && self.membership.slot(slot).incarnation > incarnation
     }
 
+    /// Whether this host has yet to read the record that admits this incarnation.
+    pub fn is_ahead_of_log(&self, slot: Slot, incarnation: Incarnation) -> bool {
+        slot < self.cfg.layout.slots && self.membership.slot(slot).incarnation < incarnation
+    }
+
     /// Whether the FENCED record of this incarnation is chosen.
     pub fn is_fenced(&self, slot: Slot, incarnation: Incarnation) -> bool {
         self.membership.slot(slot).incarnation == incarnation && self.membership.slot(slot).state == SLOT_FENCED

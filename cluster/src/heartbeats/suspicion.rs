@@ -8,10 +8,10 @@
 //! | has lost its daemon | about a second |
 //! | answers nobody | the failover time, or the lease if an application waits |
 //! | answers on the network | the same, but only if this host waits for a lock; on a SAN, its paths always get the failover time |
-//! | is restarting, or has shared an outage with this host | the failover time |
+//! | is restarting, or may have shared an outage with this host | the failover time |
 //! | cannot be fenced by the storage | the lease, unless the volume has a longer failover time |
 
-use super::{HeartbeatMonitor, SlotHeartbeat, max_read_gap_ms};
+use super::{HeartbeatMonitor, SlotHeartbeat, Wait, max_read_gap_ms};
 use crate::links::LinkFailure;
 use crate::types::{Ms, Timing, Waiter};
 use luna_format::Slot;
@@ -28,13 +28,6 @@ const SLOW_LUN_MS: Ms = 500;
 const DECISION_ROUND_TRIPS: Ms = 8;
 /// After this many periods without a heartbeat, a member is late.
 const LATE_BEATS: Ms = 3;
-
-/// The time during which a wait was reported without interruption.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Wait {
-    since_ms: Ms,
-    until_ms: Ms,
-}
 
 impl HeartbeatMonitor {
     /// The reason to evict the member in slot `s`; `None` if there is none.
@@ -86,9 +79,11 @@ impl HeartbeatMonitor {
         is_serving && self.has_grace(s) && self.owner_silent_ms(s) < self.bounds(s, t).away_ms
     }
 
-    /// After an outage of the whole site, the links of different hosts do not return at the same moment.
+    /// After an outage of the whole site, the links of different hosts do not return at the same moment. A process that has never seen
+    /// this member alive may have started during that phase.
     fn is_silent_since_own_outage(&self, s: Slot, t: &Timing) -> bool {
-        self.own_outage_end_ms.zip(self.get(s)).is_some_and(|(end_ms, seen)| seen.owner_ms <= end_ms + max_read_gap_ms(t.beat_ms))
+        let Some(seen) = self.get(s) else { return false };
+        !seen.has_changed || self.own_outage_end_ms.is_some_and(|end_ms| seen.owner_ms <= end_ms + max_read_gap_ms(t.beat_ms))
     }
 
     /// What the connection shows, if that allows an eviction before the lease ends.
@@ -99,14 +94,20 @@ impl HeartbeatMonitor {
                 (t.lease_ms / 4, "no heartbeat, and its machine does not answer")
             }
             LinkFailure::Mute | LinkFailure::LateReset => return None,
+            // A firewall may reset the connection of a host that hangs for a moment. The port of a dead daemon is closed too.
+            LinkFailure::Reset if self.has_grace(s) => return None,
             // The port stays open during a restart, and closes if that fails. But a firewall may refuse connections all the time.
-            LinkFailure::Reset if self.is_restarting(s) => return None,
+            LinkFailure::Reset | LinkFailure::ConfirmedReset if self.is_restarting(s) => return None,
             LinkFailure::Refused if self.is_restarting(s) => (t.lease_ms / 4, "its restart has failed"),
             LinkFailure::Refused if self.may_hurry(s) => (t.beat_ms + t.beat_ms / 4, "connection refused and heartbeats missing"),
             LinkFailure::Refused => (2 * t.beat_ms, "connection refused and heartbeats missing"),
             // A live host connects again.
-            LinkFailure::Reset if self.links.failed_ms(s).is_some_and(|at| self.read_ms < at + 2 * t.beat_ms) => return None,
-            LinkFailure::Reset => (2 * t.beat_ms + t.beat_ms / 2, "connection reset and heartbeats missing"),
+            LinkFailure::Reset | LinkFailure::ConfirmedReset
+                if self.links.failed_ms(s).is_some_and(|at| self.read_ms < at + 2 * t.beat_ms) =>
+            {
+                return None;
+            }
+            LinkFailure::Reset | LinkFailure::ConfirmedReset => (2 * t.beat_ms + t.beat_ms / 2, "connection reset and heartbeats missing"),
         };
         // A host that has been running without the LUN is allowed a short interruption of its network too.
         let is_interrupted = self.links.failure(s) == Some(LinkFailure::Mute) && self.is_cut_off(s, t);
@@ -230,7 +231,7 @@ impl HeartbeatMonitor {
 
     fn may_hasten_eviction(&self, s: Slot, failure: LinkFailure) -> bool {
         match failure {
-            LinkFailure::Reset | LinkFailure::Refused => true,
+            LinkFailure::Reset | LinkFailure::ConfirmedReset | LinkFailure::Refused => true,
             LinkFailure::Mute => self.wants_quick_eviction(s),
             LinkFailure::LateReset => false,
         }

@@ -269,8 +269,9 @@ impl World {
             for j in 0..self.hosts.len() {
                 if j != i {
                     let life = self.hosts[j].life;
-                    let input = Box::new(Input::PeerLink { slot, now: LinkState::Reset });
-                    self.at(5, Event::Give { host: j, life, input });
+                    for (delay_ms, now) in [(5, LinkState::Reset), (6, LinkState::PartlyRefused)] {
+                        self.at(delay_ms, Event::Give { host: j, life, input: Box::new(Input::PeerLink { slot, now }) });
+                    }
                 }
             }
         }

@@ -1,7 +1,5 @@
 //! Tells the lock requests of background work from those of applications. Only an application's wait justifies evicting a silent host.
 
-use super::LockCache;
-use crate::name::Name;
 use std::cell::Cell;
 
 thread_local! {
@@ -18,12 +16,4 @@ pub fn in_background<T>(work: impl FnOnce() -> T) -> T {
 
 pub(super) fn is_background() -> bool {
     IS_BACKGROUND.get()
-}
-
-impl LockCache {
-    /// Whether anything other than background work waits for this lock.
-    #[must_use]
-    pub fn has_foreground_waiter(&self, name: &Name) -> bool {
-        self.existing(name).is_some_and(|entry| entry.state.lock().waiters.iter().any(|waiter| !waiter.is_background))
-    }
 }

@@ -1,6 +1,5 @@
 //! The counters of a lock cache.
 
-use super::LockCache;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 /// Counters of one lock cache. Holds from the fast path are not counted: that would cost as much as taking them.
@@ -33,19 +32,16 @@ pub(super) struct Counts {
     pub(super) waits: AtomicU64,
 }
 
-impl LockCache {
-    /// The counters since the start.
-    #[must_use]
-    pub fn counters(&self) -> CacheCounters {
-        let c = &self.counts;
+impl Counts {
+    pub(super) fn load(&self) -> CacheCounters {
         CacheCounters {
-            requests: c.requests.load(Relaxed),
-            grants: c.grants.load(Relaxed),
-            denials: c.denials.load(Relaxed),
-            basts: c.basts.load(Relaxed),
-            busy: c.busy.load(Relaxed),
-            downgrades: c.downgrades.load(Relaxed),
-            waits: c.waits.load(Relaxed),
+            requests: self.requests.load(Relaxed),
+            grants: self.grants.load(Relaxed),
+            denials: self.denials.load(Relaxed),
+            basts: self.basts.load(Relaxed),
+            busy: self.busy.load(Relaxed),
+            downgrades: self.downgrades.load(Relaxed),
+            waits: self.waits.load(Relaxed),
         }
     }
 }

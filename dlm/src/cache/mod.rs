@@ -417,6 +417,18 @@ impl LockCache {
         self.wait_for_hold(name, mode, RequestKind::NoQueue, Duration::MAX, &mut || {})
     }
 
+    /// Whether anything other than background work waits for this lock.
+    #[must_use]
+    pub fn has_foreground_waiter(&self, name: &Name) -> bool {
+        self.existing(name).is_some_and(|entry| entry.state.lock().waiters.iter().any(|waiter| !waiter.is_background))
+    }
+
+    /// The counters since the start.
+    #[must_use]
+    pub fn counters(&self) -> CacheCounters {
+        self.counts.load()
+    }
+
     /// Like [`Self::try_want`] for EX, but the holds of this host do not prevent it, and no caller here waits because of
     /// it. For background work on a name that may be in continuous use.
     ///

@@ -150,6 +150,8 @@ pub struct Router {
     withdrawn: bool,
     probation: Option<Probation>,
     file_locks: FileLockWaits,
+    /// The connections of incarnations whose record has not been read yet. The core would forget them together with the previous owner's.
+    early_links: std::collections::BTreeMap<Slot, (Incarnation, cluster::LinkState)>,
     /// Time of the last [`Self::report_waits`].
     checked_ms: u64,
     /// Empty between two steps; kept to reuse their memory.
@@ -169,6 +171,7 @@ impl Router {
             withdrawn: false,
             probation: None,
             file_locks: FileLockWaits::default(),
+            early_links: Default::default(),
             checked_ms: 0,
             spare: (Vec::new(), Vec::new()),
         }
@@ -216,6 +219,9 @@ impl Router {
             }
             // The end of a daemon's connection may have been queued behind the record that replaces it, and says nothing about the new one.
             RouterInput::Link(slot, incarnation, _) if self.cluster.is_superseded(slot, incarnation) => {}
+            RouterInput::Link(slot, incarnation, now) if self.cluster.is_ahead_of_log(slot, incarnation) => {
+                self.early_links.insert(slot, (incarnation, now));
+            }
             RouterInput::Link(slot, _, now) => self.step_cluster(now_ms, cluster::Input::PeerLink { slot, now }, out),
             RouterInput::Commit => self.commit(now_ms, out),
             RouterInput::Deliver(from, incarnation, bytes) => match wire::decode_packet(&bytes) {
@@ -310,6 +316,9 @@ impl Router {
             self.route_cluster(now_ms, o, out);
         }
         self.spare.0 = spare;
+        for (slot, (incarnation, state)) in std::mem::take(&mut self.early_links) {
+            self.step(now_ms, RouterInput::Link(slot, incarnation, state), out);
+        }
     }
 
     fn step_dlm(&mut self, now_ms: u64, i: dlm::Input, out: &mut Vec<RouterOutput>) {

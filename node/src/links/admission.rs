@@ -12,6 +12,7 @@ use crate::links::peers::{DialTarget, MemberId, NO_SLOT, Peers, report_end};
 use crate::links::question;
 use crate::links::refusal::{Reason, Refused};
 use crate::links::wire::{Frame, FrameRef, Hello, MAX_FRAME, WIRE_VERSION};
+use luna_cluster::LinkState;
 use luna_format::Slot;
 use std::io;
 use std::sync::Arc;
@@ -56,12 +57,15 @@ async fn connect(peers: &Arc<Peers>, target: &DialTarget) {
             Err(e) => {
                 tracing::debug!(slot, address, error = %e, "cannot connect to a peer");
                 is_refused &= e.kind() == io::ErrorKind::ConnectionRefused;
+                if e.kind() == io::ErrorKind::ConnectionRefused && target.addrs.len() > 1 {
+                    peers.dial_refused(slot, target.incarnation, LinkState::PartlyRefused);
+                }
             }
         }
     }
     if is_refused {
         // at all addresses: no process listens there
-        peers.dial_refused(slot, target.incarnation);
+        peers.dial_refused(slot, target.incarnation, LinkState::Refused);
     }
     peers.dial_ended(slot, target.incarnation);
 }

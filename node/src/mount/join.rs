@@ -172,7 +172,7 @@ pub(super) fn join(mount: &MountState, joined: &Receiver<JoinResult>, settings: 
         } else if !hosts.is_empty() && awaits_return {
             let names = hosts.join(", ");
             let seconds = seconds(away_ms);
-            (mount.options.report)(&format!("{names} is not responding; waiting up to {seconds} s, until it returns or is evicted"));
+            (mount.options.report)(&format!("no response from {names}; waiting up to {seconds} s, after which silent hosts are evicted"));
         } else if !hosts.is_empty() {
             let names = hosts.join(", ");
             let seconds = seconds(wait_ms);

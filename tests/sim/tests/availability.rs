@@ -12,6 +12,14 @@ fn tolerable_faults_only_pause_guests() {
     assert!(reports.iter().any(|report| report.files.versions > 0 && report.files.copies > 0), "no snapshots beside a LUN move");
 }
 
+/// A mount on a flapping link, a reset during a hang, and a successor that connects before its record is read.
+#[test]
+fn seeds_that_have_found_needless_evictions_pass() {
+    for seed in [129, 168, 229, 249] {
+        run(seed, None, false).unwrap_or_else(|violation| panic!("{}\n{violation}", violation.tail));
+    }
+}
+
 #[test]
 fn an_eviction_that_helps_nobody_is_noticed() {
     let found = (1..FILES_EVERY).find_map(|seed| run(seed, Some(Broken::EvictsForNobody), false).err());

@@ -206,7 +206,10 @@ fn a_queued_command_of_luna_itself_does_not_count() -> Result {
     File::create(site.cluster.path(0, "vm/disk.raw"))?.set_len(1 << 20)?;
     let holder = direct(&site.cluster.path(2, "vm/.luna-snapshot.lock"))?;
     ensure!(file_lock(&holder, Mode::Exclusive, (0, 1))?);
-    let mut command = Command::new(luna_bin());
+    // The workers of `luna protect` are started under this name.
+    let worker = site.storage.path().join("exe");
+    std::os::unix::fs::symlink(luna_bin(), &worker)?;
+    let mut command = Command::new(worker);
     let mut queued = command.arg("snapshot").arg(site.cluster.path(0, "vm")).args(["--name", "auto", "--keep", "hourly=1"]).spawn()?;
     sleep(Duration::from_secs(3));
     site.outage(&[(2, 20)])?;

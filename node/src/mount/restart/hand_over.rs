@@ -3,8 +3,7 @@
 //! Invariant: while requests are paused, this thread waits for nothing without a time limit. What it waits for may need a queued request.
 
 use super::error::RestartError;
-use super::rehearsal::Rehearsal;
-use super::saved::{self, Requirements, SavedMount};
+use super::saved::{self, Rehearsal, Requirements, SavedMount};
 use crate::cluster::host::{Host, RouterInput, now_ms};
 use crate::cluster::router::Inheritance;
 use crate::commands::control::Socket;

@@ -3,18 +3,10 @@
 //! The new executable does this for the upgrade, and the running one for a rollback. Invariant: nothing is written, claimed or registered.
 
 use super::reopen::{find_luns, require_volume};
+use super::saved::Rehearsal;
 use crate::error::NodeError;
-use luna_format::{Block, Slot, VolumeId};
+use luna_format::Block;
 use luna_lun::{OpenOptions, bad_blocks};
-use serde::{Deserialize, Serialize};
-
-/// Where a mount is. The field names are a stored format.
-#[derive(Debug, Deserialize, Serialize)]
-pub(super) struct Rehearsal {
-    pub(super) addresses: Vec<String>,
-    pub(super) volume: VolumeId,
-    pub(super) slot: Slot,
-}
 
 impl Rehearsal {
     /// Returns the blocks of the membership log.

@@ -6,7 +6,6 @@
 //! - Release 0.3.0 ignores unknown fields instead, so a change that it must not ignore needs a new [`STATE_VERSION`].
 
 use super::error::RestartError;
-use super::rehearsal::Rehearsal;
 use crate::cluster::router::Inheritance;
 use crate::devices::claim::WATCHDOG;
 use crate::devices::descriptors::Descriptors;
@@ -15,7 +14,7 @@ use crate::disks::attached_disk::saved::SavedDisk;
 use crate::links::wire::WIRE;
 use luna_cluster::WireVersions;
 use luna_format::cluster::FEATURE_LEVEL;
-use luna_format::{BLOCK_U64, Block, VolumeId};
+use luna_format::{BLOCK_U64, Block, Slot, VolumeId};
 use luna_fs::fuse::restart::SavedSession;
 use luna_fs::mount::SavedFs;
 use luna_lun::Watchdog;
@@ -81,6 +80,14 @@ impl SavedMount {
         json.end()?;
         unknown.map_or(Ok(saved), |field| Err(std::io::Error::other(format!("unknown field `{field}`"))))
     }
+}
+
+/// Where a mount is, for `rehearsal.rs`.
+#[derive(Debug, Deserialize, Serialize)]
+pub(super) struct Rehearsal {
+    pub(super) addresses: Vec<String>,
+    pub(super) volume: VolumeId,
+    pub(super) slot: Slot,
 }
 
 /// What the successor of a mount must support.

@@ -113,8 +113,11 @@ impl World {
             let Some(limit_ms) = self.now.checked_sub(MAX_EXTRA_PAUSE_MS).filter(|limit_ms| *limit_ms >= unblocked_ms) else { continue };
             for (number, host) in self.hosts.iter().enumerate() {
                 let locks = host.process.as_ref().filter(|process| !process.leaving).and_then(|process| process.router.dlm());
-                if locks.is_some_and(|locks| !locks.requested_by(limit_ms).is_empty()) || host.is_restarting_since(limit_ms) {
-                    return Err(format!("availability: host {number} is paused for far longer than the fault"));
+                let mut overdue = locks.map(|locks| locks.requested_by(limit_ms)).unwrap_or_default();
+                // The movers of the other hosts wait for a whole LUN move, even without a fault.
+                overdue.retain(|name| *name != luna_fs::metadata::lock_names::shape());
+                if !overdue.is_empty() || host.is_restarting_since(limit_ms) {
+                    return Err(format!("availability: host {number} is paused for far longer than the fault; overdue locks: {overdue:?}"));
                 }
             }
         }

@@ -104,7 +104,7 @@ impl World {
             let r = read.map_err(|e| format!("membership: a record that cannot be read was written: {e}"))?;
             let r = r.ok_or("membership: an empty record was written")?;
             for (kind, who) in self.check.members.add_record(&r, bytes)? {
-                self.log_event(format!("record {}: {kind} {who:?}", r.index));
+                self.log_event(format!("record {}: {kind} {who:?} {}", r.index, luna_format::cluster::untext(&r.decision.text)));
                 self.measure_record(kind, who);
                 match kind {
                     luna_format::cluster::DECIDE_RESTART => self.check.locks.restarted(who),

@@ -86,8 +86,8 @@ impl World {
         let Some(p) = &mut self.hosts[i].process else { return Ok(()) };
         let Some((slot, peer)) = p.peers.iter_mut().find(|(_, peer)| peer.link.connections().contains(&conn)) else { return Ok(()) };
         if peer.link.detach(now, |c| *c == conn) {
-            let slot = *slot;
-            return self.input(i, RouterInput::Cluster(Input::PeerLink { slot, now: how }));
+            let input = RouterInput::Link(*slot, peer.incarnation, how);
+            return self.input(i, input);
         }
         Ok(())
     }
@@ -178,7 +178,7 @@ impl World {
         closed.into_iter().for_each(|c| self.reset(c));
         again.into_iter().for_each(|n| self.transmit(i, conn, n));
         if first {
-            self.input(i, RouterInput::Cluster(Input::PeerLink { slot: peer_is.0, now: LinkState::Up }))?;
+            self.input(i, RouterInput::Link(peer_is.0, peer_is.1, LinkState::Up))?;
         }
         if is_new { self.input(i, RouterInput::Cluster(Input::Nudge)) } else { Ok(()) }
     }
