@@ -70,6 +70,12 @@ pub struct FileCounters {
     pub lane_takeovers: u64,
     /// How often a thread that reads FUSE requests had to wait. It should be 0.
     pub lane_waits: u64,
+    /// Deleted files, and images with deleted snapshots, whose blocks are still to be freed.
+    #[serde(default)]
+    pub freeing_backlog_files: u64,
+    /// An estimate of that space, as far as it has been counted.
+    #[serde(default)]
+    pub freeing_backlog_bytes: u64,
     /// Free space that is still to be discarded.
     #[serde(default)]
     pub discard_backlog_bytes: u64,
@@ -82,7 +88,7 @@ pub struct FileCounters {
     /// Data that defragmentation has moved.
     #[serde(default)]
     pub defrag_moved_bytes: u64,
-    /// The mount option `cache`.
+    /// The current limit of the caches.
     #[serde(default)]
     pub cache_budget_bytes: u64,
     /// The memory of the extent maps of open files.
@@ -94,6 +100,15 @@ pub struct FileCounters {
     /// The memory of the data of writes in progress, and of their unused buffers.
     #[serde(default)]
     pub cache_write_bytes: u64,
+    /// How often random I/O did not find its extent in the cache.
+    #[serde(default)]
+    pub cache_misses: u64,
+    /// The leaves of extent maps that were dropped for lack of memory.
+    #[serde(default)]
+    pub cache_evictions: u64,
+    /// The share of the transfers that miss, if the cache has been too small for some minutes; otherwise 0.
+    #[serde(default)]
+    pub cache_lasting_miss_percent: u64,
 }
 
 /// Counters of one link, for `luna status --json`.

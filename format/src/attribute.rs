@@ -27,12 +27,19 @@ pub const MAKE: &str = "user.luna.make";
 /// `data` or `zero`. The last line has the block from which the next call continues, or `end`.
 pub const DIFF: &str = "user.luna.diff:";
 
+/// With a block number as suffix: the ranges of a snapshot that hold data, from this block on, in the form of [`DIFF`]. Unlike `SEEK_HOLE`,
+/// one call does a limited amount of work. Other files do not have this attribute.
+pub const DATA: &str = "user.luna.data:";
+
 /// With a block number as suffix: the first inherited block at or after that one, or `end`. With the suffix 0, a file that inherits nothing
 /// returns `end PROOF`.
 pub const INHERITED: &str = "user.luna.lent:";
 
 /// Reading it returns a [`Space`].
 pub const SPACE: &str = "user.luna.space";
+
+/// Like [`SPACE`], but fails with EAGAIN instead of waiting while a deleted snapshot is being freed.
+pub const SPACE_NOW: &str = "user.luna.space:now";
 
 /// With a byte offset as suffix, initially 0: an [`ExtentReport`] about the file from that offset on.
 pub const EXTENTS: &str = "user.luna.extents:";

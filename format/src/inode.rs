@@ -83,6 +83,9 @@ pub const FLAGS: u32 = FLAG_ORPHAN
     | FLAG_RETAINED
     | PROTECTION_FLAGS;
 
+/// The creation time that makes an empty orphan a sweep marker (`docs/internals/format.md`). No system call can set this field.
+pub const SWEEP_MARKER: i64 = i64::from_le_bytes(*b"LUNASWEP");
+
 /// The flags that an inode with the file type in `mode` may have.
 pub fn allowed_flags(mode: u32) -> u32 {
     match mode & S_IFMT {
@@ -208,6 +211,11 @@ impl Inode {
     /// Whether the body maps data blocks, directly or through a tree.
     pub fn has_extents(&self) -> bool {
         matches!(Layout::from_u8(self.layout), Some(Layout::Extents | Layout::ExtentTree))
+    }
+
+    /// Whether this is what remains of a deleted snapshot until its blocks have been freed.
+    pub fn is_sweep_marker(&self) -> bool {
+        self.btime_ns == SWEEP_MARKER && self.flags == FLAG_ORPHAN | FLAG_REAPING && self.blocks == 0 && self.family == 0
     }
 
     /// Whether [`Self::inherited`] is valid.

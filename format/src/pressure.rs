@@ -9,6 +9,8 @@
 pub const MIN_FREE_PERCENT_FOR_BACKGROUND_DEFRAG: u64 = 12;
 /// The same for `luna defrag`, which must not pause replication either.
 pub const MIN_FREE_PERCENT_FOR_REQUESTED_DEFRAG: u64 = 5;
+/// Below this, deleted data is freed at full speed, so that nothing else has to be given up for space.
+pub const MIN_FREE_PERCENT_FOR_PACED_FREEING: u64 = 8;
 /// Paused replication resumes here. The gap keeps it from alternating between a pause and a full comparison.
 pub const MIN_FREE_PERCENT_TO_RESUME_REPLICATION: u64 = 5;
 /// Below this, the sender deletes its snapshots, because VMs matter more than their replica.
@@ -22,6 +24,7 @@ const UNDELETE_HEADROOM_PERCENT: u64 = 4;
 const _: () = assert!(MIN_FREE_PERCENT_FOR_BACKGROUND_DEFRAG >= MIN_FREE_PERCENT_FOR_REQUESTED_DEFRAG);
 const _: () = assert!(MIN_FREE_PERCENT_FOR_REQUESTED_DEFRAG >= MIN_FREE_PERCENT_TO_RESUME_REPLICATION);
 const _: () = assert!(MIN_FREE_PERCENT_TO_RESUME_REPLICATION > MIN_FREE_PERCENT_FOR_REPLICATION);
+const _: () = assert!(MIN_FREE_PERCENT_FOR_PACED_FREEING > MIN_FREE_PERCENT_FOR_REQUESTED_DEFRAG);
 const _: () = assert!(MIN_FREE_PERCENT_FOR_REQUESTED_DEFRAG > UNDELETE_HEADROOM_PERCENT);
 
 /// The space of a volume or a quota.

@@ -216,6 +216,11 @@ impl Cluster {
         Ok(proxy)
     }
 
+    /// Makes host `n` use another address of the LUN from its next mount on.
+    pub(crate) fn connect_through(&mut self, n: usize, lun: String) {
+        self.own_addresses.insert(n, lun);
+    }
+
     /// Kills the target (`luna serve`) now and starts it again after `late`.
     pub fn target_away(&mut self, late: Duration) -> Result {
         let (socket, log) = (self.dir.join("lun.sock"), self.dir.join("serve.log"));

@@ -38,6 +38,10 @@ use std::{ffi::OsString, path::Path, process::ExitCode};
 
 fn main() -> ExitCode {
     abort::on_panic();
+    // A worker is started through /proc/self/exe. The daemon recognizes Luna's own commands by their name, and so do administrators.
+    if rustix::thread::name().is_ok_and(|name| name.as_c_str() == c"exe") {
+        let _ = rustix::thread::set_name(c"luna");
+    }
     luna_client::progress::set_observer(output::terminal::Terminal::default());
     let args: Vec<OsString> = std::env::args_os().collect();
     let called = args.first().map(Path::new).and_then(Path::file_name).map(|n| n.to_string_lossy().into_owned());

@@ -1,10 +1,9 @@
 //! What snapshots cost later: discards, reads of the extent tree, space and memory.
 
 use super::image_for_tests::{Image, MIB, has_content, settle, watched_mount};
-use super::tests::{make, seek_to, write};
+use super::tests::{make, write};
 use super::versions_tests::assert_clean;
-use crate::metadata::budget::CacheBudget;
-use crate::metadata::extent::{self, RunKind, StoredRun};
+use crate::metadata::extent::{self, RunKind};
 use crate::metadata::rule::Rule;
 use crate::metadata::{alloc, inode, lock_names};
 use crate::mount::Rounds;
@@ -239,33 +238,6 @@ fn linked_clones_read_the_shared_tree_once() {
     assert_eq!(tree_reads(third), nodes);
     assert!(has_content(&fs, second, &template.content));
     assert_clean(&fs, &kit.disk, 0);
-}
-
-#[test]
-fn the_largest_extent_map_is_evicted_first_and_in_part() {
-    let (_kit, _lun, fs) = watched_mount();
-    let budget = CacheBudget::new(CacheBudget::MIN_BYTES).expect("the minimum");
-    fs.set_cache_budget(budget);
-    let small = Image::fragmented(&fs, 2, 2);
-    let cached_before = small.file.inode.cache.read().extents.len();
-    // Writing half a million extents would take too long.
-    let large = Image::thin(&fs, "large", 1);
-    let runs: Vec<StoredRun> = (0..budget.extents() as u64).map(|block| StoredRun::hole(1000 + block, 1)).collect();
-    large.file.inode.cache.write().extents.insert(&runs);
-    fs.inodes.trim_extent_caches();
-    assert!((budget.extents() - 2000..=budget.extents()).contains(&fs.inodes.cached_extents()));
-    assert_eq!(small.file.inode.cache.read().extents.len(), cached_before);
-
-    // A search keeps what it has read, although the cache is full.
-    small.file.inode.invalidate();
-    large.file.inode.cache.write().extents.insert(&runs);
-    let before = fs.volume.runs.load(Ordering::Relaxed);
-    (0..512).for_each(|block| assert_eq!(seek_to(&fs, &small.file, block * BLOCK_U64, true).expect("seek"), Some(block * BLOCK_U64)));
-    assert!(fs.volume.runs.load(Ordering::Relaxed) - before < 50);
-    assert!(fs.inodes.cached_extents() <= budget.extents());
-    fs.close(large.file);
-    settle(&fs);
-    assert!(fs.cache_use().extent_bytes < MIB);
 }
 
 #[test]

@@ -9,6 +9,7 @@ use crate::error::Step;
 use crate::metadata::extent::{self, Run, RunKind};
 use crate::metadata::inode;
 use crate::metadata::transaction::Tx;
+use crate::metadata::version::Version;
 use luna_format::attribute::Fragmentation;
 use luna_format::inode::{S_IFMT, S_IFREG};
 use luna_format::{BLOCK_U64, Ino};
@@ -54,7 +55,15 @@ pub(crate) fn survey(tx: &mut Tx<'_>, ino: Ino, first_window: u64) -> Step<Surve
     }
     // The block before the start shows whether an extent continues from the previous step.
     let before = start.saturating_sub(1);
-    let runs = extent::map(tx, ino, before, file_end - before, MAX_RUNS_PER_STEP)?;
+    let writable_from = Version::of(ino, &i).writable_from();
+    let mut runs = Vec::new();
+    // One physical run of an old image can consist of millions of stored ones, so the limit counts those.
+    let mut stored_runs = 0;
+    extent::walk(tx, ino, before..file_end, true, |run| {
+        extent::push(&mut runs, run.seen_by(writable_from));
+        stored_runs += 1;
+        stored_runs < MAX_RUNS_PER_STEP
+    })?;
     let mapped_end = runs.last().map_or(file_end, |run| run.logical + run.len);
     let end = if mapped_end == file_end { file_end } else { mapped_end / WINDOW_BLOCKS * WINDOW_BLOCKS };
 

@@ -17,6 +17,7 @@ use crate::metadata::version::Version;
 use crate::volume::Wait;
 use luna_format::BLOCK_U64;
 use luna_format::inode::{FLAG_SWEEP, Layout, MAX_SIZE, S_IFMT, S_IFREG};
+use luna_format::tree::LEAF_EXTENTS;
 use std::ops::Range;
 use std::sync::atomic::Ordering;
 
@@ -128,7 +129,7 @@ impl FileIo {
             };
             Ok(FileMapping { size: i.size, inline, is_inline: !blocks, privileges, coverage })
         })?;
-        self.inodes.trim_extent_caches();
+        self.inodes.trim_extent_caches_briefly();
         match ran {
             Some((mapping, _)) => Ok(mapping),
             None if luna_lun::lane::is_lane() => Err(FsError::WouldBlock),
@@ -143,17 +144,19 @@ impl FileIo {
             return Ok(coverage);
         }
         let (from, to) = if load == Load::Around { extent::leaf_around(tx, inode.ino, blocks.start)? } else { (blocks.start, blocks.end) };
-        let mut stored = Vec::new();
+        let mut stored = Vec::with_capacity(LEAF_EXTENTS);
         extent::walk(tx, inode.ino, from..to.max(blocks.end), load == Load::Part, |run| {
             stored.push(run);
             stored.len() < MAX_RUNS
         })?;
         let mut cache = inode.cache.write();
         cache.extents.insert(&stored);
-        let loaded: Vec<Run> = stored.iter().map(|run| run.seen_by(cache.extents.writable_from)).collect();
+        match load {
+            Load::Part => return Ok(Coverage::Many(stored.iter().map(|run| run.seen_by(cache.extents.writable_from)).collect())),
+            Load::Around => cache.extents.note_miss(from..to.max(blocks.end)),
+            Load::Range => {}
+        }
         // This is looked up before the lock is released, because another thread may evict it.
-        let coverage = (load != Load::Part).then(|| cache.extents.lookup(blocks.start, blocks.end));
-        drop(cache);
-        Ok(coverage.unwrap_or(Coverage::Many(loaded)))
+        Ok(cache.extents.lookup(blocks.start, blocks.end))
     }
 }

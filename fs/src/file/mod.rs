@@ -83,6 +83,10 @@ mod aging_tests;
 #[cfg(test)]
 mod appends_tests;
 #[cfg(test)]
+mod cache_tests;
+#[cfg(test)]
+mod compaction_tests;
+#[cfg(test)]
 mod crowded_tests;
 #[cfg(test)]
 mod defrag_pass_tests;
@@ -105,10 +109,10 @@ mod space_tests;
 #[cfg(test)]
 mod stuck_tests;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 #[cfg(test)]
 mod undelete_tests;
 #[cfg(test)]
-mod versions_tests;
+pub(crate) mod versions_tests;
 #[cfg(test)]
 mod zeroes_tests;

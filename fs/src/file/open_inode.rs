@@ -8,7 +8,7 @@
 
 use super::append_buffer::AppendBuffer;
 use super::bypass::Bypass;
-use super::extent_cache::ExtentCache;
+use super::extent_cache::{Account, ExtentCache, MAX_EVICTION_LAPS};
 use super::growth::Ahead;
 use super::io_lock::IoLock;
 use super::limiter::Limiter;
@@ -21,7 +21,6 @@ use super::usage::{FileUsage, TransferTimes};
 use super::write::pending::AllocatingWrites;
 use crate::error::FsError;
 use crate::file::privileges::Privileges;
-use crate::metadata::budget::CacheBudget;
 use crate::metadata::change_time::is_wrong;
 use crate::metadata::lock_names;
 use crate::metadata::transaction::SweepLimit;
@@ -31,12 +30,12 @@ use luna_format::Ino;
 use luna_lun::Turn;
 use parking_lot::{Mutex, RwLock};
 use std::collections::HashMap;
-use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU32, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
 
-/// The I/O of a file waits while this many of its extents are evicted, which takes about 0.1 ms.
-const EXTENTS_PER_EVICTION: usize = 1024;
+/// A request does at most this many steps of eviction, and leaves the rest to the background round.
+const MAX_EVICTION_STEPS_PER_MISS: usize = 16;
 
 /// Cached size and mapping of an inode.
 #[derive(Debug, Default)]
@@ -53,6 +52,8 @@ pub(crate) struct InodeCache {
     pub(crate) extents: ExtentCache,
     /// Where the next sweep can end. Valid even if `loaded` is false.
     pub(crate) sweep_limit: Option<SweepLimit>,
+    /// No other host can have changed the deadlist since a sweep set this. Valid even if `loaded` is false.
+    pub(crate) is_sweep_undisturbed: bool,
 }
 
 /// How often the inode is open on this host.
@@ -139,7 +140,7 @@ impl OpenInode {
             handle,
             appends: AppendBuffer::with_runtime(threads.clone()),
             io_lock: Arc::new(IoLock::with_runtime(threads.clone())),
-            cache: RwLock::new(InodeCache { extents: ExtentCache::new(Arc::clone(&mount.cached_extents)), ..InodeCache::default() }),
+            cache: RwLock::new(InodeCache { extents: ExtentCache::new(Arc::clone(&mount.extents)), ..InodeCache::default() }),
             pending_mtime: AtomicI64::new(0),
             mtime_due: Mutex::default(),
             recently_written: AtomicBool::new(false),
@@ -204,6 +205,7 @@ impl OpenInode {
         v.loaded = false;
         v.extents.clear();
         v.sweep_limit = None;
+        v.is_sweep_undisturbed = false;
     }
 
     /// Whether the file is attached as a block device on this host.
@@ -234,10 +236,10 @@ pub(crate) struct OpenInodes {
     threads: Option<Arc<dyn Threads>>,
     kernel: Arc<Kernel>,
     spares: Arc<HostSpares>,
-    /// The number of runs in all extent caches.
-    cached_extents: Arc<AtomicUsize>,
-    /// Unset: the default.
-    pub(crate) budget: OnceLock<CacheBudget>,
+    /// The memory of all extent caches.
+    pub(crate) extents: Arc<Account>,
+    /// The files that the eviction has yet to visit in this lap. Its hand is in the last one.
+    eviction_lap: Mutex<Vec<Ino>>,
     times: Arc<TransferTimes>,
     table: RwLock<HashMap<Ino, (Arc<OpenInode>, u32)>>,
 }
@@ -301,18 +303,28 @@ impl OpenInodes {
         self.table.read().get(&ino).map(|(n, _)| Arc::clone(n))
     }
 
-    pub(crate) fn cached_extents(&self) -> usize {
-        self.cached_extents.load(Ordering::Relaxed)
+    /// Evicts leaves that were not used recently, until all extent caches fit their limit. The caller must not have locked any of them.
+    pub(crate) fn trim_extent_caches(&self) {
+        self.evict_extents(&mut self.eviction_lap.lock(), usize::MAX);
     }
 
-    /// Evicts from the largest extent caches until all of them fit the budget. So one fragmented image cannot take the maps of the others.
-    /// The caller must not have locked any of them.
-    pub(crate) fn trim_extent_caches(&self) {
-        while self.cached_extents() > self.budget.get().copied().unwrap_or_default().extents() {
-            let inodes: Vec<Arc<OpenInode>> = self.table.read().values().map(|(inode, _)| Arc::clone(inode)).collect();
-            let largest = inodes.iter().max_by_key(|inode| (inode.cache.read().extents.len(), inode.ino));
-            if largest.is_none_or(|inode| inode.cache.write().extents.evict(EXTENTS_PER_EVICTION) == 0) {
-                return;
+    /// Like [`Self::trim_extent_caches`], for a request that has just added a leaf. It takes little time, even if the limit has fallen.
+    pub(super) fn trim_extent_caches_briefly(&self) {
+        if let Some(mut lap) = self.eviction_lap.try_lock() {
+            self.evict_extents(&mut lap, MAX_EVICTION_STEPS_PER_MISS);
+        }
+    }
+
+    fn evict_extents(&self, lap: &mut Vec<Ino>, max_steps: usize) {
+        let mut laps = 0;
+        for _ in (0..max_steps).take_while(|_| self.extents.is_over_limit()) {
+            if lap.is_empty() && laps < MAX_EVICTION_LAPS {
+                laps += 1;
+                lap.extend(self.all().iter().map(|inode| inode.ino));
+            }
+            let Some(&ino) = lap.last() else { return };
+            if !self.find(ino).is_some_and(|inode| inode.cache.write().extents.evict_some()) {
+                lap.pop();
             }
         }
     }

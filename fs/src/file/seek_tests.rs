@@ -148,3 +148,37 @@ fn no_hole_is_where_data_is() {
     [a, b].into_iter().for_each(check);
     a.close(f);
 }
+
+#[test]
+fn the_pages_of_a_snapshot_list_the_data_that_a_search_finds() {
+    let hosts = quiet_hosts(1);
+    let fs = &hosts[0].fs;
+    let sparse = open(fs, make_fragmented(fs, "sparse"), libc::O_RDWR);
+    for block in [0, 511, 5000] {
+        fs.fallocate_wait(&sparse, 3, block * BLOCK_U64, BLOCK_U64).expect("punch");
+    }
+    fs.fallocate_wait(&sparse, 0, BLOCKS * BLOCK_U64, 10 * BLOCK_U64).expect("preallocate");
+    let inline = open(fs, make(fs, "inline"), libc::O_RDWR);
+    write(fs, &inline, 0, b"text").expect("write");
+    let empty = open(fs, make(fs, "empty"), libc::O_RDWR);
+    let page = |ino, from: &str| fs.snapshots().report(ino, format!("user.luna.data:{from}").as_bytes(), 0);
+    for (file, min_pages) in [(sparse, 2), (inline, 1), (empty, 1)] {
+        assert!(matches!(page(file.ino(), "0"), Err(FsError::NoAttribute)));
+        let snapshot = make(fs, &file.ino().to_string());
+        fs.snapshots().create(&[(file.ino(), snapshot)]).expect("snapshot");
+        let mut listed = Vec::new();
+        let mut position = "0".to_owned();
+        let mut pages = 0;
+        while position != "end" {
+            pages += 1;
+            for line in String::from_utf8(page(snapshot, &position).expect("a page")).expect("text").lines() {
+                match line.split(' ').filter_map(|word| word.parse().ok()).collect::<Vec<u64>>()[..] {
+                    [offset, length] => listed.extend(offset / BLOCK_U64..(offset + length) / BLOCK_U64),
+                    _ => position = line.to_owned(),
+                }
+            }
+        }
+        let has_data = |block: &u64| seek_to(fs, &file, block * BLOCK_U64, true).is_ok_and(|found| found == Some(block * BLOCK_U64));
+        assert!(pages >= min_pages && listed.into_iter().eq((0..BLOCKS + 10).filter(has_data)), "{pages} pages");
+    }
+}

@@ -182,7 +182,7 @@ pub(super) fn reap(fs: &Arc<Fs>) {
     // The rounds end when one leaves the free space unchanged, so nothing may allocate meanwhile. The last close of a file does, on a worker thread.
     assert!(fs.pool.drain(Duration::from_secs(30)));
     let mut before = None;
-    while before != Some(fs.volume.space().1) || fs.snapshots().has_postponed_sweeps() {
+    while before != Some(fs.volume.space().1) || fs.freeing().has_postponed_jobs() {
         before = Some(fs.volume.space().1);
         assert_eq!(reaper::sweep(&fs.volume, 0).expect("sweep").failed, 0);
         // what the successor of a snapshot owns now is freed on a worker thread, perhaps in the next round
@@ -399,7 +399,7 @@ fn the_origin_of_clones_is_not_freed_by_a_late_reaper() {
     let clone = Pair { ino: make(&fs, "clone"), bytes: pair.bytes.clone() };
     fs.snapshots().clone_image(pair.ino, clone.ino).expect("clone");
     let origin = fs.run(|tx| Ok(inode::get(tx, clone.ino)?.origin)).expect("origin");
-    assert_eq!(reaper::free_marked(&fs.volume, origin).expect("free"), reaper::Reaped::NotOrphan);
+    assert_eq!(crate::metadata::orphan::Reaping::new(origin).finish(&fs.volume).expect("free"), reaper::Reaped::NotOrphan);
     assert_eq!(fs.run(|tx| Ok(inode::get(tx, origin)?.children)).expect("it still exists"), 2);
     clone.check_all(&fs);
 }
@@ -616,7 +616,7 @@ fn check_promises(fs: &Arc<Fs>, promises: &[Promise], cut: usize, seed: u64) {
 }
 
 /// Blocks may be left over after a crash, and the next fsck frees them.
-pub(super) fn assert_no_errors(fs: &Arc<Fs>, disk: &MemoryDisk, seed: u64, cut: usize) {
+pub(crate) fn assert_no_errors(fs: &Arc<Fs>, disk: &MemoryDisk, seed: u64, cut: usize) {
     let copy = checkpointed_copy(&fs.volume, disk);
     let mut found = Vec::new();
     let options = CheckOptions { overlay_journals: false, ..CheckOptions::default() };

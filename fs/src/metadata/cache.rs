@@ -23,6 +23,8 @@ use std::sync::Arc;
 
 /// With more dirty blocks than this, write-back starts immediately.
 pub(crate) const MAX_DIRTY_BLOCKS: usize = 4096;
+/// One step of an eviction examines this many blocks.
+pub(crate) const BLOCKS_PER_EVICTION: usize = 256;
 
 /// The journal batches that hold the images of a dirty block.
 #[derive(Clone, Copy, Debug)]
@@ -62,6 +64,8 @@ pub struct CachedBlock {
     pub(super) inheritance: Option<Inheritance>,
     /// Tick of the last use, for eviction.
     used: u64,
+    /// The tick under which a clean block is in `MetadataCache::by_use`.
+    listed: u64,
 }
 
 /// The version that has found a cached node in the inherited part of its tree.
@@ -103,6 +107,8 @@ pub struct MetadataCache {
     blocks: HashMap<BlockNo, CachedBlock>,
     by_lock: HashMap<Name, BTreeSet<BlockNo>>,
     dirty: BTreeSet<BlockNo>,
+    /// The clean blocks by the tick of a past use. Only the eviction moves a block to its last use, so a hit costs nothing here.
+    by_use: BTreeSet<(u64, BlockNo)>,
     /// Runs that are free but not usable yet, by their first block.
     pub pending_free: BTreeMap<BlockNo, PendingFree>,
     pub(crate) discards: DiscardBacklog,
@@ -202,7 +208,7 @@ impl MetadataCache {
         if let Some((image, kind)) = read
             && !overtaken
         {
-            self.insert(block, CachedBlock { image, kind, lock, dirty: None, inheritance: None, used: self.tick });
+            self.insert(block, CachedBlock { image, kind, lock, dirty: None, inheritance: None, used: self.tick, listed: self.tick });
         }
         // Evictions before the start of the oldest read in flight matter to no read. Do not wait until no read is in
         // flight: with many threads that never happens.
@@ -218,14 +224,18 @@ impl MetadataCache {
         self.by_lock.entry(c.lock).or_default().insert(block);
         if c.kind == Kind::AgHeader {
             self.hints.update_from_header(&c.image, c.dirty.is_some());
+            self.hints.note_cached(c.image.header().owner, true);
+        }
+        if let Some(old) = self.blocks.insert(block, c.clone()) {
+            self.by_use.remove(&(old.listed, block));
+            if old.lock != c.lock {
+                self.remove_from_lock(&old.lock, block);
+            }
         }
         if c.dirty.is_some() {
             self.dirty.insert(block);
-        }
-        if let Some(old) = self.blocks.insert(block, c.clone())
-            && old.lock != c.lock
-        {
-            self.remove_from_lock(&old.lock, block);
+        } else {
+            self.by_use.insert((c.listed, block));
         }
     }
 
@@ -245,7 +255,15 @@ impl MetadataCache {
         let first = self.blocks.get(&block).and_then(|c| c.dirty).map(|batches| batches.first).or(freed).unwrap_or(sequence);
         self.insert(
             block,
-            CachedBlock { image, kind, lock, dirty: Some(DirtyBatches { first, last: sequence }), inheritance: None, used: self.tick },
+            CachedBlock {
+                image,
+                kind,
+                lock,
+                dirty: Some(DirtyBatches { first, last: sequence }),
+                inheritance: None,
+                used: self.tick,
+                listed: self.tick,
+            },
         );
     }
 
@@ -256,7 +274,12 @@ impl MetadataCache {
 
     /// Returns the dirty blocks of a lock in address order.
     pub fn dirty_blocks(&self, lock: &Name) -> Vec<DirtyBlock> {
-        self.by_lock.get(lock).into_iter().flatten().filter_map(|b| self.dirty_block(*b)).collect()
+        self.dirty_addresses(lock).filter_map(|b| self.dirty_block(*b)).collect()
+    }
+
+    /// Every fsync asks for these, so the cost must not grow with the clean part of a large extent tree.
+    fn dirty_addresses(&self, lock: &Name) -> impl Iterator<Item = &BlockNo> {
+        self.by_lock.get(lock).into_iter().flat_map(|blocks| blocks.intersection(&self.dirty))
     }
 
     /// Returns the first `max_count` dirty blocks in a range of addresses, freed dirty blocks included.
@@ -294,7 +317,7 @@ impl MetadataCache {
 
     /// The newest journal batch that changed a block of `lock` and is not written back yet.
     pub fn last_change(&self, lock: &Name) -> Option<Sequence> {
-        self.by_lock.get(lock)?.iter().filter_map(|b| self.blocks.get(b)?.dirty.map(|batches| batches.last)).max()
+        self.dirty_addresses(lock).filter_map(|b| self.blocks.get(b)?.dirty.map(|batches| batches.last)).max()
     }
 
     /// The home block now contains `image`, from journal batch `sequence`. If the cache has a newer image, the block
@@ -308,6 +331,7 @@ impl MetadataCache {
         {
             if Arc::ptr_eq(&c.image, image) {
                 c.dirty = None;
+                self.by_use.insert((c.listed, block));
                 self.dirty.remove(&block);
                 if c.kind == Kind::AgHeader {
                     self.hints.note_written_back(image);
@@ -372,20 +396,29 @@ impl MetadataCache {
         }
     }
 
-    /// Drops the clean extent tree nodes of the files that `is_unused` selects.
-    pub(crate) fn drop_trees(&mut self, is_unused: impl Fn(Ino) -> bool) {
-        let has_unused_owner = |lock: &Name| matches!(lock_names::split(lock), Some((Class::Inode, ino)) if is_unused(ino));
-        let nodes = self.blocks.iter().filter(|(_, cached)| cached.kind == Kind::ExtentNode && cached.dirty.is_none());
-        let unused: Vec<(BlockNo, Name)> =
-            nodes.map(|(block, cached)| (*block, cached.lock)).filter(|(_, lock)| has_unused_owner(lock)).collect();
-        for (block, lock) in unused {
-            self.remove_from_lock(&lock, block);
-            self.drop_block(block);
+    /// The cached blocks of the files that `is_wanted` selects.
+    pub(crate) fn blocks_of_files(&self, is_wanted: impl Fn(Ino) -> bool) -> Vec<BlockNo> {
+        let has_wanted_owner = |lock: &Name| matches!(lock_names::split(lock), Some((Class::Inode, ino)) if is_wanted(ino));
+        self.by_lock.iter().filter(|(lock, _)| has_wanted_owner(lock)).flat_map(|(_, blocks)| blocks).copied().collect()
+    }
+
+    /// Drops those of the blocks that are clean nodes of an extent tree.
+    pub(crate) fn drop_tree_nodes(&mut self, blocks: &[BlockNo]) {
+        for &block in blocks {
+            if let Some(&CachedBlock { kind: Kind::ExtentNode, dirty: None, lock, .. }) = self.blocks.get(&block) {
+                self.remove_from_lock(&lock, block);
+                self.drop_block(block);
+            }
         }
     }
 
     fn drop_block(&mut self, b: BlockNo) {
-        self.blocks.remove(&b);
+        if let Some(cached) = self.blocks.remove(&b) {
+            self.by_use.remove(&(cached.listed, b));
+            if cached.kind == Kind::AgHeader {
+                self.hints.note_cached(cached.image.header().owner, false);
+            }
+        }
         self.dirty.remove(&b);
         if !self.fetching.is_empty() {
             self.moment += 1;
@@ -393,26 +426,62 @@ impl MetadataCache {
         }
     }
 
-    /// If more than `limit` blocks are cached, evicts the least recently used clean ones until three quarters of `limit`
-    /// remain.
-    pub fn evict(&mut self, limit: usize) {
-        if self.blocks.len() <= limit {
-            return;
+    /// If more than `limit` blocks are cached, the number to which an eviction should reduce them.
+    pub(crate) fn eviction_target(&self, limit: usize) -> Option<usize> {
+        (self.blocks.len() > limit).then_some(limit - limit / 4)
+    }
+
+    /// The tick of the latest use of any block.
+    pub(crate) fn last_use(&self) -> u64 {
+        self.tick
+    }
+
+    /// Evicts some of the least recently used clean blocks, but none that was used after the tick `used_until`. Returns whether another step
+    /// can bring the cache closer to `target` blocks.
+    pub(crate) fn evict_some(&mut self, target: usize, used_until: u64) -> bool {
+        for _ in 0..BLOCKS_PER_EVICTION {
+            let oldest = self.by_use.first().filter(|(listed, _)| *listed <= used_until && self.blocks.len() > target);
+            let Some(&(listed, block)) = oldest else { return false };
+            self.by_use.pop_first();
+            let Some(cached) = self.blocks.get_mut(&block).filter(|cached| cached.dirty.is_none()) else { continue };
+            if cached.used > listed {
+                cached.listed = cached.used;
+                self.by_use.insert((cached.used, block));
+            } else {
+                let lock = cached.lock;
+                self.remove_from_lock(&lock, block);
+                self.drop_block(block);
+            }
         }
-        let mut clean: Vec<(u64, BlockNo, Name)> =
-            self.blocks.iter().filter(|(_, c)| c.dirty.is_none()).map(|(b, c)| (c.used, *b, c.lock)).collect();
-        clean.sort_unstable_by_key(|(used, b, _)| (*used, *b));
-        let drop = (self.blocks.len() - (limit - limit / 4)).min(clean.len());
-        for (_, b, lock) in clean.into_iter().take(drop) {
-            self.remove_from_lock(&lock, b);
-            self.drop_block(b);
-        }
+        true
+    }
+
+    /// Runs all steps of an eviction.
+    #[cfg(test)]
+    pub(crate) fn evict(&mut self, limit: usize) {
+        let Some(target) = self.eviction_target(limit) else { return };
+        while self.evict_some(target, self.tick) {}
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn eviction_goes_in_short_steps_and_spares_dirty_and_recently_used_blocks() {
+        let mut meta = MetadataCache::new(0, 0);
+        let image = Arc::new(Block::zeroed());
+        (0..1000).for_each(|block| meta.update(block, Arc::clone(&image), Kind::ExtentNode, lock_names::inode(7), 1));
+        (1..1000).for_each(|block| meta.mark_written_back(block, &image, 1));
+        meta.get(500);
+        assert!(meta.evict_some(3, meta.last_use()));
+        assert_eq!(meta.counts(), (1000 - BLOCKS_PER_EVICTION, 1));
+        meta.evict(4);
+        assert_eq!(meta.blocks_of_files(|_| true), [0, 500, 999]);
+        meta.invalidate_lock(&lock_names::inode(7));
+        assert!(meta.by_use.is_empty());
+    }
 
     #[test]
     fn images_newer_than_the_home_block_keep_their_batches_in_the_journal() {

@@ -10,8 +10,11 @@
 //!   [`Hints::is_complete`], the first case is excluded, and ENOSPC is correct.
 //! - A failed search is remembered until blocks of the group become usable on this host, or until another host changes
 //!   the header.
+//! - Every change of a hint updates the index, so a search never has to visit the groups that cannot help it.
 
+use crate::metadata::group_index::{GROUPS_PER_BUCKET, GroupIndex};
 use crate::metadata::reserve::{self, Scope, kept_for_meta};
+use crate::metadata::scarcity::Scarcity;
 use luna_format::ag::{AgHeader, SEGMENT_BLOCKS};
 use luna_format::{Block, HEADER_BYTES};
 use std::collections::BTreeMap;
@@ -36,6 +39,47 @@ pub(crate) enum SpaceRequest {
     Data(u64, Scope),
     /// An empty segment outside the reserve.
     Segment,
+}
+
+/// The smallest request of each kind, in the order of [`SpaceRequest::kind`].
+const KINDS: [SpaceRequest; 5] = [
+    SpaceRequest::Meta,
+    SpaceRequest::Segment,
+    SpaceRequest::Data(1, Scope::Gaps),
+    SpaceRequest::Data(1, Scope::Unreserved),
+    SpaceRequest::Data(1, Scope::All),
+];
+/// The index has a column for each kind of request and each [`Selection`].
+const COLUMNS: usize = 4 * KINDS.len();
+
+impl SpaceRequest {
+    fn kind(self) -> usize {
+        match self {
+            Self::Meta => 0,
+            Self::Segment => 1,
+            Self::Data(_, scope) => 2 + scope as usize,
+        }
+    }
+
+    /// The least that a group must offer.
+    fn amount(self) -> u32 {
+        if let Self::Data(len, _) = self { to_u32(len) } else { 1 }
+    }
+}
+
+/// The groups that one pass of a search considers.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Selection {
+    /// Those whose lock another host has taken, or the others.
+    pub(crate) lost: bool,
+    /// Only those whose header is in the cache.
+    pub(crate) only_cached: bool,
+}
+
+impl Selection {
+    fn column(self, request: SpaceRequest) -> usize {
+        4 * request.kind() + 2 * usize::from(self.lost) + usize::from(self.only_cached)
+    }
 }
 
 /// Free space of one group, from its header. Hosts send this struct to each other (`volume::news`), so its layout is
@@ -116,9 +160,15 @@ struct GroupHint {
     pending: u32,
     /// Another host has taken the lock. Use other groups first.
     lost: bool,
+    /// The header is in the cache, so this host has the lock.
+    is_cached: bool,
 }
 
 impl GroupHint {
+    fn is_in(&self, selection: Selection) -> bool {
+        self.lost == selection.lost && (self.is_cached || !selection.only_cached)
+    }
+
     /// Stores newer counts. If another host made the change, failed searches no longer count.
     fn update(&mut self, header: Counts, own_change: bool) {
         if header.version < self.header.version {
@@ -160,24 +210,30 @@ impl GroupHint {
         if is_lun_full && !(was_used && needs_no_new_segment) {
             return false;
         }
-        self.header.version == 0
-            || self.unreadable
-            || match request {
-                SpaceRequest::Meta => self.header.meta_room != 0 && !self.meta_search_failed && self.header.free > self.pending,
-                SpaceRequest::Data(n, scope) => self.may_have_run(n, scope),
-                SpaceRequest::Segment if self.header.knows_segments() => self.header.empty_segments > self.header.reserve_segments,
-                SpaceRequest::Segment => self.may_have_run(SEGMENT_BLOCKS, Scope::Unreserved),
-            }
+        self.offer(request) >= request.amount()
     }
 
-    fn may_have_run(&self, len: u64, scope: Scope) -> bool {
+    /// The largest amount of this kind of request that the group may satisfy.
+    fn offer(&self, request: SpaceRequest) -> u32 {
+        match request {
+            _ if self.header.version == 0 || self.unreadable => u32::MAX,
+            SpaceRequest::Meta => (self.header.meta_room != 0 && !self.meta_search_failed && self.header.free > self.pending).into(),
+            SpaceRequest::Data(_, scope) => self.longest_possible_run(scope),
+            SpaceRequest::Segment if self.header.knows_segments() => (self.header.empty_segments > self.header.reserve_segments).into(),
+            SpaceRequest::Segment => self.longest_possible_run(Scope::Unreserved) / SEGMENT_BLOCKS as u32,
+        }
+    }
+
+    fn longest_possible_run(&self, scope: Scope) -> u32 {
         let room = self.header.room(scope).min(self.header.data_room.saturating_sub(self.pending));
-        let longest = match scope {
-            Scope::Gaps if self.first_gap[gap_class(len)] == NO_GAP => 0,
-            Scope::Gaps | Scope::All => self.longest_run,
+        room.min(match scope {
+            Scope::Gaps => {
+                let missing_class = self.first_gap.iter().position(|first| *first == NO_GAP);
+                self.longest_run.min(missing_class.map_or(u32::MAX, |class| (1 << class) / 2))
+            }
             Scope::Unreserved => self.longest_unreserved_run,
-        };
-        u64::from(room.min(longest)) >= len
+            Scope::All => self.longest_run,
+        })
     }
 }
 
@@ -193,6 +249,7 @@ const UNKNOWN: GroupHint = GroupHint {
     first_gap: [0; GAP_CLASSES],
     pending: 0,
     lost: false,
+    is_cached: false,
 };
 
 /// Converts a group number or a number of blocks in a group. Both are below 2^23.
@@ -200,14 +257,23 @@ fn to_u32(n: u64) -> u32 {
     u32::try_from(n).unwrap_or(u32::MAX)
 }
 
-/// The hints for all groups. A dense vector, because a search on a full volume reads every entry.
+/// The hints for all groups.
 #[derive(Debug, Default)]
 pub struct Hints {
     groups: Vec<GroupHint>,
+    index: GroupIndex<COLUMNS>,
+    /// The lengths that searches have not found lately: in gaps, and anywhere outside the reserve.
+    pub(crate) scarce_gaps: Scarcity,
+    pub(crate) scarce_runs: Scarcity,
+    /// The number of hints that searches have examined.
+    #[cfg(test)]
+    pub(crate) examined: std::cell::Cell<usize>,
     /// The sums over all groups, which allocating writes ask for.
     free: u64,
     free_meta: u64,
     in_gaps: u64,
+    /// The blocks that a growth has added, while their headers are being read. They must not count as used.
+    pub(crate) unread_blocks: u64,
     /// All headers were read, and no other host has freed blocks since.
     complete: bool,
     /// How often other hosts got permission to free blocks.
@@ -222,16 +288,37 @@ pub struct Hints {
 impl Hints {
     /// Hints for `groups` groups, all unknown.
     pub fn of(groups: u64) -> Self {
-        Self { groups: vec![UNKNOWN; usize::try_from(groups).unwrap_or(0)], ..Self::default() }
+        let mut hints = Self::default();
+        hints.grow(groups);
+        hints
     }
 
     /// The volume has grown to `groups` groups.
     pub(crate) fn grow(&mut self, groups: u64) {
         self.groups.resize(usize::try_from(groups).unwrap_or(0).max(self.groups.len()), UNKNOWN);
+        self.index = GroupIndex::new(self.groups.len());
+        (0..self.groups.len().div_ceil(GROUPS_PER_BUCKET)).for_each(|bucket| self.index_bucket(bucket));
     }
 
-    fn at(&mut self, ag: u64) -> Option<&mut GroupHint> {
-        self.groups.get_mut(usize::try_from(ag).ok()?)
+    fn change(&mut self, ag: u64, change: impl FnOnce(&mut GroupHint)) {
+        if let Some(hint) = self.groups.get_mut(ag as usize) {
+            change(hint);
+            self.index_bucket(ag as usize / GROUPS_PER_BUCKET);
+        }
+    }
+
+    fn index_bucket(&mut self, bucket: usize) {
+        let mut maxima = [0; COLUMNS];
+        for hint in self.groups[bucket * GROUPS_PER_BUCKET..].iter().take(GROUPS_PER_BUCKET) {
+            for request in KINDS {
+                let offer = hint.offer(request);
+                for only_cached in [false, hint.is_cached] {
+                    let column = Selection { lost: hint.lost, only_cached }.column(request);
+                    maxima[column] = offer.max(maxima[column]);
+                }
+            }
+        }
+        self.index.set(bucket, maxima);
     }
 
     fn get(&self, ag: u64) -> GroupHint {
@@ -259,7 +346,11 @@ impl Hints {
 
     /// Searches groups again whose lock another host has taken.
     pub(crate) fn retry_lost(&mut self) {
-        self.groups.iter_mut().for_each(|h| h.lost = false);
+        for ag in 0..self.groups.len() {
+            if self.groups[ag].lost {
+                self.change(ag as u64, |hint| hint.lost = false);
+            }
+        }
     }
 
     /// Another host may free blocks from now on.
@@ -270,18 +361,21 @@ impl Hints {
 
     /// The header of the group could not be read.
     pub(crate) fn mark_unreadable(&mut self, ag: u64) {
-        if let Some(hint) = self.at(ag) {
-            hint.unreadable = true;
-        }
+        self.change(ag, |hint| hint.unreadable = true);
     }
 
-    /// The first group in `range` that may satisfy the request. `lost` selects the groups whose lock another host has
-    /// taken, or the others. `is_lun_full`: see [`GroupHint::may_satisfy`].
-    pub(crate) fn next_candidate(&self, range: Range<u64>, request: SpaceRequest, (lost, is_lun_full): (bool, bool)) -> Option<u64> {
-        let from = usize::try_from(range.start).ok()?;
-        let to = usize::try_from(range.end).ok()?;
-        let found = self.groups.get(from..to)?.iter().position(|h| h.lost == lost && h.may_satisfy(request, is_lun_full))?;
-        Some(range.start + found as u64)
+    /// The first selected group in `range` that may satisfy the request. `is_lun_full`: see [`GroupHint::may_satisfy`].
+    pub(crate) fn next_candidate(&self, range: Range<u64>, request: SpaceRequest, selection: Selection, is_lun_full: bool) -> Option<u64> {
+        let mut rest = range.start as usize..self.groups.len().min(range.end as usize);
+        loop {
+            let mut bucket = self.index.first_bucket(rest.clone(), |maxima| maxima[selection.column(request)] >= request.amount())?;
+            rest.start = bucket.end;
+            #[cfg(test)]
+            self.examined.update(|count| count + bucket.len());
+            if let Some(ag) = bucket.find(|ag| self.groups[*ag].is_in(selection) && self.groups[*ag].may_satisfy(request, is_lun_full)) {
+                return Some(ag as u64);
+            }
+        }
     }
 
     /// Updates the hint from a group header. `own_change`: this host made the change.
@@ -293,14 +387,13 @@ impl Hints {
 
     /// Updates the hint from counts that another host sent, or from a header.
     pub(crate) fn update_counts(&mut self, counts: Counts, own_change: bool) {
-        if let Some(hint) = self.at(u64::from(counts.ag)) {
-            let old = hint.header;
-            hint.update(counts, own_change);
-            let new = hint.header;
-            self.free = self.free + u64::from(new.free) - u64::from(old.free);
-            self.free_meta = self.free_meta + u64::from(new.free_meta) - u64::from(old.free_meta);
-            self.in_gaps = self.in_gaps + u64::from(new.in_gaps()) - u64::from(old.in_gaps());
-        }
+        let ag = u64::from(counts.ag);
+        let old = self.counts(ag);
+        self.change(ag, |hint| hint.update(counts, own_change));
+        let new = self.counts(ag);
+        self.free = self.free + u64::from(new.free) - u64::from(old.free);
+        self.free_meta = self.free_meta + u64::from(new.free_meta) - u64::from(old.free_meta);
+        self.in_gaps = self.in_gaps + u64::from(new.in_gaps()) - u64::from(old.in_gaps());
     }
 
     /// The header was written back: the other hosts can be told.
@@ -318,12 +411,11 @@ impl Hints {
     /// A search in the group has failed. `longest_run`: the longest data run found; `None` if the search was for
     /// metadata.
     pub(crate) fn note_failed_search(&mut self, ag: u64, longest_run: Option<(u64, Scope)>) {
-        match (self.at(ag), longest_run) {
-            (Some(hint), Some((run, Scope::All))) => hint.longest_run = to_u32(run),
-            (Some(hint), Some((run, _))) => hint.longest_unreserved_run = to_u32(run),
-            (Some(hint), None) => hint.meta_search_failed = true,
-            (None, _) => {}
-        }
+        self.change(ag, |hint| match longest_run {
+            Some((run, Scope::All)) => hint.longest_run = to_u32(run),
+            Some((run, _)) => hint.longest_unreserved_run = to_u32(run),
+            None => hint.meta_search_failed = true,
+        });
     }
 
     /// Where the search for a gap of `len` blocks begins.
@@ -333,16 +425,12 @@ impl Hints {
 
     /// Records the result of that search.
     pub(crate) fn note_first_gap(&mut self, ag: u64, len: u64, found: Option<u64>) {
-        if let Some(hint) = self.at(ag) {
-            hint.first_gap[gap_class(len)] = found.map_or(NO_GAP, to_u32);
-        }
+        self.change(ag, |hint| hint.first_gap[gap_class(len)] = found.map_or(NO_GAP, to_u32));
     }
 
     /// Data has taken a part of the empty segment at block `at`, so the rest is a gap.
     pub(crate) fn note_new_gap(&mut self, ag: u64, at: u64) {
-        if let Some(hint) = self.at(ag) {
-            hint.first_gap = hint.first_gap.map(|first| first.min(to_u32(at)));
-        }
+        self.change(ag, |hint| hint.first_gap = hint.first_gap.map(|first| first.min(to_u32(at))));
     }
 
     /// The free blocks of all groups that lie in segments with data.
@@ -352,8 +440,13 @@ impl Hints {
 
     /// Another host has taken the lock of the group.
     pub(crate) fn note_lock_lost(&mut self, ag: u64) {
-        if let Some(hint) = self.at(ag) {
-            hint.lost = true;
+        self.change(ag, |hint| hint.lost = true);
+    }
+
+    /// The header of the group has entered or left the cache.
+    pub(crate) fn note_cached(&mut self, ag: u64, is_cached: bool) {
+        if self.get(ag).is_cached != is_cached {
+            self.change(ag, |hint| hint.is_cached = is_cached);
         }
     }
 
@@ -363,17 +456,15 @@ impl Hints {
 
     /// Free blocks of the group are not usable for now.
     pub(crate) fn add_pending(&mut self, ag: u64, blocks: u64) {
-        if let Some(hint) = self.at(ag) {
-            hint.pending = hint.pending.saturating_add(to_u32(blocks));
-        }
+        self.change(ag, |hint| hint.pending = hint.pending.saturating_add(to_u32(blocks)));
     }
 
     /// Blocks of the group become usable. Earlier failed searches no longer count.
     pub(crate) fn remove_pending(&mut self, ag: u64, blocks: u64) {
-        if let Some(hint) = self.at(ag) {
+        self.change(ag, |hint| {
             hint.pending = hint.pending.saturating_sub(to_u32(blocks));
             hint.clear_search_results();
-        }
+        });
     }
 
     /// Free blocks of all groups, and how many of them are in metadata segments.
@@ -389,5 +480,49 @@ impl Hints {
     pub(crate) fn free(&self, ag: u64) -> Option<u64> {
         let h = self.get(ag).header;
         (h.version != 0).then_some(u64::from(h.free))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn random_counts(ag: u64, version: u64, rng: &mut fastrand::Rng) -> Counts {
+        let free = if rng.u8(..10) == 0 { rng.u32(..900) } else { 0 };
+        let empty_segments = rng.u16(..=(free / 256) as u16);
+        Counts { version, ag: to_u32(ag), free, free_meta: 0, data_room: free, meta_room: free % 2, empty_segments, reserve_segments: 1 }
+    }
+
+    #[test]
+    fn the_index_finds_what_a_scan_finds_and_examines_at_most_two_buckets() {
+        let mut rng = fastrand::Rng::with_seed(1);
+        let mut hints = Hints::of(0);
+        for (groups, version) in [1, 16, 17, 64, 300].into_iter().flat_map(|groups| [groups; 3000]).zip(1..) {
+            if hints.groups.len() as u64 != groups {
+                hints.grow(groups);
+            }
+            let ag = rng.u64(..groups);
+            let len = rng.u64(1..=256);
+            match rng.u8(..16) {
+                0 => hints.note_lock_lost(ag),
+                1 => hints.note_cached(ag, rng.bool()),
+                2 => hints.note_first_gap(ag, len, None),
+                3 => hints.note_new_gap(ag, 0),
+                4 => hints.note_failed_search(ag, Some((len, Scope::Unreserved))),
+                5 => hints.add_pending(ag, len),
+                6 => hints.remove_pending(ag, 2 * len),
+                7 if len < 9 => hints.retry_lost(),
+                _ => hints.update_counts(random_counts(ag, version, &mut rng), rng.bool()),
+            }
+            let request = match KINDS[rng.usize(..KINDS.len())] {
+                SpaceRequest::Data(_, scope) => SpaceRequest::Data(len, scope),
+                other => other,
+            };
+            let selection = Selection { lost: rng.bool(), only_cached: rng.bool() };
+            let range = rng.u64(..=ag)..rng.u64(ag..=groups);
+            let expected = range.clone().find(|ag| hints.get(*ag).is_in(selection) && hints.may_satisfy(*ag, request, false));
+            assert_eq!(hints.next_candidate(range, request, selection, false), expected);
+            assert!(hints.examined.take() <= 2 * GROUPS_PER_BUCKET);
+        }
     }
 }

@@ -16,7 +16,7 @@ pub fn fetch_of(ino: Ino) -> Fetch {
 /// Returns the fields of an inode in use; `Stale` if it was freed. Needs CR.
 pub fn get(tx: &mut Tx<'_>, ino: Ino) -> Step<Inode> {
     let found = *fields(ino, tx.read(fetch_of(ino))?)?;
-    if found.mode == 0 { Err(FsError::Stale.into()) } else { Ok(found) }
+    if found.mode == 0 || found.is_sweep_marker() { Err(FsError::Stale.into()) } else { Ok(found) }
 }
 
 /// Creates an inode near another block. `set` sets its other fields.
@@ -59,7 +59,7 @@ pub fn body_mut<'a>(tx: &'a mut Tx<'_>, ino: Ino) -> Step<&'a mut [u8; BODY_BYTE
     tx.change(fetch_of(ino))?.view_mut::<[u8; BODY_BYTES]>(BODY_AT).ok_or_else(|| damaged(ino))
 }
 
-fn fields(ino: Ino, block: &Block) -> Step<&Inode> {
+pub(super) fn fields(ino: Ino, block: &Block) -> Step<&Inode> {
     block.view::<Inode>(HEADER_BYTES).ok_or_else(|| damaged(ino))
 }
 

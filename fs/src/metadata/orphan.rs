@@ -116,3 +116,21 @@ pub(crate) fn free(tx: &mut Tx<'_>, ino: Ino, i: &Inode) -> Step<()> {
     tx.effect(Effect::Freed(ino));
     Ok(())
 }
+
+/// How far an orphan has been freed.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Reaping {
+    pub(crate) ino: Ino,
+    pub(crate) generation: Option<u64>,
+    /// The next logical block, or `None` once the content is gone.
+    pub(crate) from: Option<u64>,
+    /// An estimate. It includes what an earlier mount has freed of an image that had snapshots.
+    pub(crate) remaining_blocks: u64,
+    pub(crate) quota: luna_format::BlockNo,
+}
+
+impl Reaping {
+    pub(crate) fn new(ino: Ino) -> Self {
+        Self { ino, generation: None, from: Some(0), remaining_blocks: 0, quota: 0 }
+    }
+}

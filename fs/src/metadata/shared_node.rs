@@ -4,6 +4,7 @@
 //! part of the immutable tree of its origin, and the origin cannot be freed without a change to the inode of that version. So the cached
 //! node is the current content of its block for every reader, as long as that inode still has the same origin.
 
+use crate::error::Fetch;
 use crate::metadata::cache::{CachedBlock, Inheritance, MetadataCache};
 use luna_format::inode::Inode;
 use luna_format::tree::NodeHeader;
@@ -26,6 +27,19 @@ pub(super) fn offer(meta: &mut MetadataCache, ino: Ino, block: BlockNo) {
 }
 
 /// Whether a block that is cached under the lock of another inode is certainly current.
-pub(super) fn is_current(meta: &MetadataCache, cached: &CachedBlock) -> bool {
+fn is_current(meta: &MetadataCache, cached: &CachedBlock) -> bool {
     cached.inheritance.is_some_and(|noted| inheritance_of(meta, noted.ino).is_some_and(|(now, _)| now == noted))
+}
+
+impl MetadataCache {
+    /// Whether a transaction would have to read this block from the LUN. Under another lock, a cached image may be from an earlier use
+    /// of the address.
+    pub(crate) fn lacks(&self, fetch: &Fetch) -> bool {
+        self.peek(fetch.block).is_none_or(|cached| !self.is_usable(cached, fetch))
+    }
+
+    pub(super) fn is_usable(&self, cached: &CachedBlock, fetch: &Fetch) -> bool {
+        let is_expected = || cached.kind == fetch.kind && cached.image.header().owner == fetch.owner;
+        cached.lock == fetch.lock || cached.dirty.is_some() || is_expected() && is_current(self, cached)
+    }
 }

@@ -140,7 +140,7 @@ pub struct Tx<'a> {
     pub(crate) removed_quota: BlockNo,
     /// Locks that were requested but are not needed after all. The driver releases them.
     pub(crate) unneeded: Vec<Name>,
-    /// If the operation stops because a block is missing, the driver may read these with it. They have the same lock.
+    /// If the operation stops because a block is missing, the driver may read these with it. The operation has their locks.
     pub(crate) ahead: Vec<Fetch>,
 }
 
@@ -215,8 +215,7 @@ impl<'a> Tx<'a> {
         }
         let Some(cached) = self.meta.peek(f.block) else { return Err(Stop::Block(f)) };
         let is_expected = cached.kind == f.kind && cached.image.header().owner == f.owner;
-        // Under another lock, the image may be from an earlier use of the address. Then the block is read again.
-        if cached.lock != f.lock && cached.dirty.is_none() && !(is_expected && shared_node::is_current(self.meta, cached)) {
+        if !self.meta.is_usable(cached, &f) {
             return Err(Stop::Block(f));
         }
         if !is_expected {
@@ -280,6 +279,11 @@ impl<'a> Tx<'a> {
     /// Blocks that this transaction frees. They must not be reused until it is durable.
     pub fn note_freed(&mut self, start: BlockNo, len: u64, is_data: bool) {
         self.freed.push((start, len, is_data));
+    }
+
+    /// How many blocks it has freed so far.
+    pub(crate) fn freed_blocks(&self) -> u64 {
+        self.freed.iter().map(|(_, len, _)| len).sum()
     }
 
     /// Reports a change to the rest of the host after the commit.

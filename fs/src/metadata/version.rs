@@ -71,7 +71,7 @@ impl Version {
         if self.is_snapshot && !self.is_dying { Err(FsError::ReadOnly.into()) } else { Ok(()) }
     }
 
-    fn deadlist_block(&self, block: BlockNo) -> Fetch {
+    pub(super) fn deadlist_block(&self, block: BlockNo) -> Fetch {
         Fetch { block, kind: Kind::Dropped, owner: self.family, lock: lock_names::inode(self.ino) }
     }
 
@@ -158,7 +158,7 @@ pub(crate) fn set_inherited(tx: &mut Tx<'_>, ino: Ino, inherited: Option<i64>) -
     })
 }
 
-/// Where [`sweep`] continues. Valid while this host keeps the inode lock in EX.
+/// Where [`sweep`] continues. Valid until anything else removes blocks from the deadlist.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct SweepPosition {
     /// The current deadlist block, or 0 at the start. `before` is its predecessor, or 0 if it has none.
@@ -173,6 +173,16 @@ impl SweepPosition {
     /// The beginning of the deadlist, for a sweep that can end at `limit`.
     pub(crate) fn until(limit: Option<SweepLimit>) -> Self {
         Self { limit, ..Self::default() }
+    }
+
+    /// The deadlist block that the next step reads.
+    pub(crate) fn block(&self, version: &Inode) -> BlockNo {
+        if self.at == 0 { version.dropped_first } else { self.at }
+    }
+
+    /// Whether the sweep needs no block after this one.
+    pub(crate) fn ends_at(&self, block: BlockNo, version: &Inode) -> bool {
+        self.limit == Some(SweepLimit { block, own_from: version.own_from })
     }
 }
 
@@ -242,7 +252,7 @@ pub(crate) fn sweep(tx: &mut Tx<'_>, ino: Ino, from: SweepPosition) -> Step<Opti
         })?;
         return Ok(None);
     }
-    if from.limit == Some(SweepLimit { block: at, own_from: i.own_from }) {
+    if from.ends_at(at, &i) {
         inode::update(tx, ino, end)?;
         return Ok(None);
     }

@@ -3,14 +3,17 @@
 //! Invariant: reads and writes do not use [`Fs`] itself, only the parts that `FileIo` has. Everything that may wait runs on worker threads.
 
 pub(crate) mod access;
+mod caches;
 mod copy;
 mod defrag;
 mod direct;
 mod file_handle;
 pub(crate) mod file_identity;
 mod find_path;
+mod freeing;
 mod freeze;
 mod lock_release;
+mod miss_trend;
 mod open_close;
 mod open_elsewhere;
 mod operation;
@@ -31,6 +34,7 @@ pub use crate::metadata::retained::MIN_IMAGE_BYTES;
 #[cfg(test)]
 pub(crate) use defrag::state::DefragPolicy;
 pub use defrag::{DefragCounts, DefragStep, Defragmenter};
+pub use freeing::{Freeing, FreeingBacklog};
 pub use freeze::HeldWrites;
 pub use restart::SavedFs;
 pub use snapshots::Snapshots;
@@ -43,9 +47,10 @@ use crate::file::open_inode::OpenInodes;
 use crate::file::pages::Kernel;
 use crate::file::pool::Pool;
 use crate::file::{Counters, DiskUsage, FileIo, HandleTable, Losses, TransferTimes};
-use crate::metadata::budget::{CacheBudget, CacheUse};
+use crate::metadata::budget::CacheBudget;
 use crate::metadata::change_time;
 use crate::metadata::extent::StoredRun;
+use crate::metadata::orphan::Reaping;
 use crate::metadata::transaction::{Effect, Tx};
 use crate::op::{self, Attr};
 use crate::volume::pause::PauseGuard;
@@ -86,7 +91,10 @@ pub struct Fs {
     pub lanes: Arc<Lanes>,
     snapshots: snapshots::state::SnapshotState,
     defrag: defrag::state::DefragState,
+    freeing: parking_lot::Mutex<freeing::queue::Queue>,
     quotas_shown: parking_lot::Mutex<quota_use::Shown>,
+    cache_budget: parking_lot::Mutex<CacheBudget>,
+    miss_trend: parking_lot::Mutex<miss_trend::MissTrend>,
     wake_reaper: WakeReaper,
     background: parking_lot::Mutex<Option<writeback_thread::BackgroundThreads>>,
 }
@@ -173,6 +181,27 @@ impl Listener for CommitObserver {
         }
     }
 
+    fn sweep_due(&self, version: Ino, marker: Ino) {
+        if let Some(fs) = self.fs.upgrade() {
+            // This fails only if the host has withdrawn.
+            let _ = fs.freeing().sweep_unless_open_elsewhere(fs.inodes.get_or_insert(version, &fs.volume.locks), Some(marker));
+        }
+    }
+
+    fn reaping_due(&self, ino: Ino, progress: Reaping) {
+        if let Some(fs) = self.fs.upgrade() {
+            fs.freeing().continue_reaping(ino, progress);
+        }
+    }
+
+    fn is_freeing(&self, quota: Option<luna_format::BlockNo>) -> bool {
+        self.fs.upgrade().is_some_and(|fs| fs.freeing().has_jobs_in(quota))
+    }
+
+    fn is_reaping(&self, ino: Ino) -> bool {
+        self.fs.upgrade().is_some_and(|fs| fs.freeing().is_reaping(ino))
+    }
+
     fn appended_size(&self, ino: Ino) -> u64 {
         self.inodes.find(ino).map_or(0, |inode| inode.appends.end())
     }
@@ -216,6 +245,9 @@ impl Fs {
             io,
             snapshots: snapshots::state::SnapshotState::default(),
             defrag: defrag::state::DefragState::default(),
+            freeing: parking_lot::Mutex::default(),
+            cache_budget: parking_lot::Mutex::default(),
+            miss_trend: parking_lot::Mutex::default(),
             quotas_shown: parking_lot::Mutex::default(),
             wake_reaper,
             background: parking_lot::Mutex::new(None),
@@ -232,6 +264,11 @@ impl Fs {
             *fs.background.lock() = Some(writeback_thread::start(&fs.volume, signal, fs.background_work()));
         }
         fs
+    }
+
+    /// The reads and writes that the open files have had. Only changes of this number mean anything.
+    fn served_requests(&self) -> u64 {
+        self.inodes.all().iter().fold(0, |sum, inode| sum.wrapping_add(inode.usage.served()))
     }
 
     /// The I/O statistics of the open images that are writable or have been read. Leaves out files that are known to be smaller than
@@ -354,20 +391,6 @@ impl Fs {
     pub fn disable_rule(&self, rule: crate::metadata::rule::Rule) {
         self.io.disabled.insert(rule);
         self.volume.meta.lock().disabled.insert(rule);
-    }
-
-    /// Limits the memory of the caches. Only the first call has an effect.
-    pub fn set_cache_budget(&self, budget: CacheBudget) {
-        let budget = *self.inodes.budget.get_or_init(|| budget);
-        let _ = self.io.copies.budget.set(budget);
-        self.volume.meta.lock().max_blocks = budget.metadata_blocks();
-    }
-
-    /// How much memory the caches use.
-    pub fn cache_use(&self) -> CacheUse {
-        let (metadata_blocks, _) = self.volume.meta_counts();
-        let budget = self.inodes.budget.get().copied().unwrap_or_default();
-        CacheUse::of(budget, self.inodes.cached_extents(), metadata_blocks, self.io.copies.used_bytes())
     }
 
     /// Disables append buffering, so that every write has reached the LUN when it returns.

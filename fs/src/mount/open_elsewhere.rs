@@ -53,7 +53,7 @@ impl Fs {
         })?;
         let is_deleted = stored.nlink == 0;
         if !is_deleted && stored.flags & FLAG_SWEEP != 0 {
-            self.snapshots().sweep_soon(open);
+            self.freeing().sweep_soon(open);
         }
         Ok(is_deleted)
     }

@@ -206,11 +206,11 @@ fn a_sweep_that_cannot_run_now_is_repeated_until_it_is_done() {
     fs.run(|tx| inode::update(tx, file.ino(), |i| i.flags |= FLAG_SWEEP)).expect("update");
     let is_pending = || fs.run(|tx| inode::get(tx, file.ino())).expect("inode").flags & FLAG_SWEEP != 0;
     let turn = file.inode.take_version_turn();
-    fs.snapshots().sweep_soon(fs.inodes.get_or_insert(file.ino(), &fs.volume.locks));
-    wait_until("the sweep is postponed", || fs.snapshots().has_postponed_sweeps());
+    fs.freeing().sweep_soon(fs.inodes.get_or_insert(file.ino(), &fs.volume.locks));
+    wait_until("the sweep is postponed", || fs.freeing().has_postponed_jobs());
     assert!(is_pending());
     drop(turn);
-    fs.snapshots().resume_sweeps();
+    fs.freeing().resume();
     wait_until("the sweep is done", || !is_pending());
 }
 
@@ -239,7 +239,7 @@ fn a_sweep_that_waits_for_a_thaw_or_for_another_host_lets_others_use_the_image()
         let groups: Vec<_> = groups.map(|group| other.volume.locks.hold(&lock_names::group(group), Mode::Ex).expect("lock")).collect();
         let runs = || fs.volume.runs.load(Ordering::Relaxed);
         let runs_before = runs();
-        fs.snapshots().sweep_soon(fs.inodes.get_or_insert(image, &fs.volume.locks));
+        fs.freeing().sweep_soon(fs.inodes.get_or_insert(image, &fs.volume.locks));
         wait_until("the sweep has started", || runs() > runs_before);
         wait_until("another host gets the image", || other.volume.locks.try_want(&lock_names::inode(image), Mode::Ex).is_ok());
         let is_pending = || fs.run(|tx| inode::get(tx, image)).expect("inode").flags & FLAG_SWEEP != 0;

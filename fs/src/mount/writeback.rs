@@ -7,8 +7,6 @@ use crate::error::FsError;
 use crate::file::open_inode::OpenInode;
 use crate::metadata::cache::MAX_DIRTY_BLOCKS;
 use luna_dlm::Mode;
-use luna_format::Ino;
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -72,11 +70,11 @@ impl Fs {
             if n.must_sweep.load(Ordering::Acquire)
                 && let Some(inode) = self.inodes.get_used(n.ino)
             {
-                self.snapshots().sweep_soon(inode);
+                self.freeing().sweep_soon(inode);
             }
         }
         self.undelete().start_retention_round();
-        self.snapshots().resume_sweeps();
+        self.freeing().resume();
         self.update_times(r, now);
         v.journal.store_damage().map_err(|e| v.journal_failed(&e))?;
         let running = v.journal.running();
@@ -95,25 +93,13 @@ impl Fs {
         }
         self.reclaim_soon();
         self.defragmenter().start_due_passes();
-        self.inodes.trim_extent_caches();
-        self.trim_metadata_cache(r, now);
+        if now.saturating_sub(r.last_tree_eviction) >= EVICT_TREES_EVERY {
+            r.last_tree_eviction = now;
+            self.drop_unused_trees();
+        }
+        self.trim_caches(now);
         v.locks.shrink(MAX_CACHED_LOCKS);
         Ok(())
-    }
-
-    fn trim_metadata_cache(&self, rounds: &mut Rounds, now: Duration) {
-        let is_due = now.saturating_sub(rounds.last_tree_eviction) >= EVICT_TREES_EVERY;
-        let in_use: Option<BTreeSet<Ino>> = is_due.then(|| self.inodes.all().iter().map(|inode| inode.ino).collect());
-        let mut meta = self.volume.meta.lock();
-        let limit = meta.max_blocks;
-        if let Some(in_use) = in_use {
-            rounds.last_tree_eviction = now;
-            let (cached, _) = meta.counts();
-            if cached > limit / 4 {
-                meta.drop_trees(|ino| !in_use.contains(&ino));
-            }
-        }
-        meta.evict(limit);
     }
 
     /// Stores pending modification times, and exchanges them with the other hosts that use the same files.

@@ -176,6 +176,18 @@ mod tests {
         }
 
         fn hand_over_due(&self, _: Ino) {}
+
+        fn sweep_due(&self, _: Ino, _: Ino) {}
+
+        fn reaping_due(&self, _: Ino, _: crate::metadata::orphan::Reaping) {}
+
+        fn is_freeing(&self, _: Option<u64>) -> bool {
+            false
+        }
+
+        fn is_reaping(&self, _: Ino) -> bool {
+            false
+        }
     }
 
     #[test]

@@ -10,8 +10,7 @@ use crate::metadata::{extent, quota};
 use luna_format::inode::Inode;
 use luna_format::{BLOCK_U64, Block, CheckError, Expect, HEADER_BYTES, Kind};
 use luna_journal::Sequence;
-use luna_lun::{Durability, lane};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use zerocopy::IntoBytes;
 
 /// Maximum number of bitmap blocks in one read. A group of 1 GiB has 9.
@@ -34,36 +33,6 @@ impl Volume {
             Err(e) if !overtaken || matches!(e, FsError::Lun(_)) => Err(e),
             _ => Ok(()),
         }
-    }
-
-    /// Like [`Self::fetch`], and reads the blocks `ahead` at the same time, because the next operations probably need them. The caller holds the
-    /// locks of all.
-    pub(super) fn fetch_with(&self, f: &Fetch, ahead: &[Fetch]) -> Result<(), FsError> {
-        // On a low-latency LUN, one read is faster than waking other threads.
-        let is_valid = |f: &&Fetch| f.block < self.sb().total_blocks;
-        if ahead.is_empty() || lane::is_lane() || self.disk.is_quick(Durability::Plain) || !is_valid(&f) {
-            return self.fetch(f);
-        }
-        let all: Vec<Fetch> = std::iter::once(f).chain(ahead.iter().filter(is_valid)).copied().collect();
-        let begun: Vec<_> = all.iter().map(|_| self.meta.lock().fetch_begin()).collect();
-        let images: Arc<Vec<_>> = Arc::new(all.iter().map(|f| (f.block, OnceLock::new())).collect());
-        let disk = Arc::clone(&self.disk);
-        let theirs = Arc::clone(&images);
-        self.send_in_parallel(all.len(), move |n| {
-            let (block, image) = &theirs[n];
-            let mut b = Block::zeroed();
-            if disk.read_at(&mut b.0, block * BLOCK_U64).is_ok() {
-                let _ = image.set(Arc::new(b));
-            }
-        });
-        let mut is_read = true;
-        for ((f, fetch), (_, image)) in all.iter().zip(begun).zip(images.iter()).rev() {
-            let good = image.get().filter(|b| self.check_read(f, b).is_ok()).map(|b| (Arc::clone(b), f.kind));
-            is_read = good.is_some();
-            self.meta.lock().fetch_end(fetch, f.block, f.lock, good);
-        }
-        // Reading the block again returns its error, if that persists. Errors in the other blocks surface when an operation needs them.
-        if is_read { Ok(()) } else { self.fetch(f) }
     }
 
     /// Reads a bitmap block and the following ones in one request, because a search for free space needs all of them.
@@ -96,7 +65,7 @@ impl Volume {
     }
 
     /// Checks that a block is valid and is the requested one.
-    fn check_read(&self, f: &Fetch, b: &Block) -> Result<(), FsError> {
+    pub(super) fn check_read(&self, f: &Fetch, b: &Block) -> Result<(), FsError> {
         match luna_format::open(b, &Expect { kind: f.kind, volume: self.id, block: f.block, owner: Some(f.owner) }) {
             Ok(_) => {}
             // The inode was freed, and its block has another use now. The caller has an old inode number.

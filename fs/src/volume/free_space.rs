@@ -1,8 +1,10 @@
 //! Numbers of free and cached blocks, for statfs and `luna status`.
 
 use super::retention::state::Purpose;
+use super::space_wait::Wanted;
 use crate::error::FsError;
 use crate::volume::Volume;
+use luna_format::superblock::Superblock;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -49,14 +51,17 @@ impl Totals {
 /// Returns the totals for statfs. They are exact for groups that this host has locked. For others they are as old as
 /// the last header or message.
 pub fn statfs(vol: &Volume) -> Totals {
-    let sb = &vol.sb();
-    let (last_start, last_len) = sb.ag_region(sb.ag_count - 1);
-    let groups = last_start + last_len - sb.ag_start;
-    let own = sb.ag_count * (1 + sb.bitmaps());
     let meta = vol.meta.lock();
     let (free, free_meta) = meta.hints.totals();
-    let gone = vol.unmapped_blocks.load(Ordering::Relaxed);
-    Totals { blocks: groups.saturating_sub(own + gone), free, free_meta, in_gaps: meta.hints.total_in_gaps() }
+    let all = usable_blocks(&vol.sb()).saturating_sub(vol.unmapped_blocks.load(Ordering::Relaxed));
+    let blocks = all.saturating_sub(meta.hints.unread_blocks).max(free).min(all);
+    Totals { blocks, free, free_meta, in_gaps: meta.hints.total_in_gaps() }
+}
+
+/// The blocks of all groups, without their headers and bitmaps.
+pub(super) fn usable_blocks(sb: &Superblock) -> u64 {
+    let (last_start, last_len) = sb.ag_region(sb.ag_count - 1);
+    (last_start + last_len - sb.ag_start).saturating_sub(sb.ag_count * (1 + sb.bitmaps()))
 }
 
 impl Volume {
@@ -67,7 +72,7 @@ impl Volume {
     }
 
     /// The free blocks that file data can use, as far as this host knows.
-    pub(super) fn free_data_blocks(&self) -> u64 {
+    pub(crate) fn free_data_blocks(&self) -> u64 {
         let totals = statfs(self);
         totals.free.saturating_sub(totals.free_meta)
     }
@@ -86,8 +91,8 @@ impl Volume {
             return Ok(true);
         }
         self.refresh_free_space()?;
-        if !is_enough() && self.may_gain_space() {
-            self.wait_for_removed_files()?;
+        if !is_enough() && self.may_gain_space(Wanted::FreeBlocks(blocks)) {
+            self.wait_for_removed_files(Wanted::FreeBlocks(blocks))?;
             self.refresh_free_space()?;
         }
         Ok(is_enough() || self.retention().may_have_images() && self.retention().free_until(blocks, purpose)?)

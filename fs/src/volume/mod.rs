@@ -18,12 +18,15 @@ mod news;
 mod parallel;
 pub mod pause;
 mod quota;
+mod read_ahead;
 pub mod reaper;
+mod reaping;
 mod reclaim;
 mod removed_files;
 mod retention;
 mod run;
 mod runtime;
+mod space_wait;
 mod survey;
 mod ticket;
 mod trim;
@@ -86,6 +89,18 @@ pub(crate) trait Listener: Send + Sync {
     /// A deleted snapshot has only one child left. The listener must hand its blocks over to that child in the background, because that
     /// requires draining the child's writes.
     fn hand_over_due(&self, ino: luna_format::Ino);
+
+    /// A marker has led to a version whose sweep is unfinished. Never called under the metadata mutex.
+    fn sweep_due(&self, version: luna_format::Ino, marker: luna_format::Ino);
+
+    /// The rest of a large orphan must be freed in the background.
+    fn reaping_due(&self, ino: luna_format::Ino, progress: crate::metadata::orphan::Reaping);
+
+    /// Whether that is in progress.
+    fn is_reaping(&self, ino: luna_format::Ino) -> bool;
+
+    /// Whether anything is being freed in the background, in this quota or else on the whole volume.
+    fn is_freeing(&self, quota: Option<luna_format::BlockNo>) -> bool;
 }
 
 /// Maximum number of requests of one call in flight. Fewer than the connections of an NBD client, so that journal records and other reads of

@@ -5,6 +5,7 @@
 
 use super::Volume;
 use super::retention::state::Shortage;
+use super::space_wait::Wanted;
 use crate::error::{FsError, QuotaShortfall};
 use crate::metadata::transaction::LockModes;
 use crate::metadata::{lock_names, quota};
@@ -50,10 +51,10 @@ impl Volume {
         let is_full = |(full, since): (BlockNo, Duration)| full == quota && self.monotonic().saturating_sub(since) < EXHAUSTED_TTL;
         *tries += 1;
         match *tries {
-            1 if self.full_quota.lock().is_some_and(is_full) && !self.may_gain_space() => return Err(FsError::NoSpace),
+            1 if self.full_quota.lock().is_some_and(is_full) && !self.may_gain_space(Wanted::Quota(quota)) => return Err(FsError::NoSpace),
             1 if self.collect_quota(quota, Wait::No)? => return Ok(()),
             1 | 2 => {}
-            3 if self.may_gain_space() => self.wait_for_removed_files()?,
+            3 if self.may_gain_space(Wanted::Quota(quota)) => self.wait_for_removed_files(Wanted::Quota(quota))?,
             _ => {
                 *self.full_quota.lock() = Some((quota, self.monotonic()));
                 return Err(FsError::NoSpace);

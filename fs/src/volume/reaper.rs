@@ -8,21 +8,22 @@
 //! Invariant: after [`FLAG_REAPING`] is set, no host opens the inode. Otherwise an application could read blocks that already belong to
 //! another file. The transactions that free an orphan are in `metadata::orphan`.
 
+pub use super::reaping::Reaped;
+use super::reaping::run_exclusively;
 use super::removed_files::RemovedFiles;
-use crate::error::{FsError, Step, Stop};
-use crate::metadata::orphan::{free, free_part, get_orphan};
-use crate::metadata::transaction::Tx;
-use crate::metadata::version::{self, SweepPosition};
+use crate::error::FsError;
+use crate::metadata::orphan::{Reaping, get_orphan};
+use crate::metadata::sweep_marker::{self, Marker};
 use crate::metadata::{dir, inode, lock_names};
 use crate::volume::{Needs, RunResult, Volume, Wait};
-use luna_dlm::{LockError, Mode};
+use luna_dlm::Mode;
 use luna_format::dir::is_retained_entry;
 use luna_format::inode::{FLAG_REAPING, FLAG_RETAINED, FLAG_SWEEP};
 use luna_format::{Ino, Slot};
 use parking_lot::{Condvar, Mutex};
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::atomic::Ordering;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -30,28 +31,13 @@ use std::time::{Duration, Instant};
 const SWEEP_INTERVAL: Duration = Duration::from_secs(10);
 /// The number of directory entries read per transaction.
 const ENTRIES_PER_PAGE: usize = 256;
-/// Maximum number of attempts to get all locks at once. Then the next sweep tries again.
-const MAX_ATTEMPTS: u64 = 20;
-
-/// Result of an attempt to free an orphan.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Reaped {
-    /// The inode was freed.
-    Freed,
-    /// A host has the file open. It wakes its reaper at the last close.
-    InUse,
-    /// The inode is not an orphan, or no longer.
-    NotOrphan,
-    /// It is a deleted image that is kept for `luna undelete`.
-    Retained,
-}
 
 /// Result of a sweep.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Sweep {
     /// Number of orphans freed.
     pub freed: u64,
-    /// Number of orphans that are still open.
+    /// Number of orphans that are still open, or are being freed in the background.
     pub in_use: u64,
     /// Number of orphans that could not be freed because of an error. The log has the details.
     pub failed: u64,
@@ -62,7 +48,9 @@ pub struct Sweep {
 /// First sets [`FLAG_REAPING`]. Until then, an application that looked up the name before the unlink can still open the file, as on a local
 /// file system.
 pub fn reap(vol: &Volume, ino: Ino) -> Result<Reaped, FsError> {
+    let mut marker = None;
     let children = run_exclusively(vol, ino, |tx| {
+        marker = sweep_marker::read(tx, ino)?;
         let Some(i) = get_orphan(tx, ino)? else { return Ok(Err(Reaped::NotOrphan)) };
         if i.flags & (FLAG_RETAINED | FLAG_REAPING) == FLAG_RETAINED {
             return Ok(Err(Reaped::Retained));
@@ -73,6 +61,9 @@ pub fn reap(vol: &Volume, ino: Ino) -> Result<Reaped, FsError> {
         }
         Ok(Ok(i.children))
     })?;
+    if let Some(marker) = marker {
+        return follow_marker(vol, ino, marker);
+    }
     match children {
         None => return Ok(Reaped::InUse),
         Some(Err(spared)) => return Ok(spared),
@@ -86,69 +77,28 @@ pub fn reap(vol: &Volume, ino: Ino) -> Result<Reaped, FsError> {
         // Several children still inherit its blocks.
         Some(Ok(_)) => return Ok(Reaped::InUse),
     }
-    free_marked(vol, ino)
+    Reaping::new(ino).finish_or_queue(vol)
 }
 
-/// Frees an orphan that has [`FLAG_REAPING`]. Several hosts may do this at the same time. When one of them has finished, the inode number
-/// can be reused, even for another orphan. So each step checks the flag.
-pub(crate) fn free_marked(vol: &Volume, ino: Ino) -> Result<Reaped, FsError> {
-    let get_marked = |tx: &mut Tx<'_>| Ok::<_, Stop>(get_orphan(tx, ino)?.filter(|i| i.flags & FLAG_REAPING != 0));
-    let mut from = Some(0);
-    while let Some(start) = from {
-        let step = run_exclusively(vol, ino, |tx| {
-            let Some(i) = get_marked(tx)? else { return Ok(None) };
-            free_part(tx, ino, &i, start)
-        })?;
-        let Some(next) = step else { return Ok(Reaped::InUse) };
-        from = next;
-    }
-    loop {
-        // Always start from the beginning, because another host may be sweeping too.
-        let step = run_exclusively(vol, ino, |tx| match get_marked(tx)? {
-            Some(i) if i.dropped_first != 0 => version::sweep(tx, ino, SweepPosition::default()).map(|_| true),
-            _ => Ok(false),
-        })?;
-        match step {
-            None => return Ok(Reaped::InUse),
-            Some(false) => break,
-            Some(true) => {}
-        }
-    }
-    let freed = run_exclusively(vol, ino, |tx| {
-        let Some(i) = get_marked(tx)? else { return Ok(Reaped::NotOrphan) };
-        free(tx, ino, &i)?;
-        Ok(Reaped::Freed)
-    });
-    match freed {
-        Err(FsError::Busy) => Ok(Reaped::InUse),
-        other => Ok(other?.unwrap_or(Reaped::InUse)),
-    }
-}
-
-/// Runs an operation while no host has `ino` open. Returns `None` if a host has.
-///
-/// The open lock sorts after the inode locks of the operation. So this function never waits while it holds the open lock: it drops the
-/// lock, gets what is missing, and tries again. Meanwhile a host can open the inode, unless [`FLAG_REAPING`] is set.
-pub(super) fn run_exclusively<T>(vol: &Volume, ino: Ino, mut body: impl FnMut(&mut Tx<'_>) -> Step<T>) -> Result<Option<T>, FsError> {
-    let mut needs = Needs::new();
-    for attempt in 0..MAX_ATTEMPTS {
-        let hold = match vol.locks.try_want(&lock_names::open(ino), Mode::Ex) {
-            Ok(hold) => hold,
-            Err(LockError::WouldBlock) => return Ok(None),
-            Err(e @ LockError::Withdrawn) => return Err(FsError::Withdrawn(e.to_string())),
+/// Resumes the sweep that a marker stands for, or removes the marker if that has finished.
+fn follow_marker(vol: &Volume, ino: Ino, marker: Marker) -> Result<Reaped, FsError> {
+    let mut version = marker.heir;
+    let mut upper_bound = u32::MAX;
+    while version != 0 {
+        let mut needs = Needs::from([(lock_names::inode(version), Mode::Cr)]);
+        let fields = match vol.run_with(&mut needs, Wait::Yes, |tx| inode::get(tx, version)) {
+            Ok(RunResult::Done(fields, _)) if (marker.own_from..upper_bound).contains(&fields.own_from) => fields,
+            Ok(_) | Err(FsError::Stale | FsError::Corrupt(_)) => break,
+            Err(error) => return Err(error),
         };
-        // A cached EX lock does not show whether this host itself has the file open.
-        let ran = vol.run_with(&mut needs, Wait::No, |tx| if vol.is_open(ino) { Ok(None) } else { body(tx).map(Some) })?;
-        if let RunResult::Done(value, _) = ran {
-            return Ok(value);
+        if fields.flags & FLAG_SWEEP != 0 {
+            vol.listener.get().into_iter().for_each(|listener| listener.sweep_due(version, ino));
+            return Ok(Reaped::Queued);
         }
-        drop(hold);
-        vol.run_with(&mut needs, Wait::Yes, |_| Ok(()))?;
-        vol.wait_until_changes_allowed()?;
-        vol.sleep(Duration::from_millis(attempt));
+        upper_bound = fields.own_from;
+        version = if fields.own_from == marker.own_from { 0 } else { fields.origin };
     }
-    // Other hosts need the same locks all the time. The next sweep tries again.
-    Ok(None)
+    vol.run(|tx| sweep_marker::remove(tx, ino, marker)).map(|()| Reaped::Freed)
 }
 
 /// Frees all orphans of `slot` that no host has open, and its retained images that have expired. Called at mount, and for a
@@ -171,7 +121,7 @@ fn sweep_until(vol: &Volume, slot: Slot, is_stopped: &dyn Fn() -> bool) -> Resul
             }
             match reap(vol, e.target.ino) {
                 Ok(Reaped::Freed) => done.freed += 1,
-                Ok(Reaped::InUse | Reaped::Retained) => done.in_use += 1,
+                Ok(Reaped::InUse | Reaped::Retained | Reaped::Queued) => done.in_use += 1,
                 Ok(Reaped::NotOrphan) => remove_stale_entry(vol, slot, e)?,
                 Err(e @ FsError::Withdrawn(_)) => return Err(e),
                 Err(error) => {
@@ -197,7 +147,7 @@ fn remove_stale_entry(vol: &Volume, slot: Slot, e: &dir::Listed) -> Result<(), F
     let ino = e.target.ino;
     let removed = vol.run(|tx| {
         let list = tx.sb.orphan_dir(slot);
-        if get_orphan(tx, ino)?.is_some() || dir::find(tx, list, &e.name)? != Some(e.target) {
+        if get_orphan(tx, ino)?.is_some() || sweep_marker::read(tx, ino)?.is_some() || dir::find(tx, list, &e.name)? != Some(e.target) {
             return Ok(false);
         }
         dir::remove(tx, list, &e.name)?;
@@ -211,48 +161,6 @@ fn remove_stale_entry(vol: &Volume, slot: Slot, e: &dir::Listed) -> Result<(), F
 
 /// How long a removed file can still be opened by an application that has just looked up its name.
 const OPEN_GRACE: Duration = Duration::from_millis(300);
-
-/// How long an operation without free blocks waits for files that this host has removed. Freeing them may need another
-/// host, which may have failed.
-const OWN_WAIT: Duration = Duration::from_secs(5);
-
-/// How long it waits for files that other hosts may have removed: [`OPEN_GRACE`], plus the time to free them.
-const REMOTE_WAIT: Duration = Duration::from_millis(1500);
-/// After such a wait, operations do not wait again for this time.
-const WAIT_INTERVAL: Duration = Duration::from_secs(10);
-
-impl Volume {
-    /// Whether space of removed files may become free soon.
-    pub(crate) fn may_gain_space(&self) -> bool {
-        let now = self.now_ns();
-        // A time in the future is from before the clock was set back.
-        let is_recent = |at: &AtomicI64| u128::from(now.abs_diff(at.load(Ordering::Acquire))) < WAIT_INTERVAL.as_nanos();
-        self.removed.is_freeing() && !is_recent(&self.removed.own_wait_ns)
-            || self.locks.is_shared() && !is_recent(&self.removed.remote_wait_ns)
-    }
-
-    /// Waits until the space of removed files is free. An application that runs after `rm` expects to get this space.
-    pub(crate) fn wait_for_removed_files(&self) -> Result<(), FsError> {
-        const POLL_INTERVAL: Duration = Duration::from_millis(10);
-        let is_own = self.removed.is_freeing();
-        let upto = self.removed.queued.load(Ordering::Acquire);
-        let duration = if is_own { OWN_WAIT } else { REMOTE_WAIT };
-        for _ in 0..duration.as_millis() / POLL_INTERVAL.as_millis() {
-            if is_own && self.removed.done.load(Ordering::Acquire) >= upto {
-                return Ok(());
-            }
-            self.check_active()?;
-            self.sleep(POLL_INTERVAL);
-        }
-        // This wait was also long enough for files of other hosts.
-        let now = self.now_ns();
-        self.removed.remote_wait_ns.store(now, Ordering::Release);
-        if is_own {
-            self.removed.own_wait_ns.store(now, Ordering::Release);
-        }
-        Ok(())
-    }
-}
 
 #[derive(Default)]
 struct Queue {

@@ -13,6 +13,7 @@
 use super::Volume;
 use super::lock_wait::await_grant;
 use super::retention::state::Shortage;
+use super::space_wait::Wanted;
 use super::ticket::Ticket;
 use crate::error::{Fetch, FsError, Step, Stop};
 use crate::metadata::alloc::add_pending_free;
@@ -208,7 +209,7 @@ impl Volume {
             match stop {
                 Stop::Full if wait == Wait::Yes && surveyed && !waited && self.should_wait_for_files(given, shortage.is_some()) => {
                     release_groups(&mut held, needs);
-                    self.wait_for_removed_files()?;
+                    self.wait_for_removed_files(Wanted::SomeBlocks)?;
                     survey = None;
                     waited = true;
                 }
@@ -265,7 +266,7 @@ impl Volume {
     /// Whether an operation without free blocks waits for those of removed files. On a full LUN, a caller that has the locks of a file tries again
     /// later without them, so that others can use the file.
     fn should_wait_for_files(&self, given: &LockModes, is_lun_full: bool) -> bool {
-        (given.is_empty() || !is_lun_full) && self.may_gain_space()
+        (given.is_empty() || !is_lun_full) && self.may_gain_space(Wanted::SomeBlocks)
     }
 
     fn count_run(&self, attempt: u32) {
@@ -324,7 +325,7 @@ impl Volume {
     /// Returns a hold without waiting. Without [`Wait::Yes`], also requests a lock that is not cached. If this host is its
     /// master, the lock is granted during this call. Otherwise the request is in flight while the operation moves to a
     /// worker thread.
-    fn try_acquire(&self, name: &Name, mode: Mode, wait: Wait) -> Option<Hold> {
+    pub(super) fn try_acquire(&self, name: &Name, mode: Mode, wait: Wait) -> Option<Hold> {
         let cached = if mode == Mode::Cr { self.locks.try_read(name) } else { self.locks.try_hold(name, mode) };
         if cached.is_some() || wait == Wait::Yes {
             return cached;

@@ -9,6 +9,7 @@
 //!
 //! Invariant: a survey reads each group at most once, locks no group, and serves all operations that wait for it.
 
+use super::free_space::usable_blocks;
 use crate::error::FsError;
 use crate::metadata::alloc::{check_header, is_cached};
 use crate::metadata::group_hints::Hints;
@@ -17,12 +18,11 @@ use crate::volume::Volume;
 use luna_dlm::{Answer, Mode};
 use luna_format::superblock::Superblock;
 use luna_format::{BLOCK_BYTES, BLOCK_U64, Block, Expect, Kind};
-use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
 /// Number of headers read in parallel.
-const QUEUE_DEPTH: u64 = 32;
+const QUEUE_DEPTH: usize = 32;
 /// Interval at which an operation checks whether the survey of another thread has finished.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
@@ -33,31 +33,38 @@ pub fn refresh_hints(vol: &Volume) {
 }
 
 impl Volume {
+    /// Reads the headers of the groups that this host knows nothing about, and that therefore count as full. Does not wait for other hosts.
+    pub fn read_unknown_groups(&self) {
+        // A survey may be running, and it begins at the other end.
+        read_headers(self, (0..self.sb().ag_count).rev().filter(|ag| self.meta.lock().hints.free(*ag).is_none()));
+    }
+
     /// The volume has grown: accepts addresses up to the new end, and uses the new groups.
     pub fn use_grown_layout(&self, sb: &Superblock) {
-        let before = {
-            // Extend the hints first: a search covers all groups in the superblock.
-            let mut meta = self.meta.lock();
-            meta.hints.grow(sb.ag_count);
-            std::mem::replace(&mut *self.superblock.write(), Arc::new(*sb)).ag_count
-        };
+        // Extend the hints first: a search covers all groups in the superblock.
+        let mut meta = self.meta.lock();
+        meta.hints.grow(sb.ag_count);
+        let before = std::mem::replace(&mut *self.superblock.write(), Arc::new(*sb));
+        let added_blocks = usable_blocks(sb).saturating_sub(usable_blocks(&before));
+        meta.hints.unread_blocks += added_blocks;
+        drop(meta);
         // The former last group may be longer now. Read its header again, too.
-        read_headers(self, before.saturating_sub(1)..sb.ag_count);
+        read_headers(self, before.ag_count.saturating_sub(1)..sb.ag_count);
+        self.meta.lock().hints.unread_blocks -= added_blocks;
     }
 }
 
 /// Reads the headers of these groups, except cached ones, and updates the hints.
-fn read_headers(vol: &Volume, groups: Range<u64>) {
+fn read_headers(vol: &Volume, groups: impl Iterator<Item = u64>) {
     let sb = &*vol.sb();
-    for at in groups.clone().step_by(QUEUE_DEPTH as usize) {
-        let unknown: Vec<u64> = {
-            let mut meta = vol.meta.lock();
-            (at..(at + QUEUE_DEPTH).min(groups.end)).filter(|ag| !is_cached(&mut meta, sb, *ag)).collect()
-        };
-        let answers: Vec<_> = unknown.iter().map(|ag| read_header(vol, *ag)).collect();
-        if !answers.is_empty() {
-            vol.queue.poll_completions(&|| false);
+    let mut uncached = groups.filter(|ag| !is_cached(&mut vol.meta.lock(), sb, *ag));
+    loop {
+        let unknown: Vec<u64> = uncached.by_ref().take(QUEUE_DEPTH).collect();
+        if unknown.is_empty() {
+            return;
         }
+        let answers: Vec<_> = unknown.iter().map(|ag| read_header(vol, *ag)).collect();
+        vol.queue.poll_completions(&|| false);
         for (ag, answer) in unknown.into_iter().zip(answers) {
             let block = answer.take(vol.threads());
             let mut meta = vol.meta.lock();
@@ -134,5 +141,25 @@ impl Volume {
             self.meta.lock().hints.note_remote_frees();
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::testkit::{Request, kit_watched};
+    use std::sync::Arc;
+
+    #[test]
+    fn a_growing_volume_does_not_look_full_while_its_new_groups_are_unread() {
+        let (kit, lun) = kit_watched(8 << 30, 2);
+        let grown = kit.sb();
+        Arc::make_mut(&mut kit.vol.superblock.write()).ag_count = 1;
+        kit.vol.read_unknown_groups();
+        let before = kit.vol.space();
+        let volume = Arc::clone(&kit.vol);
+        lun.once(|request| matches!(request, Request::Read(..)), move || assert_eq!(volume.space(), before));
+        kit.vol.use_grown_layout(&grown);
+        let (blocks, free) = kit.vol.space();
+        assert!(lun.is_done() && blocks > 1 << 20 && blocks - free < 100);
     }
 }

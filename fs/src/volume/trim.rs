@@ -4,6 +4,7 @@
 //! A step searches a part of one group, so that no other host waits long for this group. The found blocks cannot be allocated before they are
 //! discarded: they count as freed blocks whose discard is in flight (`discard.rs`). So the release of the lock of their group waits for it.
 
+use super::space_wait::Wanted;
 use crate::error::FsError;
 use crate::metadata::alloc::unused;
 use crate::volume::Volume;
@@ -35,8 +36,8 @@ impl Volume {
         if (ag, from) == (0, 0) {
             // Wait for files that were just removed, first on this host and then on the others.
             for _ in 0..2 {
-                if self.may_gain_space() {
-                    self.wait_for_removed_files()?;
+                if self.may_gain_space(Wanted::FreeBlocks(u64::MAX)) {
+                    self.wait_for_removed_files(Wanted::FreeBlocks(u64::MAX))?;
                 }
             }
             self.reclaim_all()?;

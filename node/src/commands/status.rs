@@ -410,6 +410,7 @@ fn counters(mount: &MountState, v: &luna_fs::Volume, blocks: usize, dirty: usize
     let files = mount.fs().map(|fs| {
         let f = &fs.counters;
         let (lane_takeovers, lane_waits) = fs.lanes.counts();
+        let freeing = fs.freeing().backlog();
         let discards = fs.volume.discard_counts();
         let defrag = fs.defragmenter().counts();
         let cache = fs.cache_use();
@@ -421,6 +422,8 @@ fn counters(mount: &MountState, v: &luna_fs::Volume, blocks: usize, dirty: usize
             revokes: f.revokes.load(Relaxed),
             lane_takeovers,
             lane_waits,
+            freeing_backlog_files: freeing.files,
+            freeing_backlog_bytes: freeing.bytes,
             discard_backlog_bytes: discards.backlog_bytes,
             discard_skipped_bytes: discards.skipped_bytes,
             defrag_backlog_bytes: defrag.backlog_bytes,
@@ -429,6 +432,9 @@ fn counters(mount: &MountState, v: &luna_fs::Volume, blocks: usize, dirty: usize
             cache_extent_bytes: cache.extent_bytes,
             cache_metadata_bytes: cache.metadata_bytes,
             cache_write_bytes: cache.write_copy_bytes,
+            cache_misses: cache.misses,
+            cache_evictions: cache.evictions,
+            cache_lasting_miss_percent: cache.lasting_miss_percent,
         }
     });
     Counters {

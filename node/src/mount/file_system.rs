@@ -22,8 +22,8 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-/// How long a mount waits until all group headers are read, so that statfs is right from the first call. Not longer, because the lock of a
-/// group may belong to a failed host.
+/// How long a mount waits for the first survey of the groups, which needs a lock that a failed host may delay. It then reads the remaining
+/// headers itself, because programs delete snapshots when statfs shows too little free space.
 const FIRST_READ: Duration = Duration::from_secs(1);
 
 /// Opens the journal, starts the file system and mounts it. This host must be a member.
@@ -37,6 +37,7 @@ pub(super) fn start_fs(
     let fs = create_fs(mount, data, beats, (slot, incarnation), None)?;
     start_mail(mount, beats, (slot, incarnation))?;
     let _ = start_background(mount)?.recv_timeout(FIRST_READ);
+    fs.volume.read_unknown_groups();
     let o = &mount.options;
     let fuse = luna_fs::fuse::mount(&fs, &o.dir, &fuse_options(o)).map_err(NodeError::system("cannot mount through FUSE"))?;
     let _ = mount.disks.file_system.set(fuse.device().to_owned());
@@ -112,7 +113,7 @@ pub(super) fn create_fs(
     if !mount.options.auto_defrag {
         fs.defragmenter().disable_daily_pass();
     }
-    fs.set_cache_budget(mount.options.cache);
+    super::memory::limit_caches(&fs, mount.options.cache)?;
     locks.set_hooks(fs.hooks());
     if let Some((saved, carried)) = inherited {
         fs.restore(saved, carried)?;

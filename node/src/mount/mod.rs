@@ -17,6 +17,7 @@ mod join;
 mod leave;
 pub mod members;
 mod membership;
+mod memory;
 mod notices;
 mod origin;
 mod overwritten;

@@ -12,7 +12,7 @@ use clap::builder::PossibleValuesParser;
 use clap::{Args, Parser, Subcommand};
 use luna_bench::report::Limits;
 use luna_bench::site::Kind;
-use luna_bench::{age, bare_fuse, busy, check, luns, raw, replication, run, takeover, versions};
+use luna_bench::{age, bare_fuse, busy, check, large, luns, raw, replication, run, takeover, versions};
 use luna_lun::LunSpec;
 use luna_serve::{Listen, ServeOptions};
 
@@ -48,6 +48,8 @@ enum Command {
     },
     /// Ages volumes with daily snapshots, and compares them with qcow2 on ext4 (needs root, fio, the QEMU tools and the ext4 tools)
     Age(AgeArgs),
+    /// Generates large volumes with a history, and counts what each operation costs as they grow (needs root)
+    Large(large::Plan),
     /// Measures incremental backups and replication to a second volume; takes over an hour by default (needs root)
     Replication(replication::Plan),
     /// Measures what several LUNs cost, and moves a volume under a guest (needs root)
@@ -230,6 +232,7 @@ fn command(command: Command) -> anyhow::Result<()> {
         Command::Luns { kinds, common: CommonArgs { rounds, luna, medium } } => {
             luns::run(&luns::Plan { kinds, rounds, time: Duration::from_secs(2), luna, medium })
         }
+        Command::Large(plan) => large::run(&plan),
         Command::BusyHost(plan) => busy::run(&plan),
         Command::Replication(plan) => replication::run(&plan),
         Command::Throttle { mib } => replication::throttle(mib),

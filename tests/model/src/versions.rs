@@ -43,11 +43,13 @@ pub enum Mutant {
     LeftTooEarly,
     /// A disk that is rolled back can get the birth number that it had before.
     BirthFalls,
+    /// An inherited block is merged with one that the disk owns.
+    InheritedMerged,
 }
 
 impl Mutant {
     /// All mutants.
-    pub const ALL: [Self; 10] = [
+    pub const ALL: [Self; 11] = [
         Self::DroppedNotNoted,
         Self::InheritedLeafChanged,
         Self::InheritedBlockOverwritten,
@@ -58,6 +60,7 @@ impl Mutant {
         Self::InheritedSwept,
         Self::LeftTooEarly,
         Self::BirthFalls,
+        Self::InheritedMerged,
     ];
 }
 
@@ -127,7 +130,8 @@ impl World {
         let (frozen, live): (Vec<Number>, Vec<Number>) = named.iter().partition(|n| self.versions[n].is_frozen);
         let block = random.below(BLOCKS);
         match random.below(100) {
-            0..55 if !live.is_empty() => self.write(random.of(&live), block, n),
+            0..5 if !live.is_empty() => self.merge(random.of(&live), block / SLOTS),
+            5..55 if !live.is_empty() => self.write(random.of(&live), block, n),
             55..65 if !live.is_empty() => self.punch(random.of(&live), block),
             65..75 if !live.is_empty() && named.len() < NAMED => self.freeze(random.of(&live), true).map(drop),
             75..82 if !named.is_empty() && named.len() < NAMED => self.clone_of(random.of(&named)),
@@ -240,6 +244,17 @@ impl World {
         let leaf = self.own_leaf(n, block / SLOTS)?;
         self.leaf(leaf)?.slots[block % SLOTS] = None;
         self.drop_thing(n, old)
+    }
+
+    /// Merging extents gives the owned blocks of a leaf the highest birth number among them.
+    fn merge(&mut self, n: Number, index: usize) -> Result<(), &'static str> {
+        let merges_all = self.has(Mutant::InheritedMerged);
+        let own_from = self.version(n)?.own_from;
+        let address = self.own_leaf(n, index)?;
+        let slots = &mut self.leaf(address)?.slots;
+        let newest = slots.iter().flatten().map(|(_, birth)| *birth).max().unwrap_or(0);
+        slots.iter_mut().flatten().filter(|(_, birth)| *birth >= own_from || merges_all).for_each(|(_, birth)| *birth = newest);
+        Ok(())
     }
 
     /// The present state of disk `n` becomes a frozen version, and the disk goes on as its child.

@@ -27,6 +27,7 @@ pub(super) struct Counters {
     /// The backlogs are `None` for a release that does not report them.
     discard_backlog_bytes: Option<u64>,
     defrag_backlog_bytes: Option<u64>,
+    freeing_backlog_files: Option<u64>,
 }
 
 impl Counters {
@@ -41,6 +42,7 @@ impl Counters {
             dirty_blocks: required("/counters/meta_dirty")?,
             discard_backlog_bytes: optional("/counters/discard_backlog_bytes"),
             defrag_backlog_bytes: optional("/counters/defrag_backlog_bytes"),
+            freeing_backlog_files: optional("/counters/freeing_backlog_files"),
         })
     }
 
@@ -49,7 +51,10 @@ impl Counters {
     }
 
     fn has_work_left(&self) -> bool {
-        self.dirty_blocks > 0 || self.discard_backlog_bytes > Some(0) || self.defrag_backlog_bytes > Some(0)
+        self.dirty_blocks > 0
+            || self.discard_backlog_bytes > Some(0)
+            || self.defrag_backlog_bytes > Some(0)
+            || self.freeing_backlog_files > Some(0)
     }
 }
 

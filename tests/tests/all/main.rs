@@ -46,6 +46,7 @@ mod integration_messages;
 mod interface;
 mod killable;
 mod killed_daemon;
+mod large;
 mod libvirt;
 mod like_local;
 mod limits;

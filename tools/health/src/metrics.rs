@@ -199,10 +199,16 @@ impl Reply {
         let gauges = [
             ("luna_cache_bytes", "Memory limit of this host's caches", counters.cache_budget_bytes),
             ("luna_cache_used_bytes", "Memory in use by this host's caches", used_bytes),
+            ("luna_freeing_backlog_bytes", "Deleted data that this host has yet to free, estimated", counters.freeing_backlog_bytes),
             ("luna_discard_backlog_bytes", "Free space that this host has yet to discard", counters.discard_backlog_bytes),
             ("luna_defrag_backlog_bytes", "Parts of images that this host has yet to defragment", counters.defrag_backlog_bytes),
         ];
-        gauges.into_iter().try_for_each(|(name, help, bytes)| w.gauge(name, help, Some(bytes as f64)))
+        gauges.into_iter().try_for_each(|(name, help, bytes)| w.gauge(name, help, Some(bytes as f64)))?;
+        let totals = [
+            ("luna_cache_misses", "Random reads and writes whose extent was not cached", counters.cache_misses),
+            ("luna_cache_evictions", "Parts of extent maps that were evicted for lack of memory", counters.cache_evictions),
+        ];
+        totals.into_iter().try_for_each(|(name, help, count)| w.family(name, help, MetricType::Counter, vec![(Vec::new(), count as f64)]))
     }
 
     fn hosts(&self, w: &mut Writer<'_>) -> Result<(), Error> {

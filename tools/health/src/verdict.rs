@@ -118,6 +118,8 @@ pub enum Kind {
     JobFailing,
     /// The daemon is of an earlier release than the installed command.
     UpgradePending,
+    /// The extent maps of the images in use do not fit the cache.
+    CacheTooSmall,
 }
 
 impl Kind {
@@ -151,6 +153,7 @@ impl Kind {
             Self::VmUnprotected => "is not protected",
             Self::JobFailing => "a recurring job needs attention",
             Self::UpgradePending => "is installed, but this mount still runs",
+            Self::CacheTooSmall => "the cache is too small",
             Self::ReplicationNoFirstCopy => "has not completed its first copy",
             Self::ReplicationSuperseded => "another site has taken over as the primary site of",
             Self::ReplicationSplitBrain => "a VM is running at the replica site of",
@@ -175,7 +178,7 @@ impl Kind {
             Self::LowMetadataSpace => "Metadata has no room",
             Self::NoConnection | Self::LossyNetwork => "The network fails",
             Self::VmUnprotected | Self::JobFailing => "A VM is not protected",
-            Self::UpgradePending | Self::Restarting => "What `luna status` says",
+            Self::UpgradePending | Self::CacheTooSmall | Self::Restarting => "What `luna status` says",
             Self::ReplicationLate | Self::ReplicationNoFirstCopy => "Replication needs attention",
             Self::ReplicationSplitBrain | Self::ReplicationIncomplete | Self::ReplicationDiskDeparted => "Replication needs attention",
             Self::ReplicationWrongClock | Self::ReplicationLowSpace => "Replication needs attention",
@@ -240,6 +243,7 @@ pub fn without_links(r: &Status, target: &str) -> Vec<Problem> {
         fencing,
         space,
         lost_hosts,
+        small_cache,
     ];
     checks.iter().flat_map(|check| check(r, target)).collect()
 }
@@ -271,6 +275,18 @@ fn pending_upgrade(status: &Status, target: &str, installed: &str) -> Vec<Proble
     let action =
         format!("run 'luna restart {}', or migrate the VMs of this host, then unmount the volume and mount it again", word(target));
     problem(Kind::UpgradePending, Health::Ok, why, action)
+}
+
+fn small_cache(status: &Status, _: &str) -> Vec<Problem> {
+    let files = status.counters.as_ref().and_then(|counters| counters.files.as_ref());
+    let Some(files) = files.filter(|files| files.cache_lasting_miss_percent > 0) else { return Vec::new() };
+    let percent = files.cache_lasting_miss_percent;
+    let why = format!("the cache is too small for the images on this host: {percent} % of their I/O has to read the extent tree first");
+    // Extent maps get half of a fixed cache, so this at least doubles their share.
+    let gib = (4 * files.cache_extent_bytes).max(2 * files.cache_budget_bytes).div_ceil(1 << 30);
+    let action =
+        format!("move some VMs to another host or, if this one has memory to spare, mount the volume with the option cache={gib}G");
+    problem(Kind::CacheTooSmall, Health::Ok, why, action)
 }
 
 fn problem(kind: Kind, health: Health, why: String, action: String) -> Vec<Problem> {
@@ -317,7 +333,11 @@ fn paused(r: &Status, _: &str) -> Vec<Problem> {
     let then = match r.silent_luns.iter().filter_map(|lun| lun.errors_in_ms).min() {
         Some(0) => "I/O is now failing, and this host must mount the volume again".into(),
         Some(ms) => {
-            format!("I/O is paused until it returns. In {} I/O will fail, and this host must then mount the volume again", outage(ms))
+            format!(
+                "I/O is paused until it returns. In {} I/O will fail, and this host must then mount the volume again. \
+                 Hosts that still reach the LUN may evict this one sooner",
+                outage(ms)
+            )
         }
         // Daemons of earlier releases do not report the remaining time.
         None if is_server => {
@@ -474,9 +494,12 @@ fn without_daemon(r: &Status) -> Option<(Health, String)> {
     let is_mounted = r.members.iter().any(|m| m.state == MemberState::Member && !m.silent);
     r.slot.is_none().then(|| match is_mounted {
         true => (Health::Recovering, "wait: the hosts that have the volume mounted will recover it".into()),
-        false => {
-            (Health::Degraded, "mount the volume on any host to start recovery. Until then, do not use the LUN for anything else".into())
-        }
+        false => (
+            Health::Degraded,
+            "mount the volume on any host to start recovery. Until then, do not use the LUN for anything else. If the hosts are only \
+             cut off, restore their links instead, because a mount evicts them"
+                .into(),
+        ),
     })
 }
 
@@ -611,6 +634,16 @@ mod tests {
         });
         all.as_object_mut().expect("object").extend(report.as_object().expect("object").clone());
         judge(&serde_json::from_value(all).expect("a report"), "/srv/vms")
+    }
+
+    #[test]
+    fn lasting_cache_misses_get_advice_but_leave_the_volume_healthy() {
+        let mut files = luna_control::counters::FileCounters { cache_budget_bytes: 1 << 30, cache_misses: 1 << 30, ..Default::default() };
+        assert_eq!(judged(json!({ "counters": files })), (Health::Ok, Vec::new()));
+        files.cache_lasting_miss_percent = 40;
+        let (health, problems) = judged(json!({ "counters": files }));
+        assert_eq!((health, problems[0].kind), (Health::Ok, Kind::CacheTooSmall));
+        assert!(problems[0].why.contains("40 %") && problems[0].action.ends_with("cache=2G"), "{problems:?}");
     }
 
     #[test]

@@ -43,7 +43,9 @@ impl Base {
     pub(crate) fn new(point: &str, file: File, new: &File, new_size: u64) -> Result<Option<Self>> {
         match Changes::between(&path_of(&file), &path_of(new), new_size) {
             Err(error) if error.downcast_ref() == Some(&Errno::INVAL) => Ok(None),
-            changes => Ok(Some(Self { point: point.to_owned(), size: file.metadata()?.len(), file, changes: changes?.peekable() })),
+            changes => {
+                Ok(Some(Self { point: point.to_owned(), size: file.metadata()?.len(), file, changes: changes?.in_parts().peekable() }))
+            }
         }
     }
 

@@ -5,7 +5,7 @@ use crate::cmd::patience::Patience;
 use crate::output::print_json;
 use crate::output::table::{self, fitted, left, right};
 use anyhow::{Result, ensure};
-use luna_client::disks::{Disk, Snapshot, add_traffic, all_disks, all_snapshots, deleted, disks_in_use};
+use luna_client::disks::{Disk, Snapshot, add_traffic, all_disks, all_snapshots, deleted, disks_in_use, human_or_unknown};
 use luna_client::duration;
 use luna_client::escape::escaped;
 use luna_client::images::Policy;
@@ -26,6 +26,8 @@ use std::path::PathBuf;
   USED                  allocated space, including blocks shared with snapshots and clones
   EXCLUSIVE             space that would be freed by deleting only this file
   SNAPSHOTS             the number of snapshots named IMAGE@NAME in the same directory, and what deleting all of them frees
+
+Space is 'unknown' while a deleted snapshot of the image is being freed.
 
 An image that was deleted while still open is marked (deleted), and a command to rescue it is printed.
 
@@ -128,13 +130,14 @@ fn print(disks: &[Disk]) {
     ];
     let rows = disks.iter().map(|d| {
         let writer = if d.writers.is_empty() { "-".to_owned() } else { d.writers.join(",") };
-        let snapshots = if d.snapshots == 0 { "-".to_owned() } else { format!("{}: {}", d.snapshots, human(d.snapshots_reclaimable)) };
+        let snapshots =
+            if d.snapshots == 0 { "-".to_owned() } else { format!("{}: {}", d.snapshots, human_or_unknown(d.snapshots_reclaimable)) };
         let iops = d.reads_per_s + d.writes_per_s;
         let latency = if iops > 0.0 { format!("{:.2} ms", d.latency_us / 1000.0) } else { "-".to_owned() };
         let since = d.writing_since_ms.map_or("-".to_owned(), |since_ms| age(since_ms, local_time::now_ms()));
         let rate = format!("{:.1}", d.bytes_per_s / 1_048_576.0);
         let name = escaped(&d.file) + if d.deleted { " (deleted)" } else { "" };
-        [writer, since, format!("{iops:.0}"), rate, latency, human(d.size), human(d.used), human(d.exclusive), snapshots, name]
+        [writer, since, format!("{iops:.0}"), rate, latency, human(d.size), human(d.used), human_or_unknown(d.exclusive), snapshots, name]
     });
     table::print(columns, rows);
 }
@@ -147,7 +150,7 @@ fn print_snapshots(snapshots: &[Snapshot], as_json: bool) {
     let rows = snapshots.iter().map(|snapshot| {
         let taken = local_time::from_unix_ms(snapshot.taken_ms).unwrap_or_else(|| "-".into());
         let image = snapshot.image.as_ref().map_or_else(|| "-".into(), escaped);
-        [taken, human(snapshot.size), human(snapshot.used), human(snapshot.exclusive), image, escaped(&snapshot.file)]
+        [taken, human(snapshot.size), human(snapshot.used), human_or_unknown(snapshot.exclusive), image, escaped(&snapshot.file)]
     });
     table::print(columns, rows);
 }

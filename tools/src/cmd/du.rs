@@ -2,8 +2,8 @@
 
 use crate::output::print_json;
 use crate::output::table::{self, fitted, right};
-use anyhow::{Context, Result};
-use luna_client::disks::reclaimable_bytes;
+use anyhow::{Context, Result, ensure};
+use luna_client::disks::{STILL_FREEING, SpaceReader, human_or_unknown, reclaimable_bytes};
 use luna_client::escape::{escaped, lossy_path};
 use luna_client::fragmentation::{requests_per_mib, survey};
 use luna_client::lun_check::require_lun_of;
@@ -11,10 +11,14 @@ use luna_client::size::human;
 use luna_client::snapshots::attribute::read;
 use luna_client::snapshots::names::possible_images;
 use luna_client::{daemon, mounts};
-use luna_format::attribute::{Fragmentation, SPACE, Space};
+use luna_format::attribute::{Fragmentation, SPACE};
 use serde::Serialize;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+/// The command waits this long altogether for snapshots that are being freed.
+const MAX_WAIT: Duration = Duration::from_secs(30);
 
 /// Arguments of `luna du`.
 #[derive(Debug, clap::Args)]
@@ -47,8 +51,8 @@ struct Row {
     #[serde(serialize_with = "lossy_path")]
     file: PathBuf,
     size: u64,
-    exclusive: u64,
-    shared: u64,
+    exclusive: Option<u64>,
+    shared: Option<u64>,
     #[serde(flatten)]
     layout: Option<Layout>,
 }
@@ -72,14 +76,22 @@ struct Layout {
 /// Runs the command.
 pub fn run(args: &DuArgs) -> Result<()> {
     let _lun = args.files.first().map(|file| require_lun_of(file, None)).transpose()?;
+    let mut spaces = SpaceReader { patience: MAX_WAIT };
     let mut rows = Vec::new();
     for file in &args.files {
         let size = file.metadata().with_context(|| format!("cannot read {}", escaped(file)))?.len();
-        let text = String::from_utf8(read(file, SPACE)?)?;
-        let space = Space::parse(&text).with_context(|| format!("cannot parse the daemon's reply: {text}"))?;
+        let space = spaces.read(file)?;
+        // Scripts rely on getting numbers or a failure.
+        ensure!(space.is_some() || !(args.json || args.total), "cannot count the space of {}: {STILL_FREEING}", escaped(file));
         let layout = args.extents.then(|| survey(file, |_| ())).transpose()?.map(|report| report.found);
         let layout = layout.map(|Fragmentation { extents, data_bytes, read_requests, .. }| Layout { extents, data_bytes, read_requests });
-        rows.push(Row { file: file.clone(), size, exclusive: space.exclusive, shared: space.shared, layout });
+        rows.push(Row {
+            file: file.clone(),
+            size,
+            exclusive: space.map(|space| space.exclusive),
+            shared: space.map(|space| space.shared),
+            layout,
+        });
     }
     if args.json && args.total {
         print_json(&TotalJson { format: 1, files: &rows, total_exclusive: total_exclusive(&args.files)? });
@@ -90,7 +102,9 @@ pub fn run(args: &DuArgs) -> Result<()> {
         return Ok(());
     }
     print_table(&rows, args.extents);
-    if args.total || rows.len() > 1 {
+    if rows.iter().any(|row| row.exclusive.is_none()) {
+        luna_client::progress::notice(format!("some space is unknown, because {STILL_FREEING}"));
+    } else if args.total || rows.len() > 1 {
         match total_exclusive(&args.files) {
             Ok(bytes) => println!("\nDeleting all of these files frees {} in total.", human(bytes)),
             Err(error) if args.total => return Err(error),
@@ -120,13 +134,20 @@ fn retained_space(file: &Path) -> Option<String> {
 fn print_table(rows: &[Row], with_extents: bool) {
     let [size, exclusive, shared] = ["SIZE", "EXCLUSIVE", "SHARED"].map(|title| right(title, 11).tight());
     if !with_extents {
-        let cells = |row: &Row| [human(row.size), human(row.exclusive), human(row.shared), escaped(&row.file)];
+        let cells = |row: &Row| [human(row.size), human_or_unknown(row.exclusive), human_or_unknown(row.shared), escaped(&row.file)];
         return table::print([size, exclusive, shared, fitted("FILE")], rows.iter().map(cells));
     }
     let cells = |row: &Row| {
         let layout = row.layout.as_ref()?;
         let requests = requests_per_mib(layout.read_requests, layout.data_bytes).map_or_else(|| "-".to_owned(), |n| format!("{n:.1}"));
-        Some([human(row.size), human(row.exclusive), human(row.shared), layout.extents.to_string(), requests, escaped(&row.file)])
+        Some([
+            human(row.size),
+            human_or_unknown(row.exclusive),
+            human_or_unknown(row.shared),
+            layout.extents.to_string(),
+            requests,
+            escaped(&row.file),
+        ])
     };
     let columns = [size, exclusive, shared, right("EXTENTS", 9).tight(), right("READS/MiB", 9).tight(), fitted("FILE")];
     table::print(columns, rows.iter().filter_map(cells));

@@ -20,7 +20,7 @@ const MOUNT_HELP: &str = "Mount options:
   dirsync            Make create, rename, link and unlink durable before they return
   noautodefrag       Do not defragment images in the background. Snapshots then take less space,
                      but sequential reads become slower over time (default: autodefrag)
-  cache=SIZE         Memory for extent maps, metadata and write buffers (default: 128M; at least 64M)
+  cache=SIZE         Memory for extent maps, metadata and write buffers (at least 64M; default: follows the host's memory)
   suid, dev          Honor set-user-ID bits and device nodes (default: ignore them)
   noexec             Do not allow execution of binaries on the volume
   nosymfollow        Do not follow symbolic links

@@ -21,9 +21,9 @@ pub(crate) struct Image {
     pub deleted: bool,
     pub size: u64,
     pub used: u64,
-    pub exclusive: u64,
+    pub exclusive: Option<u64>,
     pub snapshots: u64,
-    pub snapshots_reclaimable: u64,
+    pub snapshots_reclaimable: Option<u64>,
     pub limit_iops: Option<u64>,
     pub limit_mibs: Option<u64>,
 }
@@ -38,6 +38,7 @@ impl Image {
             size: disk.size,
             used: disk.used,
             exclusive: disk.exclusive,
+            snapshots_reclaimable: Some(0),
             limit_iops: Some(limit.iops).filter(|iops| *iops > 0),
             limit_mibs: Some(limit.mibs).filter(|mibs| *mibs > 0),
             ..Self::default()
@@ -49,9 +50,9 @@ impl Image {
         if self.is_snapshot { 0 } else { self.used }
     }
 
-    /// The space that it holds together with its snapshots.
+    /// The space that it holds together with its snapshots, as far as that is known.
     pub(crate) fn total_bytes(&self) -> u64 {
-        self.live_bytes() + self.snapshots_reclaimable
+        self.live_bytes() + self.snapshots_reclaimable.unwrap_or(0)
     }
 }
 
@@ -59,7 +60,7 @@ impl Image {
 pub(crate) struct Snapshot {
     pub file: String,
     pub taken_ms: i64,
-    pub exclusive: u64,
+    pub exclusive: Option<u64>,
 }
 
 /// The keys are inode numbers, so hard links count once.
@@ -102,9 +103,7 @@ impl Inventory {
                 Image { inode: owner, file: escaped(file), is_snapshot: true, size, used, exclusive, ..Image::default() }
             });
             image.snapshots = group.len() as u64;
-            // A snapshot may be deleted at any time.
-            let together = disks::reclaimable_bytes(&files, paths.get(&owner).cloned().as_slice());
-            image.snapshots_reclaimable = together.unwrap_or(one_by_one);
+            image.snapshots_reclaimable = disks::freed_together(&files, paths.get(&owner).cloned().as_slice(), one_by_one);
         }
     }
 

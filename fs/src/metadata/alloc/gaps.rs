@@ -22,6 +22,7 @@ pub(super) fn allocate_first(tx: &mut Tx<'_>, ag: u64, lengths: RangeInclusive<u
     if !tx.staged.contains_key(&group.start) {
         tx.meta.hints.note_first_gap(ag, min_len, found);
     }
+    tx.meta.hints.scarce_gaps.note_search(ag, min_len, found.is_some());
     let Some(rel) = found else { return Ok(None) };
     let available = search::run_at(tx, &group, &view, rel, *lengths.end())?;
     let len = if available > unit { available / unit * unit } else { available };

@@ -40,6 +40,12 @@ pub(super) fn header_fetch(sb: &Superblock, ag: u64) -> Fetch {
     Fetch { block: sb.ag_region(ag).0, kind: Kind::AgHeader, owner: ag, lock: lock_names::group(ag) }
 }
 
+/// The group header and the bitmap that change when this block is freed.
+pub(crate) fn reads_to_free(sb: &Superblock, block: BlockNo) -> Option<[Fetch; 2]> {
+    let header = header_fetch(sb, sb.ag_of(block)?);
+    Some([header, Fetch { block: header.block + 1 + (block - header.block) / BITS_PER_BITMAP, kind: Kind::AgBitmap, ..header }])
+}
+
 /// The error for a damaged group.
 pub(super) fn corrupt(block: BlockNo, what: &'static str, found: u64) -> Stop {
     FsError::Corrupt(CheckError::Field { block, what, found }).into()

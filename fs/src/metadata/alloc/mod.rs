@@ -12,10 +12,14 @@
 //!   back to its old owner with foreign data.
 //! - ENOSPC is returned only after a survey (`volume::survey`), when each group that may have free blocks was searched
 //!   under its lock. The cost is linear in the number of groups.
+//! - A search for a better location costs the same on a volume of any size: an index finds its candidates, it locks only a few, and it
+//!   pauses after repeated failures (`scarcity`).
 //! - While the LUN is full, only groups with free metadata blocks are searched for metadata, and none that was never used. So a host does not
 //!   take the locks of thousands of groups in vain.
 //! - A searched group without free blocks is unlocked again, so that an operation does not hold thousands of locks.
 
+#[cfg(test)]
+mod crowded_tests;
 mod gaps;
 mod group;
 mod pending_free;
@@ -25,13 +29,13 @@ mod tests;
 mod unused;
 
 pub(crate) use gaps::{allocate_at, free_within};
-pub(crate) use group::{check_header, is_cached};
+pub(crate) use group::{check_header, is_cached, reads_to_free};
 pub(crate) use pending_free::{add_pending_free, remove_pending_free};
 pub(crate) use unused::{free_segments, unused};
 
 use crate::error::{FsError, Step, Stop};
 use crate::metadata::cache::{MetadataCache, SearchCursor};
-use crate::metadata::group_hints::SpaceRequest;
+use crate::metadata::group_hints::{Selection, SpaceRequest};
 use crate::metadata::lock_names;
 use crate::metadata::reserve::Scope;
 use crate::metadata::transaction::Tx;
@@ -137,22 +141,44 @@ fn unreserved_data(tx: &mut Tx<'_>, goal: Option<BlockNo>, want: u64, min: u64, 
     }
     tx.obeys_quotas = true;
     let min = min.max(1);
-    let own = tx.own_groups();
     let first = group_of_goal(tx, goal);
     let good = want.min(PREFERRED_RUN_BLOCKS).max(min);
     let wanted = DataRequest { goal, want, room: room.max(want), min_len: good, scope: Scope::Unreserved };
-    let request = SpaceRequest::Data(good, Scope::Unreserved);
-    let mut seen = BTreeSet::new();
-    if let Some(found) = search_near(tx, first, request, &mut seen, |tx, ag| allocate_from_group(tx, ag, wanted))? {
-        return Ok(found);
-    }
-    if own.len() < MAX_CANDIDATES
-        && let Some(found) = search_all(tx, request, &mut seen, |tx, ag| allocate_from_group(tx, ag, wanted))?
-    {
+    if let Some(found) = long_run(tx, first, wanted, min)? {
         return Ok(found);
     }
     let wanted = DataRequest { min_len: min, ..wanted };
     search_volume(tx, first, SpaceRequest::Data(min, Scope::Unreserved), |tx, ag| allocate_from_group(tx, ag, wanted))
+}
+
+/// Allocates a run of the preferred length, if a short search finds one, or else an empty segment. Never takes less than `min`.
+fn long_run(tx: &mut Tx<'_>, first: Option<u64>, wanted: DataRequest, min: u64) -> Step<Option<(BlockNo, u64)>> {
+    tx.meta.hints.scarce_runs.note_allocation();
+    let request = SpaceRequest::Data(wanted.min_len, wanted.scope);
+    let take = |tx: &mut Tx<'_>, ag| {
+        let found = allocate_from_group(tx, ag, wanted)?;
+        tx.meta.hints.scarce_runs.note_search(ag, wanted.min_len, found.is_some());
+        Ok(found)
+    };
+    let mut seen = BTreeSet::new();
+    let near = search_near(tx, first, request, &mut seen, take)?;
+    if near.is_some() || tx.own_groups().len() >= MAX_CANDIDATES {
+        return Ok(near);
+    }
+    if !has_many_groups(tx) || !tx.meta.hints.scarce_runs.is_scarce(wanted.min_len) {
+        return search_all(tx, request, &mut seen, take);
+    }
+    if let Some(found) = search_near(tx, tx.meta.hints.scarce_runs.source(wanted.min_len), request, &mut seen, take)? {
+        return Ok(Some(found));
+    }
+    // The headers count empty segments, so this search is no gamble.
+    let wanted = DataRequest { min_len: wanted.min_len.min(ag::SEGMENT_BLOCKS.max(min)), ..wanted };
+    search_within(tx, Reach::Uncontested, SpaceRequest::Segment, |tx, ag| allocate_from_group(tx, ag, wanted))
+}
+
+/// On a smaller volume, one operation can search all groups, and the hints remember the result.
+fn has_many_groups(tx: &Tx<'_>) -> bool {
+    tx.sb.ag_count > MAX_CANDIDATES as u64
 }
 
 /// Allocates `len` adjacent data blocks, at most a segment, for data that can also stay where it is. A long run gets an empty segment if
@@ -183,13 +209,22 @@ pub(crate) fn contiguous_data(tx: &mut Tx<'_>, goal: Option<BlockNo>, len: u64) 
 }
 
 /// Allocates up to `want` blocks, at most a segment, for a copy-on-write: in the first gap that has `min_len` blocks, or else in an empty segment.
-/// A gap is used in multiples of `min_len`. The run is shorter than that only if there is neither.
+/// A gap is used in multiples of `min_len`. The run is shorter than that only if the search finds neither.
 pub(crate) fn first_fit(tx: &mut Tx<'_>, want: u64, min_len: u64) -> Step<(BlockNo, u64)> {
     tx.obeys_quotas = true;
+    tx.meta.hints.scarce_gaps.note_allocation();
     let want = want.min(ag::SEGMENT_BLOCKS);
     let min_len = min_len.clamp(1, want);
     let in_gap = |tx: &mut Tx<'_>, shortest, reach| {
-        search_within(tx, reach, SpaceRequest::Data(shortest, Scope::Gaps), |tx, ag| gaps::allocate_first(tx, ag, shortest..=want, min_len))
+        let request = SpaceRequest::Data(shortest, Scope::Gaps);
+        let take = |tx: &mut Tx<'_>, ag| gaps::allocate_first(tx, ag, shortest..=want, min_len);
+        let scarcity = &tx.meta.hints.scarce_gaps;
+        if has_many_groups(tx) && scarcity.is_scarce(shortest) {
+            let source = scarcity.source(shortest).filter(|ag| !tx.meta.hints.is_lock_lost(*ag));
+            search_among(tx, tx.own_groups().into_iter().chain(source), request, &mut BTreeSet::new(), take)
+        } else {
+            search_within(tx, reach, request, take)
+        }
     };
     for reach in [Reach::Locked, Reach::Uncontested] {
         if let Some(found) = in_gap(tx, min_len, reach)? {
@@ -224,10 +259,14 @@ fn search_within<T>(
     mut take: impl FnMut(&mut Tx<'_>, u64) -> Step<Option<T>>,
 ) -> Step<Option<T>> {
     let own = tx.own_groups();
-    search_all(tx, request, &mut BTreeSet::new(), |tx, ag| {
-        let is_within = reach == Reach::Uncontested && !tx.meta.hints.is_lock_lost(ag) || is_cached(tx.meta, tx.sb, ag);
-        if own.contains(&ag) || is_within && own.len() < MAX_CANDIDATES { take(tx, ag) } else { Ok(None) }
-    })
+    let selections = [Selection { lost: false, only_cached: reach == Reach::Locked }, Selection { lost: true, only_cached: true }];
+    let mut seen = BTreeSet::new();
+    if own.len() < MAX_CANDIDATES
+        && let Some(found) = search_selected(tx, selections, request, &mut seen, &mut take)?
+    {
+        return Ok(Some(found));
+    }
+    search_among(tx, own, request, &mut seen, take)
 }
 
 fn allocate_in_empty_segment(tx: &mut Tx<'_>, ag: u64, goal: Option<BlockNo>, len: u64) -> Step<Option<BlockNo>> {
@@ -459,11 +498,22 @@ fn search_near<T>(
     first: Option<u64>,
     request: SpaceRequest,
     seen: &mut BTreeSet<u64>,
-    mut take: impl FnMut(&mut Tx<'_>, u64) -> Step<Option<T>>,
+    take: impl FnMut(&mut Tx<'_>, u64) -> Step<Option<T>>,
 ) -> Step<Option<T>> {
     let home = tx.meta.home_group;
     let home = (home < tx.sb.ag_count && !tx.meta.hints.is_lock_lost(home)).then_some(home);
-    for ag in first.into_iter().chain(tx.own_groups()).chain(home) {
+    search_among(tx, first.into_iter().chain(tx.own_groups()).chain(home), request, seen, take)
+}
+
+/// Searches those of the groups that may satisfy the request.
+fn search_among<T>(
+    tx: &mut Tx<'_>,
+    groups: impl IntoIterator<Item = u64>,
+    request: SpaceRequest,
+    seen: &mut BTreeSet<u64>,
+    mut take: impl FnMut(&mut Tx<'_>, u64) -> Step<Option<T>>,
+) -> Step<Option<T>> {
+    for ag in groups {
         if tx.meta.hints.may_satisfy(ag, request, tx.meta.is_lun_full)
             && seen.insert(ag)
             && let Some(found) = take(tx, ag)?
@@ -479,13 +529,24 @@ fn search_all<T>(
     tx: &mut Tx<'_>,
     request: SpaceRequest,
     seen: &mut BTreeSet<u64>,
+    take: impl FnMut(&mut Tx<'_>, u64) -> Step<Option<T>>,
+) -> Step<Option<T>> {
+    search_selected(tx, [false, true].map(|lost| Selection { lost, only_cached: false }), request, seen, take)
+}
+
+/// Searches one selection of groups after the other, each from the home group on.
+fn search_selected<T>(
+    tx: &mut Tx<'_>,
+    selections: [Selection; 2],
+    request: SpaceRequest,
+    seen: &mut BTreeSet<u64>,
     mut take: impl FnMut(&mut Tx<'_>, u64) -> Step<Option<T>>,
 ) -> Step<Option<T>> {
     let count = tx.sb.ag_count;
     let home = tx.meta.home_group.min(count);
-    for (lost, range) in [(false, home..count), (false, 0..home), (true, home..count), (true, 0..home)] {
+    for (selection, range) in selections.into_iter().flat_map(|selection| [(selection, home..count), (selection, 0..home)]) {
         let mut from = range.start;
-        while let Some(ag) = tx.meta.hints.next_candidate(from..range.end, request, (lost, tx.meta.is_lun_full)) {
+        while let Some(ag) = tx.meta.hints.next_candidate(from..range.end, request, selection, tx.meta.is_lun_full) {
             from = ag + 1;
             if seen.insert(ag)
                 && let Some(found) = take(tx, ag)?

@@ -12,6 +12,8 @@ use luna_format::{BLOCK_U64, BlockNo, Ino};
 
 /// The maximum number of leaves that one call of [`same_until`] reads.
 const MAX_LEAVES_PER_CALL: usize = 16;
+/// One call of [`list_data`] examines this many extents and holes, and so returns at most half as many ranges.
+const MAX_RUNS_PER_CALL: usize = 512;
 
 /// A range of blocks whose content differs from that of an older version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -58,6 +60,30 @@ pub fn compare(tx: &mut Tx<'_>, old: Ino, new: Ino, pos: u64) -> Step<(Vec<Chang
     }
     let stop = stop.min(next).min(end).min(if pos < valid { valid } else { end });
     Ok((differences(&before, &now, (pos, stop)), and_next(stop)))
+}
+
+/// Like [`compare`] with an empty file: returns some ranges that hold data, from block `pos` on.
+pub fn list_data(tx: &mut Tx<'_>, ino: Ino, pos: u64) -> Step<(Vec<Change>, Option<u64>)> {
+    let i = inode::get(tx, ino)?;
+    let mut ranges = Vec::new();
+    if !i.has_extents() {
+        ranges.extend((pos == 0 && i.inline_len > 0).then_some(Change { start: 0, len: 1, has_data: true }));
+        return Ok((ranges, None));
+    }
+    let end = i.size.div_ceil(BLOCK_U64);
+    let mut next = pos;
+    let mut examined = 0;
+    super::walk(tx, ino, pos..end, true, |run| {
+        match ranges.last_mut() {
+            _ if run.seen_by(0).kind.data().is_none() => {}
+            Some(last) if last.start + last.len == run.logical => last.len += run.len,
+            _ => ranges.push(Change { start: run.logical, len: run.len, has_data: true }),
+        }
+        next = run.end();
+        examined += 1;
+        examined < MAX_RUNS_PER_CALL
+    })?;
+    Ok((ranges, (next < end).then_some(next)))
 }
 
 /// Returns how far two files have the same data from block `pos` on, at most up to `end`. `None`: they differ before. Reads a limited number of

@@ -15,7 +15,7 @@ pub(super) fn part(e: &Extent, from: u64, to: u64) -> Extent {
     Extent { logical: from, physical: e.physical + (from - e.logical), len: (to - from) as u32, flags: e.flags }
 }
 
-fn joins(a: &Extent, b: &Extent) -> bool {
+pub(super) fn joins(a: &Extent, b: &Extent) -> bool {
     a.end() == b.logical
         && a.physical + u64::from(a.len) == b.physical
         && a.flags == b.flags

@@ -12,6 +12,7 @@
 //!
 //! Adjacent extents are merged only within a leaf. Inline data and file sizes are in `file`.
 
+mod compact;
 mod compare;
 #[cfg(test)]
 mod crash_tests;
@@ -21,7 +22,8 @@ mod staging;
 mod tests;
 mod tree;
 
-pub use compare::{Change, compare, same_until};
+pub(crate) use compact::compact;
+pub use compare::{Change, compare, list_data, same_until};
 pub(crate) use staging::{
     RELOCATION, SPARE, adopt_spare, allocate_fitted, allocate_spare, blank_inherited, move_data, prepare_fitted, stage_all,
 };

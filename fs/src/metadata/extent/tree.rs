@@ -25,6 +25,8 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 const MAX_EXTENTS_TO_COLLAPSE: usize = INLINE_EXTENTS / 2;
 /// Leaves that a scan reads together with one that is not in the cache.
 const LEAVES_AHEAD: usize = 11;
+/// Nodes of each tree that a comparison reads together.
+const CHANGED_NODES_AHEAD: usize = 48;
 
 /// A copy of a leaf for changing. Write it with [`store`].
 pub(super) struct Leaf {
@@ -126,8 +128,29 @@ pub(super) fn end_of_shared_node(tx: &mut Tx<'_>, files: [Ino; 2], logical: u64)
         if p.block == q.block {
             return Ok(Some(p.next.unwrap_or(u64::MAX).min(q.next.unwrap_or(u64::MAX))));
         }
+        if level < i.depth.min(j.depth) {
+            expect_comparison(tx, [(Version::of(a, &i), &p), (Version::of(b, &j), &q)])?;
+        }
     }
     Ok(None)
+}
+
+/// Two paths end in different nodes. If one is not cached, the driver may read both, and the following siblings that the trees do not share.
+fn expect_comparison(tx: &mut Tx<'_>, sides: [(Version, &LeafPath); 2]) -> Step<()> {
+    if !sides.iter().any(|(version, path)| tx.meta.lacks(&version.node(path.block))) {
+        return Ok(());
+    }
+    let mut siblings = Vec::new();
+    for (version, path) in sides {
+        let (entries, _) = entries_of(tx, version, &path.path)?;
+        siblings.push(entries.iter().map(|entry| entry.child).collect::<Vec<_>>());
+    }
+    for (side, (version, path)) in sides.into_iter().enumerate() {
+        let following = siblings[side].iter().skip_while(|node| **node != path.block);
+        let changed = following.filter(|node| !siblings[1 - side].contains(node));
+        tx.ahead.extend(changed.take(CHANGED_NODES_AHEAD).map(|node| version.node(*node)));
+    }
+    Ok(())
 }
 
 fn leaf_extents<'a>(tx: &'a mut Tx<'_>, ino: Ino, i: &Inode, p: &LeafPath) -> Step<&'a [Extent]> {
@@ -179,6 +202,15 @@ pub(super) fn load(tx: &mut Tx<'_>, ino: Ino, logical: u64) -> Step<Leaf> {
     Ok(Leaf { version, extents, next: p.next, path: p.path, block: p.block })
 }
 
+/// The position of the leaf for `logical` in its parent; `None` if the leaf is inherited.
+pub(super) fn position_if_owned(tx: &mut Tx<'_>, ino: Ino, logical: u64) -> Step<Option<usize>> {
+    let i = inode::get(tx, ino)?;
+    let version = Version::of(ino, &i);
+    let p = find_leaf(tx, ino, &i, logical)?;
+    let Some(&(_, position)) = p.path.last() else { return Ok(Some(0)) };
+    Ok(version.owns(birth_of(tx, version, p.block)?).then_some(position))
+}
+
 /// The birth generation of a node.
 fn birth_of(tx: &mut Tx<'_>, v: Version, block: BlockNo) -> Step<u32> {
     let header = tx.read(v.node(block))?.view::<NodeHeader>(HEADER_BYTES);
@@ -223,6 +255,9 @@ pub(super) fn load_first(tx: &mut Tx<'_>, ino: Ino) -> Step<Option<Leaf>> {
     let p = find_leaf(tx, ino, &i, 0)?;
     for n in 1..=p.path.len() {
         let node = p.path.get(n).map_or(p.block, |(block, _)| *block);
+        if n == p.path.len() {
+            expect_scan(tx, ino, 0)?;
+        }
         if !version.owns(birth_of(tx, version, node)?) {
             remove_entry(tx, version, &p.path[..n])?;
             return Ok(None);

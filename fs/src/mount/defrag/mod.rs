@@ -11,20 +11,24 @@ use crate::file::relocate::{MAX_WINDOWS_PER_STEP, Relocated, Relocation};
 use crate::file::relocation_plan::Rewrite;
 use crate::file::relocation_state::WINDOW_BLOCKS;
 use crate::metadata::transaction::Tx;
-use crate::metadata::{inode, quota, version};
-use crate::volume::{ImageEvent, Wait, statfs};
+use crate::metadata::{extent, inode, quota, version};
+use crate::volume::{ImageEvent, Needs, RunResult, Wait, statfs};
 use luna_dlm::Mode;
 use luna_format::attribute::Fragmentation;
+use luna_format::inode::STAGED;
 use luna_format::pressure::{
     MIN_FREE_PERCENT_FOR_BACKGROUND_DEFRAG, MIN_FREE_PERCENT_FOR_METADATA, MIN_FREE_PERCENT_FOR_REQUESTED_DEFRAG, Space,
 };
 use luna_format::retained::printable;
 use luna_format::{BLOCK_U64, BlockNo, Ino};
 use state::DefragState;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 const WINDOW_BYTES: u64 = WINDOW_BLOCKS * BLOCK_U64;
+/// Several times the leaves of one survey.
+const MAX_COMPACTIONS_PER_STEP: usize = 128;
 const UNREADABLE: &str = "the LUN cannot read a block";
 
 /// What `luna status` shows about defragmentation on this host.
@@ -141,9 +145,27 @@ impl Defragmenter<'_> {
             }
         }
         let next = found.windows.get(done.windows).copied().or(found.next).map(|window| window * WINDOW_BYTES);
+        self.compact_tree(ino, offset / BLOCK_U64..next.map_or(STAGED, |next| next / BLOCK_U64), Wait::Yes)?;
         let unreadable = done.unreadable.map(|window| window * WINDOW_BYTES);
         unreadable.inspect(|offset| self.report_failure(ino, *offset, UNREADABLE));
         Ok(DefragStep { moved_bytes: moved_blocks * BLOCK_U64, next, unreadable })
+    }
+
+    /// Shrinks the part of the extent tree for these blocks. It ends early if it would have to wait for longer than `wait` allows.
+    fn compact_tree(&self, ino: Ino, blocks: Range<u64>, wait: Wait) -> Result<(), FsError> {
+        let inode = self.fs.inodes.get_or_insert(ino, &self.fs.volume.locks);
+        // The leaf before these blocks may be able to absorb the first one now.
+        let mut next = Some(blocks.start.saturating_sub(1));
+        for _ in 0..MAX_COMPACTIONS_PER_STEP {
+            // A snapshot command needs a tree without changes in the cache.
+            let Some(logical) = next.filter(|next| *next < blocks.end && inode.version_turn.try_take().is_some()) else { break };
+            let mut needs = Needs::from([(*inode.handle.name(), Mode::Cr)]);
+            let RunResult::Done(following, _) = self.fs.volume.run_with(&mut needs, wait, |tx| extent::compact(tx, ino, logical))? else {
+                break;
+            };
+            next = following;
+        }
+        Ok(())
     }
 
     /// The blocks that the volume and the quota of an image both have beyond `min_free_percent`. Retained images count as used.

@@ -12,6 +12,7 @@ use crate::error::FsError;
 use crate::file::fragmentation::survey;
 use crate::file::open_inode::OpenInode;
 use crate::file::relocate::{MAX_WINDOWS_PER_STEP, Relocated, Relocation};
+use crate::file::relocation_state::WINDOW_BLOCKS;
 use crate::metadata::{inode, version};
 use crate::volume::Wait;
 use luna_dlm::Mode;
@@ -134,6 +135,10 @@ impl Defragmenter<'_> {
                 rest = &rest[count..];
             }
             next = found.next;
+            if !pass.is_over() {
+                let blocks = first * WINDOW_BLOCKS..next.unwrap_or(windows.end) * WINDOW_BLOCKS;
+                self.paced(pass.inode, || self.compact_tree(ino, blocks, Wait::ForLun))?;
+            }
         }
         Ok(())
     }
@@ -162,14 +167,8 @@ impl Defragmenter<'_> {
             wait: Wait::ForLun,
             pauses_io: false,
         };
-        let began = self.fs.volume.monotonic();
-        let served_before = self.served_requests();
-        let done = self.try_relocate(pass.inode, &relocation)?;
+        let done = self.paced(pass.inode, || self.try_relocate(pass.inode, &relocation))?;
         pass.record(&done);
-        // An attached image has no direct mapping between two steps, so pauses would only prolong that.
-        if self.served_requests() != served_before && !pass.inode.is_attached() {
-            self.fs.volume.sleep((self.fs.volume.monotonic().saturating_sub(began) * PAUSE_FACTOR).min(MAX_PAUSE));
-        }
         if done.windows > 0 {
             return Ok(done.windows);
         }
@@ -177,6 +176,18 @@ impl Defragmenter<'_> {
         let attempts = pass.stalls % MAX_ATTEMPTS_PER_WINDOW;
         self.fs.volume.sleep(RETRY_PAUSE * attempts);
         Ok(usize::from(attempts == 0))
+    }
+
+    /// Pauses after `work` if applications have done I/O meanwhile.
+    fn paced<T>(&self, inode: &OpenInode, work: impl FnOnce() -> T) -> T {
+        let began = self.fs.volume.monotonic();
+        let served_before = self.fs.served_requests();
+        let result = work();
+        // An attached image has no direct mapping between two steps, so pauses would only prolong that.
+        if self.fs.served_requests() != served_before && !inode.is_attached() {
+            self.fs.volume.sleep((self.fs.volume.monotonic().saturating_sub(began) * PAUSE_FACTOR).min(MAX_PAUSE));
+        }
+        result
     }
 
     /// Does nothing if a snapshot command or another host is using the image.
@@ -188,11 +199,6 @@ impl Defragmenter<'_> {
             let Some((hold, _turn)) = hold.zip(turn) else { return Ok(Relocated::default()) };
             self.fs.io.relocate(inode, hold, relocation)
         })
-    }
-
-    /// The reads and writes that the open files have had. Only changes of this number mean anything.
-    fn served_requests(&self) -> u64 {
-        self.fs.inodes.all().iter().fold(0, |sum, inode| sum.wrapping_add(inode.usage.served()))
     }
 
     /// Called once a second: starts a job for the images whose pass is due.

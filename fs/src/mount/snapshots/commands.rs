@@ -160,7 +160,7 @@ impl Snapshots<'_> {
     /// If the image was being swept, its new snapshot has its deadlist now.
     fn sweep_if_needed(&self, snapshot: Ino) -> Result<(), FsError> {
         if self.fs.run(|tx| Ok(inode::get(tx, snapshot)?.flags & FLAG_SWEEP != 0))? {
-            self.sweep_soon(self.fs.inodes.get_or_insert(snapshot, &self.fs.volume.locks));
+            self.fs.freeing().sweep_soon(self.fs.inodes.get_or_insert(snapshot, &self.fs.volume.locks));
         }
         Ok(())
     }

@@ -3,13 +3,10 @@
 use super::Snapshots;
 use super::at_rest::{AtRest, MAX_ATTEMPTS};
 use crate::error::FsError;
-use crate::metadata::lock_names;
 use crate::metadata::orphan;
 use crate::metadata::transaction::Tx;
-use crate::metadata::version;
-use luna_dlm::Mode;
+use crate::metadata::{sweep_marker, version};
 use luna_format::Ino;
-use luna_format::inode::Inode;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -47,10 +44,12 @@ impl Snapshots<'_> {
             let Some(child) = self.fs.run(successor)?.map(|i| i.successor) else { break };
             // This keeps the limit of the sweep in memory until the sweep starts.
             let heir = self.fs.inodes.get_or_insert(child, &self.fs.volume.locks);
+            let mut marker = None;
             let change = self.change_at_rest(AtRest { images: &[child], new: &[], closed: Some(ino) }, |tx| {
                 let Some(i) = successor(tx)?.filter(|i| i.successor == child) else { return Err(FsError::Stale.into()) };
                 version::hand_over(tx, ino)?;
-                orphan::free(tx, ino, &Inode { origin: 0, ..i })
+                marker = sweep_marker::leave_behind(tx, ino, &i)?.then_some(ino);
+                Ok(())
             });
             if change.is_ok() {
                 self.fs.volume.retention().note_handed_over(ino, child);
@@ -58,13 +57,9 @@ impl Snapshots<'_> {
             match change {
                 // The child was deleted too, and was handed over to its own child.
                 Err(FsError::Stale) if !self.fs.stopping.load(Ordering::Acquire) => {}
-                // If another host has the image open, that host sweeps it.
-                Ok(_) if self.fs.volume.is_open(child) || self.fs.volume.locks.try_want(&lock_names::open(child), Mode::Ex).is_ok() => {
-                    self.sweep_soon(heir);
-                    break;
-                }
+                Ok(_) => return self.fs.freeing().sweep_unless_open_elsewhere(heir, marker),
                 // The next sweep of the orphans tries again.
-                Ok(_) | Err(FsError::Busy | FsError::Stale | FsError::WouldBlock) => break,
+                Err(FsError::Busy | FsError::Stale | FsError::WouldBlock) => break,
                 Err(e) => return Err(e),
             }
         }

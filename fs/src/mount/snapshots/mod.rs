@@ -5,7 +5,7 @@
 //! | `commands`, `split` | create snapshots and clones, roll back, and make a clone independent |
 //! | `token` | proves that the caller of a command can read its source |
 //! | `at_rest` | drains the writes to images for one transaction |
-//! | `hand_over`, `sweep` | free the blocks of a deleted snapshot |
+//! | `hand_over` | passes the blocks of a deleted snapshot to its child, for `mount/freeing` |
 //! | `sharing` | reports changed and shared blocks |
 
 mod at_rest;
@@ -14,7 +14,6 @@ mod hand_over;
 mod sharing;
 mod split;
 pub(super) mod state;
-mod sweep;
 mod token;
 
 pub(crate) use commands::{MAKE, TOKEN};
@@ -53,10 +52,6 @@ impl Snapshots<'_> {
 
     /// Whether this host is still freeing the blocks of deleted snapshots.
     pub(super) fn is_freeing(&self) -> bool {
-        self.state.hand_overs.lock().is_busy() || self.has_postponed_sweeps()
-    }
-
-    pub(crate) fn has_postponed_sweeps(&self) -> bool {
-        !self.state.unswept.lock().is_empty()
+        self.state.hand_overs.lock().threads > 0 || self.fs.freeing().has_sweeps()
     }
 }

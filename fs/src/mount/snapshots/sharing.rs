@@ -5,8 +5,9 @@
 
 use super::Snapshots;
 use crate::error::{FsError, Stop};
+use crate::metadata::extent::{self, Change};
+use crate::metadata::inode;
 use crate::metadata::version::{self, SweepCount};
-use crate::metadata::{extent, inode};
 use crate::mount::file_identity::{File, require_same};
 use crate::volume::Wait;
 use luna_format::attribute::{self, ExtentReport, Fragmentation};
@@ -15,6 +16,7 @@ use luna_format::{BLOCK_U64, Ino};
 use std::fmt::Write;
 use std::time::{Duration, Instant};
 
+const DATA: &[u8] = attribute::DATA.as_bytes();
 const DIFF: &[u8] = attribute::DIFF.as_bytes();
 const EXTENTS: &[u8] = attribute::EXTENTS.as_bytes();
 const INHERITED: &[u8] = attribute::INHERITED.as_bytes();
@@ -28,20 +30,43 @@ const INVALID_NAME: FsError = FsError::Invalid("the name of an attribute");
 const MAX_REPLY_BYTES: usize = 48 << 10;
 /// After this time, the command gets a part of the answer, so that it can be interrupted.
 const MAX_REPLY_TIME: Duration = Duration::from_millis(500);
+/// A page of [`DATA`] takes at most this many transactions, so that a copy starts at once, and finds the tree nodes still cached.
+const MAX_DATA_STEPS: usize = 16;
 /// Time to wait until the blocks of a deleted snapshot are free.
 const MAX_SWEEP_WAIT: Duration = Duration::from_secs(30);
 
 /// Whether [`Snapshots::report`] has the value of this extended attribute.
 pub(crate) fn is_report(name: &[u8]) -> bool {
-    name == SPACE || [DIFF, EXTENTS, INHERITED, RELATIVE].iter().any(|prefix| name.starts_with(prefix))
+    name == SPACE || [DATA, DIFF, EXTENTS, INHERITED, RELATIVE].iter().any(|prefix| name.starts_with(prefix))
 }
 
 fn position(next: Option<u64>) -> String {
     next.map_or("end".to_owned(), |at| at.to_string())
 }
 
+/// Lists ranges from block `from` on, until the reply is full or has taken too long. `step` also returns where the next one continues.
+fn page_of_ranges(
+    from: u64,
+    max_steps: usize,
+    step: impl Fn(u64) -> Result<(Vec<Change>, Option<u64>), FsError>,
+) -> Result<String, FsError> {
+    let begun = Instant::now();
+    let mut text = String::new();
+    let mut next = Some(from);
+    for _ in 0..max_steps {
+        let Some(at) = next.filter(|_| text.len() < MAX_REPLY_BYTES && begun.elapsed() < MAX_REPLY_TIME) else { break };
+        let (changes, then) = step(at)?;
+        for change in changes {
+            let kind = if change.has_data { "data" } else { "zero" };
+            let _ = writeln!(text, "{} {} {kind}", change.start * BLOCK_U64, change.len * BLOCK_U64);
+        }
+        next = then;
+    }
+    Ok(text + &position(next))
+}
+
 impl Snapshots<'_> {
-    /// The value of [`attribute::DIFF`], [`attribute::EXTENTS`], [`attribute::INHERITED`] or [`attribute::SPACE`]. `caller`: the user ID.
+    /// The value of an attribute that describes the blocks of a file, such as [`attribute::DIFF`]. `caller`: the user ID.
     pub fn report(&self, ino: Ino, name: &[u8], caller: u32) -> Result<Vec<u8>, FsError> {
         // A count takes the image's lock once for each block that it reads. On another host than the writer's, the lock would move back and
         // forth as often, and stall the guest's copy-on-write each time.
@@ -72,6 +97,8 @@ impl Snapshots<'_> {
             let (token, from) = since.rsplit_once(':').ok_or(INVALID_NAME)?;
             let (old, _expiry) = self.verify_token(token, caller)?;
             self.changes(old, ino, number(from)?)?
+        } else if let Some(from) = after(DATA) {
+            self.data_ranges(ino, number(from)?)?
         } else if let Some(offset) = after(EXTENTS) {
             self.extent_report(ino, number(offset)?)?.to_string()
         } else if let Some(from) = after(INHERITED) {
@@ -79,13 +106,19 @@ impl Snapshots<'_> {
                 0 => self.search_inherited(ino)?.map_or_else(|proof| format!("end {proof}"), |at| at.to_string()),
                 from => position(self.next_inherited(ino, from)?),
             }
+        } else if name == attribute::SPACE_NOW.as_bytes() {
+            self.after_sweeps(Duration::ZERO, || self.describe_space(ino))?
         } else if let Some(request) = after(RELATIVE) {
-            self.after_sweeps(|| self.describe_relative(ino, request))?
+            self.after_sweeps(MAX_SWEEP_WAIT, || self.describe_relative(ino, request))?
         } else {
-            let (freed, shared) = self.after_sweeps(|| self.count_space(ino))?;
-            attribute::Space { exclusive: freed * BLOCK_U64, shared: shared * BLOCK_U64 }.to_string()
+            self.after_sweeps(MAX_SWEEP_WAIT, || self.describe_space(ino))?
         };
         Ok(text.into_bytes())
+    }
+
+    fn describe_space(&self, ino: Ino) -> Result<String, FsError> {
+        let (freed, shared) = self.count_space(ino)?;
+        Ok(attribute::Space { exclusive: freed * BLOCK_U64, shared: shared * BLOCK_U64 }.to_string())
     }
 
     fn extent_report(&self, ino: Ino, offset: u64) -> Result<ExtentReport, FsError> {
@@ -109,31 +142,30 @@ impl Snapshots<'_> {
             let inode = self.fs.inodes.get_or_insert(new, &self.fs.volume.locks);
             self.fs.io.with_ex(&inode, Wait::Yes, |_| Ok(Some(())))?;
         }
-        let begun = Instant::now();
-        let mut text = String::new();
-        let mut next = Some(from);
-        while let Some(at) = next.filter(|_| text.len() < MAX_REPLY_BYTES && begun.elapsed() < MAX_REPLY_TIME) {
-            let (changes, then) = self.fs.run_reading([old.ino, new], |tx| {
+        page_of_ranges(from, usize::MAX, |at| {
+            self.fs.run_reading([old.ino, new], |tx| {
                 require_same(tx, &[old])?;
                 extent::compare(tx, old.ino, new, at)
-            })?;
-            for c in changes {
-                let kind = if c.has_data { "data" } else { "zero" };
-                let _ = writeln!(text, "{} {} {kind}", c.start * BLOCK_U64, c.len * BLOCK_U64);
-            }
-            next = then;
+            })
+        })
+    }
+
+    fn data_ranges(&self, ino: Ino, from: u64) -> Result<String, FsError> {
+        // Any other file may have data that is not in its extents yet.
+        if self.fs.run_reading([ino], |tx| inode::get(tx, ino))?.flags & FLAG_SNAPSHOT == 0 {
+            return Err(FsError::NoAttribute);
         }
-        Ok(text + &position(next))
+        page_of_ranges(from, MAX_DATA_STEPS, |at| self.fs.run_reading([ino], |tx| extent::list_data(tx, ino, at)))
     }
 
     /// Repeats a count while the deletion of a snapshot is in its way.
-    fn after_sweeps<T>(&self, count: impl Fn() -> Result<T, FsError>) -> Result<T, FsError> {
+    fn after_sweeps<T>(&self, max_wait: Duration, count: impl Fn() -> Result<T, FsError>) -> Result<T, FsError> {
         let begun = Instant::now();
         loop {
             match count() {
                 // Nothing will ever finish the deletion of the snapshot.
                 Err(FsError::WouldBlock) if self.fs.volume.is_read_only() => return Err(FsError::ReadOnly),
-                Err(FsError::WouldBlock) if begun.elapsed() < MAX_SWEEP_WAIT => self.fs.volume.sleep(Duration::from_millis(50)),
+                Err(FsError::WouldBlock) if begun.elapsed() < max_wait => self.fs.volume.sleep(Duration::from_millis(50)),
                 other => return other,
             }
         }
@@ -242,7 +274,7 @@ impl Snapshots<'_> {
     fn version(&self, ino: Ino) -> Result<Inode, FsError> {
         let i = self.fs.run_reading([ino], |tx| inode::get(tx, ino))?;
         if i.flags & FLAG_SWEEP != 0 {
-            self.sweep_soon(self.fs.inodes.get_or_insert(ino, &self.fs.volume.locks));
+            self.fs.freeing().sweep_soon(self.fs.inodes.get_or_insert(ino, &self.fs.volume.locks));
         }
         if i.flags & (FLAG_SWEEP | FLAG_REAPING) == 0 { Ok(i) } else { Err(FsError::WouldBlock) }
     }

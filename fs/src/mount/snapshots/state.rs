@@ -1,6 +1,5 @@
 //! What a mount remembers about snapshot commands in progress.
 
-use crate::file::open_inode::OpenInodeRef;
 use crate::mount::file_identity::File;
 use luna_format::Ino;
 use parking_lot::Mutex;
@@ -12,8 +11,6 @@ use std::time::Duration;
 
 /// The state of [`super::Snapshots`].
 pub(crate) struct SnapshotState {
-    /// Images whose sweep was postponed.
-    pub(super) unswept: Mutex<Vec<OpenInodeRef>>,
     /// The owner ID for the next byte-range lock that a command takes.
     pub(super) next_owner: AtomicU64,
     pub(super) hand_overs: Mutex<HandOvers>,
@@ -28,7 +25,6 @@ pub(crate) struct SnapshotState {
 impl Default for SnapshotState {
     fn default() -> Self {
         Self {
-            unswept: Mutex::default(),
             next_owner: AtomicU64::new(1),
             hand_overs: Mutex::default(),
             announced: Mutex::default(),
@@ -77,15 +73,9 @@ pub(super) struct HandOvers {
     pub(super) waiting: BTreeSet<Ino>,
     pub(super) running: BTreeSet<Ino>,
     pub(super) threads: usize,
-    /// The sweeps that are queued or running.
-    pub(super) sweeps: usize,
 }
 
 impl HandOvers {
-    pub(super) fn is_busy(&self) -> bool {
-        self.threads > 0 || self.sweeps > 0
-    }
-
     /// Takes the next snapshot for a worker thread. After `None`, the thread must exit.
     pub(super) fn begin(&mut self) -> Option<Ino> {
         let next = self.waiting.pop_first();

@@ -14,10 +14,12 @@ pub(super) mod state;
 use crate::error::{FsError, Step, Stop};
 use crate::metadata::change_time::stamp;
 use crate::metadata::extent::{self, RunKind};
+use crate::metadata::orphan::Reaping;
 use crate::metadata::transaction::Tx;
 use crate::metadata::{dir, inode, orphan, retained};
 use crate::volume::Volume;
-use crate::volume::reaper::{Reaped, free_marked, reap, run_exclusively};
+use crate::volume::reaper::{Reaped, reap};
+use crate::volume::reaping::run_exclusively;
 use inventory::{DeletedOrigin, Image, Listing};
 use luna_format::ag::SEGMENT_BLOCKS;
 use luna_format::dir::is_retained_entry;
@@ -216,7 +218,8 @@ impl Retention<'_> {
             generation: i.generation,
             slot: i.orphan_slot as Slot,
             changed_ns: i.ctime_ns,
-            blocks: owned_blocks(&i, volume_blocks),
+            // An image that is being freed would count twice in `df`. Two blocks are enough to be chosen in a shortage.
+            blocks: owned_blocks(&i, volume_blocks).min(if i.flags & FLAG_REAPING == 0 { u64::MAX } else { 2 }),
             has_xattr_block: i.xattr_block != 0,
             uncounted_blocks: if i.has_known_inherited() { 0 } else { i.blocks.min(volume_blocks) },
             quota: i.quota,
@@ -265,8 +268,10 @@ impl Retention<'_> {
         let due: Vec<(Ino, Image)> =
             self.state.inventory.lock().oldest_first().filter(|(_, image)| image.slot == slot && is_due(image)).collect();
         let mut count = 0;
-        for (ino, image) in due {
-            if let Some(Freed::Done { path }) = self.skip_damage(ino, self.free_retained(ino, image.generation, Some(image.changed_ns)))? {
+        for (ino, image) in due.into_iter().filter(|(ino, _)| !self.volume.listener.get().is_some_and(|listener| listener.is_reaping(*ino)))
+        {
+            let freed = self.free_retained_by(Reaping::finish_or_queue, ino, image.generation, Some(image.changed_ns));
+            if let Some(Freed::Done { path }) = self.skip_damage(ino, freed)? {
                 tracing::info!(path, "a retained image has expired");
                 count += 1;
             }
@@ -276,6 +281,10 @@ impl Retention<'_> {
 
     /// Frees a retained image, unless it is open, or its change time differs from `changed_ns`.
     pub(crate) fn free_retained(&self, ino: Ino, generation: u64, changed_ns: Option<i64>) -> Result<Freed, FsError> {
+        self.free_retained_by(Reaping::finish, ino, generation, changed_ns)
+    }
+
+    fn free_retained_by(&self, finish: Finish, ino: Ino, generation: u64, changed_ns: Option<i64>) -> Result<Freed, FsError> {
         let mut origin = None;
         let mut newer = None;
         let marked = self.run_if_closed(ino, |tx| {
@@ -292,8 +301,8 @@ impl Retention<'_> {
         self.update_inventory(ino, newer);
         let outcome = marked?.unwrap_or(Freed::InUse);
         if matches!(outcome, Freed::Done { .. }) {
-            self.finish_freeing(ino)?;
-            if let Some((origin, siblings)) = origin {
+            let is_queued = self.finish_freeing(finish, ino)?;
+            if let Some((origin, siblings)) = origin.filter(|_| !is_queued) {
                 self.state.inventory.lock().set_children(origin, siblings);
                 if siblings <= 1 {
                     self.begin_hand_over_wait(origin)?;
@@ -306,10 +315,12 @@ impl Retention<'_> {
         Ok(outcome)
     }
 
-    /// If this does not succeed, the next sweep of the image's slot continues.
-    fn finish_freeing(&self, ino: Ino) -> Result<(), FsError> {
+    /// If this does not succeed, the next sweep of the image's slot continues. Returns whether the host's queue has taken over.
+    fn finish_freeing(&self, finish: Finish, ino: Ino) -> Result<bool, FsError> {
+        let mut reaped = Reaped::InUse;
         for _ in 0..FREE_ATTEMPTS {
-            if free_marked(self.volume, ino)? != Reaped::InUse {
+            reaped = finish(Reaping::new(ino), self.volume)?;
+            if reaped != Reaped::InUse {
                 break;
             }
             self.volume.write_back_all()?;
@@ -317,7 +328,7 @@ impl Retention<'_> {
         }
         // The inventory may have picked it up again meanwhile.
         self.update_inventory(ino, None);
-        Ok(())
+        Ok(reaped == Reaped::Queued)
     }
 
     /// Turns an error into `None` unless this host has withdrawn, so that one damaged image does not keep the space of all others.
@@ -392,6 +403,9 @@ fn deleted_origin(tx: &mut Tx<'_>, i: &Inode) -> Step<Option<DeletedOrigin>> {
 fn owned_blocks(i: &Inode, volume_blocks: u64) -> u64 {
     if i.has_known_inherited() { i.blocks.saturating_add_signed(-i.inherited).min(volume_blocks) } else { 0 }
 }
+
+/// Frees an image either at once, or partly in the background.
+type Finish = fn(Reaping, &Volume) -> Result<Reaped, FsError>;
 
 /// After this transaction, the image can no longer be opened or restored. It keeps its entry, because a new one might need a block.
 fn begin_freeing(tx: &mut Tx<'_>, ino: Ino, i: &Inode) -> Step<()> {

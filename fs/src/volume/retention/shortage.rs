@@ -18,6 +18,7 @@ use super::{Freed, Retention};
 use crate::error::{FsError, QuotaShortfall};
 use crate::metadata::transaction::Tx;
 use crate::metadata::{lock_names, quota};
+use crate::volume::space_wait::Wanted;
 use crate::volume::{ImageEvent, SPACE_RETRY_INTERVAL, statfs};
 use luna_dlm::Mode;
 use luna_format::pressure::undelete_headroom_blocks;
@@ -247,7 +248,7 @@ impl Retention<'_> {
         // On a volume that nobody is filling, an image stays even if there is no headroom.
         let is_filling = free < self.state.last_free_blocks.swap(free, Ordering::Relaxed);
         let headroom = undelete_headroom_blocks(statfs(self.volume).blocks);
-        if is_filling && free < headroom && self.retained_blocks() > 0 {
+        if is_filling && free < headroom && self.retained_blocks() > 0 && !self.volume.has_queued_space(Wanted::SomeBlocks) {
             self.free_until(headroom, Purpose::Headroom)?;
         }
         Ok(())

@@ -93,6 +93,7 @@ impl Retention<'_> {
     /// Notes that an operation has met a pending hand-over. Returns whether it should wait for that rather than free another image.
     pub(super) fn may_spare_images(&self) -> bool {
         let now = self.volume.monotonic();
+        self.volume.removed.note_shortage(now);
         let mut stall = self.state.stall.lock();
         let start = stall.take().filter(|stall| now.saturating_sub(stall.end) < QUIET_TIME).map_or(now, |stall| stall.start);
         *stall = Some(start..now);

@@ -24,7 +24,6 @@ mod witness;
 pub use error::StandaloneError;
 
 use super::file_system::fuse_options;
-use super::threads::spawn;
 use crate::commands::control::Control;
 use crate::error::NodeError;
 use crate::options::MountOptions;
@@ -41,14 +40,10 @@ use open::OpenVolume;
 use serde_json::json;
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
-use std::time::Duration;
 
 /// The type of a standalone mount in the mount table. Programs that look for `fuse.luna`, such as earlier releases and the Proxmox VE
 /// plugin, thus do not take it for the volume. umount(8) drops the last part of a type for which it finds no helper.
 pub const FS_TYPE: &str = "fuse.luna.standalone";
-
-/// How long the mount waits for the headers of all groups, so that statfs is right from the first call.
-const SURVEY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A standalone mount. Call [`Self::wait`] to serve it.
 pub struct StandaloneMount {
@@ -88,14 +83,9 @@ fn start_file_system(opened: &OpenVolume, options: &MountOptions) -> Result<Arc<
     // There is no reaper, so orphans keep their blocks.
     let fs = Fs::new(Arc::clone(&volume), PosixClient::local(), Arc::new(|_| ()));
     fs.follow_level();
-    fs.set_cache_budget(options.cache);
+    super::memory::limit_caches(&fs, options.cache)?;
     locks.set_hooks(fs.hooks());
-    let (done, is_done) = crossbeam_channel::bounded(1);
-    spawn("luna-space", move || {
-        luna_fs::volume::refresh_hints(&volume);
-        let _ = done.send(());
-    })?;
-    let _ = is_done.recv_timeout(SURVEY_TIMEOUT);
+    volume.read_unknown_groups();
     Ok(fs)
 }
 

@@ -13,11 +13,12 @@ use luna_tests::io::direct;
 
 use super::ages::{Ages, Arrival};
 use super::guest::{self, Guests, Tally};
+use super::images;
 use super::plan::Plan;
 use super::sender::{Log, PIPE, Service, Set};
 use super::sites::{self, Sites};
 use super::table::{self, mib, row, try_row};
-use super::{cpu, images};
+use crate::cpu;
 use crate::versions::Host;
 
 const MAX_IMAGES_PER_SET: u64 = 32;

@@ -8,7 +8,6 @@
 mod ages;
 mod aging;
 mod bytes;
-mod cpu;
 mod first_copy;
 mod guest;
 mod guest_speed;

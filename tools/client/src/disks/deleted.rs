@@ -24,7 +24,17 @@ pub(super) fn find(traffic: &[OpenDisk], named: &BTreeSet<u64>, device: &str) ->
         }
         let size = file.size.unwrap_or(0);
         let used = file.allocated.unwrap_or(0);
-        let new = || Disk { file: format!("inode {inode}").into(), inode, size, used, exclusive: used, deleted: true, ..Disk::default() };
+        let new = || Disk {
+            file: format!("inode {inode}").into(),
+            inode,
+            size,
+            used,
+            exclusive: Some(used),
+            snapshots_exclusive: Some(0),
+            snapshots_reclaimable: Some(0),
+            deleted: true,
+            ..Disk::default()
+        };
         let disk = found.entry(inode).or_insert_with(new);
         // a host forgets the name some time after the deletion
         if let Some(name) = &file.file {

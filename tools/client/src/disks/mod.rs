@@ -7,20 +7,25 @@ pub mod deleted;
 mod disk;
 mod reclaimable;
 mod snapshots;
+mod space;
 
 pub use disk::{Disk, Opener};
 pub use reclaimable::{origin_of, reclaimable_bytes};
 pub use snapshots::Snapshot;
+pub use space::{STILL_FREEING, SpaceReader, human_or_unknown};
 
 use crate::images::Policy;
 use crate::mounts;
-use crate::snapshots::attribute::read;
+use crate::snapshots::attribute::UnknownAttribute;
 use anyhow::Result;
 use luna_control::{Status, disks::OpenDisk};
-use luna_format::attribute::{SPACE, Space};
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+/// A scan waits this long altogether for snapshots that are being freed.
+const MAX_SCAN_WAIT: Duration = Duration::from_secs(5);
 
 /// The snapshots that the policy admits, grouped by image, oldest first.
 pub fn all_snapshots(mount: &mounts::Mount, policy: Policy) -> Result<Vec<Snapshot>> {
@@ -84,6 +89,7 @@ pub fn add_traffic(disk: &mut Disk, traffic: &[OpenDisk], status: &Status) {
 
 /// The files that the policy admits, by path, and the inode numbers of all files.
 fn scan(root: &Path, policy: Policy) -> Result<(BTreeMap<PathBuf, Disk>, BTreeSet<u64>)> {
+    let mut spaces = SpaceReader { patience: MAX_SCAN_WAIT };
     let mut found = BTreeMap::new();
     let mut named = BTreeSet::new();
     for entry in policy.walk(root) {
@@ -93,12 +99,18 @@ fn scan(root: &Path, policy: Policy) -> Result<(BTreeMap<PathBuf, Disk>, BTreeSe
         named.insert(entry.inode);
         if policy.admits(&entry)? {
             let used = metadata.blocks() * 512;
+            let exclusive = match spaces.read(&entry.path) {
+                Ok(space) => space.map(|space| space.exclusive),
+                // A daemon that cannot count has no snapshots either.
+                Err(error) => error.is::<UnknownAttribute>().then_some(used),
+            };
             let disk = Disk {
                 file: entry.path.strip_prefix(root)?.to_owned(),
                 inode: entry.inode,
                 size: metadata.len(),
                 used,
-                exclusive: exclusive(&entry.path).unwrap_or(used),
+                exclusive,
+                snapshots_exclusive: Some(0),
                 ctime_ms: metadata.ctime().saturating_mul(1000).saturating_add(metadata.ctime_nsec() / 1_000_000),
                 // The daemon of an early release cannot tell.
                 is_snapshot: entry.is_snapshot().unwrap_or_else(|_| entry.is_named_like_snapshot()),
@@ -120,22 +132,27 @@ fn fold_snapshots(mut found: BTreeMap<PathBuf, Disk>) -> Vec<Disk> {
             && let Some(disk) = found.get_mut(&image)
         {
             disk.snapshots += 1;
-            disk.snapshots_exclusive += snapshot.exclusive;
+            disk.snapshots_exclusive = [disk.snapshots_exclusive, snapshot.exclusive].into_iter().sum();
             groups.entry(image).or_default().push(path);
         }
     }
     for (image, disk) in &mut found {
-        // A snapshot may be deleted at any time.
-        let several = groups.get(image).filter(|group| group.len() > 1);
-        let together = several.and_then(|group| reclaimable_bytes(group, std::slice::from_ref(image)).ok());
-        disk.snapshots_reclaimable = together.unwrap_or(0).max(disk.snapshots_exclusive);
+        disk.snapshots_reclaimable = match groups.get(image).filter(|group| group.len() > 1) {
+            Some(group) => freed_together(group, std::slice::from_ref(image), disk.snapshots_exclusive),
+            None => disk.snapshots_exclusive,
+        };
     }
     found.into_values().collect()
 }
 
-fn exclusive(path: &Path) -> Option<u64> {
-    let text = String::from_utf8(read(path, SPACE).ok()?).ok()?;
-    Some(Space::parse(&text)?.exclusive)
+/// [`reclaimable_bytes`] for a listing. `one_by_one` is the sum of the exclusive space of the snapshots, if that is known.
+pub fn freed_together(snapshots: &[PathBuf], remaining: &[PathBuf], one_by_one: Option<u64>) -> Option<u64> {
+    let at_least = one_by_one?;
+    match reclaimable_bytes(snapshots, remaining) {
+        Err(error) if space::is_still_freeing(&error) => None,
+        // A snapshot may be deleted at any time, and the daemon of an earlier release cannot tell.
+        together => Some(together.unwrap_or(0).max(at_least)),
+    }
 }
 
 #[cfg(test)]

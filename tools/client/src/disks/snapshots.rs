@@ -22,8 +22,8 @@ pub struct Snapshot {
     pub size: u64,
     /// Allocated space, including shared blocks.
     pub used: u64,
-    /// Space that deleting only this snapshot would free.
-    pub exclusive: u64,
+    /// Space that deleting only this snapshot would free. `None` if it could not be counted.
+    pub exclusive: Option<u64>,
     /// The same on all hosts.
     #[serde(skip)]
     pub inode: u64,

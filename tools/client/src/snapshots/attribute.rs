@@ -17,7 +17,7 @@ use std::{
 /// The file system of this file does not know an attribute, usually because it is not Luna.
 #[derive(Debug, thiserror::Error)]
 #[error("{} is not a file on a Luna mount", escaped(.0))]
-struct UnknownAttribute(PathBuf);
+pub(crate) struct UnknownAttribute(PathBuf);
 
 /// What shows the daemon that the caller may read the file.
 pub fn token(file: &Path) -> Result<String> {

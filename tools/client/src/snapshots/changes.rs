@@ -3,16 +3,20 @@
 //!
 //! Invariant: ranges come in ascending order, never overlap, are not empty, and end within the image. They consist of whole blocks, except at its end.
 
-use super::attribute::{read, token};
+use super::attribute::{UnknownAttribute, path_of, read, token};
 use crate::escape::escaped;
 use anyhow::{Result, anyhow};
-use luna_format::attribute::DIFF;
+use luna_format::BLOCK_U64;
+use luna_format::attribute::{DATA, DIFF};
 use rustix::{fs::SeekFrom, io::Errno};
 use std::{
     collections::VecDeque,
     fs::File,
     path::{Path, PathBuf},
 };
+
+/// A range that comes in parts is split at multiples of this, where a copy would split it anyway.
+const PART_ALIGNMENT_BYTES: u64 = 1 << 20;
 
 /// A part of an image, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,7 +40,9 @@ impl Range {
 pub struct Changes {
     new: PathBuf,
     size: u64,
-    token: String,
+    /// The name of the attribute, without the position.
+    attribute: String,
+    splits_ranges: bool,
     /// Where the daemon's next page begins.
     position: Option<String>,
     ranges: VecDeque<Range>,
@@ -45,15 +51,34 @@ pub struct Changes {
 impl Changes {
     /// `size` is that of `new`. Fetches the first page, so that files that cannot be compared fail here.
     pub fn between(old: &Path, new: &Path, size: u64) -> Result<Self> {
-        let token = token(old)?;
-        let mut changes = Self { new: new.to_owned(), size, token, position: Some("0".to_owned()), ranges: VecDeque::new() };
+        Self::open(new, format!("{DIFF}{}:", token(old)?), 0, size)
+    }
+
+    fn open(new: &Path, attribute: String, first_block: u64, size: u64) -> Result<Self> {
+        let position = Some(first_block.to_string());
+        let mut changes = Self { new: new.to_owned(), size, attribute, splits_ranges: false, position, ranges: VecDeque::new() };
         changes.fetch_page()?;
         Ok(changes)
     }
 
+    /// Returns a long range in adjacent parts, as they become known. Finding its end could take minutes.
+    #[must_use]
+    pub fn in_parts(self) -> Self {
+        Self { splits_ranges: true, ..self }
+    }
+
+    fn take_known_part(&mut self) -> Option<Range> {
+        let range = self.ranges.front_mut().filter(|_| self.splits_ranges)?;
+        let boundary = Some((range.end() - 1) / PART_ALIGNMENT_BYTES * PART_ALIGNMENT_BYTES).filter(|at| *at > range.offset)?;
+        let part = Range { length: boundary - range.offset, ..*range };
+        range.offset = boundary;
+        range.length -= part.length;
+        Some(part)
+    }
+
     fn fetch_page(&mut self) -> Result<()> {
         let Some(position) = self.position.take() else { return Ok(()) };
-        let page = read(&self.new, &format!("{DIFF}{}:{position}", self.token))?;
+        let page = read(&self.new, &format!("{}{position}", self.attribute))?;
         for line in std::str::from_utf8(&page)?.lines() {
             let words: Vec<&str> = line.split(' ').collect();
             let [offset, length, kind] = words[..] else {
@@ -79,6 +104,9 @@ impl Iterator for Changes {
     fn next(&mut self) -> Option<Result<Range>> {
         // The last range of a page can continue on the next one.
         while self.ranges.len() < 2 && self.position.is_some() {
+            if let Some(part) = self.take_known_part() {
+                return Some(Ok(part));
+            }
             if let Err(error) = self.fetch_page() {
                 self.ranges.clear();
                 return Some(Err(error));
@@ -96,8 +124,20 @@ pub fn next_data(file: &File, offset: u64) -> Result<Option<u64>> {
     }
 }
 
-/// The ranges between the offsets `start` and `end` that are not holes.
-pub fn data_ranges(file: &File, start: u64, end: u64) -> impl Iterator<Item = Result<Range>> {
+/// The ranges between the offsets `start` and `end` that are not holes. They come [in parts](Changes::in_parts).
+pub fn data_ranges(file: &File, start: u64, end: u64) -> Box<dyn Iterator<Item = Result<Range>> + '_> {
+    let clip = move |range: Range| Range { offset: range.offset.max(start), length: range.end() - range.offset.max(start), ..range };
+    match Changes::open(&path_of(file), DATA.to_owned(), start / BLOCK_U64, end) {
+        _ if start >= end => Box::new(std::iter::empty()),
+        Ok(pages) => Box::new(pages.in_parts().map(move |range| range.map(clip))),
+        // The file is no snapshot, or its daemon is of an earlier release.
+        Err(error) if error.is::<UnknownAttribute>() => Box::new(seek_data_ranges(file, start, end)),
+        Err(error) => Box::new(std::iter::once(Err(error))),
+    }
+}
+
+/// `SEEK_HOLE` reads the whole extent tree of an image without holes before it returns.
+fn seek_data_ranges(file: &File, start: u64, end: u64) -> impl Iterator<Item = Result<Range>> {
     let find = move |from: u64| -> Result<Option<Range>> {
         let Some(offset) = next_data(file, from)?.filter(|offset| *offset < end) else { return Ok(None) };
         let hole = rustix::fs::seek(file, SeekFrom::Hole(offset))?;

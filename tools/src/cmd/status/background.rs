@@ -6,6 +6,12 @@ use luna_control::counters::FileCounters;
 /// The name and the text of each row. Work that has no backlog gets none, and neither does the daemon of an earlier release.
 pub(super) fn rows(counters: &FileCounters) -> Vec<(&'static str, String)> {
     let mut rows = Vec::new();
+    if counters.freeing_backlog_files > 0 {
+        let files = counters.freeing_backlog_files;
+        let noun = if files == 1 { "file" } else { "files" };
+        let counted = human(counters.freeing_backlog_bytes);
+        rows.push(("freeing", format!("deleted data of {files} {noun} is still to be freed (about {counted} counted so far)")));
+    }
     if counters.discard_backlog_bytes > 0 {
         rows.push(("discard", format!("{} of free space is still to be discarded", human(counters.discard_backlog_bytes))));
     }

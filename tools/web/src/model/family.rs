@@ -24,10 +24,10 @@ impl<'a> Version<'a> {
     fn of(inventory: &'a Inventory, inode: u64) -> Self {
         let image = inventory.images.get(&inode);
         match inventory.snapshots.get(&inode) {
-            Some(snapshot) => {
-                Self { inode, file: Some(&snapshot.file), taken_ms: Some(snapshot.taken_ms), exclusive: Some(snapshot.exclusive) }
+            Some(snapshot) => Self { inode, file: Some(&snapshot.file), taken_ms: Some(snapshot.taken_ms), exclusive: snapshot.exclusive },
+            None => {
+                Self { inode, file: image.map(|image| &*image.file), taken_ms: None, exclusive: image.and_then(|image| image.exclusive) }
             }
-            None => Self { inode, file: image.map(|image| &*image.file), taken_ms: None, exclusive: image.map(|image| image.exclusive) },
         }
     }
 }

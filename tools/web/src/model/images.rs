@@ -84,6 +84,8 @@ pub(super) fn all_rows(seen: &Observations) -> Vec<Row<'_>> {
             is_snapshot: snapshot.is_some(),
             size: uses[0].size.unwrap_or(0),
             used: uses[0].allocated.unwrap_or(0),
+            exclusive: Some(0),
+            snapshots_reclaimable: Some(0),
             ..Image::default()
         };
         rows.push(Row::new(seen, Cow::Owned(image), uses));

@@ -38,7 +38,9 @@ impl Capacity {
         let Space { total_bytes, free_bytes, retained_bytes, .. } = *space;
         let allocated = total_bytes.saturating_sub(free_bytes);
         let sum = |bytes: fn(&Row<'_>) -> u64| scanned.map(|rows| rows.iter().map(bytes).fold(0, u64::saturating_add));
-        let snapshot_bytes = sum(|row| row.image.snapshots_reclaimable).map(|bytes| bytes.min(allocated));
+        let is_counted = scanned.into_iter().flatten().all(|row| row.image.snapshots == 0 || row.image.snapshots_reclaimable.is_some());
+        let snapshot_bytes =
+            sum(|row| row.image.snapshots_reclaimable.unwrap_or(0)).filter(|_| is_counted).map(|bytes| bytes.min(allocated));
         let provisioned_bytes = sum(|row| if row.image.is_snapshot { 0 } else { row.image.size });
         Self {
             total_bytes,
@@ -47,7 +49,7 @@ impl Capacity {
             free_bytes,
             retained_bytes,
             provisioned_bytes,
-            other_bytes: sum(|row| row.image.total_bytes()).map(|listed| allocated.saturating_sub(listed)),
+            other_bytes: sum(|row| row.image.total_bytes()).filter(|_| is_counted).map(|listed| allocated.saturating_sub(listed)),
         }
     }
 }

@@ -6,6 +6,7 @@ use super::widgets::{Tone, age_note, empty, image_link, pager, search_heading, t
 use crate::model::images::{Images, Row};
 use crate::model::query::{Column, Order, Query};
 use crate::model::summary::Summary;
+use luna_client::disks::human_or_unknown;
 use luna_client::qos::{self, Limit};
 use luna_client::size::human;
 use maud::{Markup, html};
@@ -95,7 +96,9 @@ pub(super) fn cell(row: &Row<'_>, column: Column) -> Markup {
         Column::Latency => row.rate().map(|rate| figures::latency(rate.latency_us)),
         Column::Size => Some(human(image.size)),
         Column::Used => Some(human(image.used)),
-        Column::Snapshots => (image.snapshots > 0).then(|| format!("{} ({})", count(image.snapshots), human(image.snapshots_reclaimable))),
+        Column::Snapshots => {
+            (image.snapshots > 0).then(|| format!("{} ({})", count(image.snapshots), human_or_unknown(image.snapshots_reclaimable)))
+        }
         Column::Limit => (limit != Limit::default()).then(|| qos::describe(limit)),
         Column::Attached => row.attached.map(|is_attached| if is_attached { "as a device" } else { "used as a file" }.into()),
         Column::Fragmentation => {

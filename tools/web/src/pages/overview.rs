@@ -8,6 +8,7 @@ use crate::model::images::Row;
 use crate::model::overview::{Capacity, Overview};
 use crate::model::query::Query;
 use crate::model::summary::Summary;
+use luna_client::disks::human_or_unknown;
 use luna_client::size::human;
 use maud::{Markup, html};
 
@@ -96,9 +97,9 @@ fn largest(overview: &Overview<'_>) -> Markup {
                 @for Row { image, .. } in &overview.largest {
                     li #{ "large-" (image.inode) } {
                         (image_link(image.inode, &image.file)) b { (human(image.total_bytes())) }
-                        (bar(image.live_bytes(), image.snapshots_reclaimable, most))
+                        (bar(image.live_bytes(), image.snapshots_reclaimable.unwrap_or(0), most))
                         small { @if image.deleted { "deleted, but still open" } @else if image.is_snapshot { "snapshot" } @else { (human(image.size)) " provisioned" } }
-                        small { @if image.snapshots > 0 { (human(image.snapshots_reclaimable)) " in snapshots" } }
+                        small { @if image.snapshots > 0 { (human_or_unknown(image.snapshots_reclaimable)) " in snapshots" } }
                     }
                 }
             }

@@ -22,21 +22,26 @@ fn seconds(columns: &[u64], indexes: [usize; 2]) -> f64 {
 }
 
 /// User and system time of `pids`.
-pub(super) fn own_seconds(pids: &[u32]) -> f64 {
+pub(crate) fn own_seconds(pids: &[u32]) -> f64 {
     pids.iter().map(|pid| seconds(&stat(*pid), OWN_TICKS)).sum()
 }
 
 /// User and system time of the present and former children of `pids`.
-pub(super) fn children_seconds(pids: &[u32]) -> f64 {
+pub(crate) fn children_seconds(pids: &[u32]) -> f64 {
     let entries = std::fs::read_dir("/proc").into_iter().flatten().flatten();
     let processes = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).map(stat);
     let children = processes.filter(|stat| pids.iter().any(|pid| stat.get(PARENT) == Some(&u64::from(*pid))));
     let present: f64 = children.map(|stat| seconds(&stat, OWN_TICKS)).sum();
-    present + pids.iter().map(|pid| seconds(&stat(*pid), REAPED_TICKS)).sum::<f64>()
+    present + pids.iter().map(|pid| reaped_seconds(*pid)).sum::<f64>()
+}
+
+/// User and system time of the children that `pid` has waited for.
+pub(crate) fn reaped_seconds(pid: u32) -> f64 {
+    seconds(&stat(pid), REAPED_TICKS)
 }
 
 /// Idle time of all cores together.
-pub(super) fn idle_seconds() -> f64 {
+pub(crate) fn idle_seconds() -> f64 {
     let text = std::fs::read_to_string("/proc/stat").unwrap_or_default();
     seconds(&columns(text.lines().next().unwrap_or_default()), IDLE_TICKS)
 }

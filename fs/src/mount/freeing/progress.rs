@@ -1,0 +1,40 @@
+//! What a turn of the queue leaves for the next one.
+
+use super::batch::Cursor;
+use luna_format::BlockNo;
+use luna_format::inode::Inode;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum TurnEnd {
+    Done,
+    Unfinished,
+    /// A snapshot command is using the image, or there was an error.
+    Postponed,
+    /// Another host has changed the image, so the sweep must start again.
+    Disturbed,
+    /// The host that has the image open continues.
+    Yielded,
+}
+
+/// What a sweep keeps between its turns.
+#[derive(Debug, Default)]
+pub(super) struct Sweep {
+    pub(super) cursor: Option<Cursor>,
+    /// The version after the last step.
+    pub(super) fields: Option<Inode>,
+    /// The next turn may be disturbed too, so it must not end before it has freed something.
+    pub(super) was_disturbed: bool,
+}
+
+impl Sweep {
+    /// Exact if the version has no origin. Otherwise, only the current batch has been counted.
+    pub(super) fn remaining_blocks(&self) -> u64 {
+        let by_counter = self.fields.map_or(0, |fields| fields.inherited.min(0).unsigned_abs());
+        by_counter.max(self.cursor.as_ref().map_or(0, |cursor| cursor.listed_blocks))
+    }
+
+    /// `None` before the first step.
+    pub(super) fn quota(&self) -> Option<BlockNo> {
+        self.fields.map(|fields| fields.quota)
+    }
+}

@@ -1,0 +1,153 @@
+//! One turn of a sweep, which frees the blocks on a version's deadlist that it has owned since a snapshot was deleted.
+//!
+//! Invariants:
+//! - A sweep gives up the image's lock before it waits for a metadata pause or a freeze to end, or longer than [`MAX_LOCK_WAIT`] for
+//!   another host. Otherwise a reader on a third host would queue behind it, and the guest behind that reader.
+//! - A cursor is used only while nothing else can have removed blocks from the deadlist: this host has kept the image's lock in some mode,
+//!   and the [`ListIdentity`] is unchanged. Otherwise it could lead to freed blocks.
+
+use super::batch::{Cursor, Progress};
+use super::progress::{Sweep, TurnEnd};
+use crate::error::{FsError, Step, Stop};
+use crate::file::open_inode::OpenInode;
+use crate::metadata::inode;
+use crate::metadata::sweep_order::{MAX_BLOCKS_PER_BATCH, MAX_BLOCKS_PER_SORT};
+use crate::metadata::transaction::{LockModes, Tx};
+use crate::metadata::version::SweepPosition;
+use crate::mount::Fs;
+use crate::volume::{Needs, RunResult, Volume, Wait};
+use luna_dlm::{Hold, Mode, Name};
+use luna_format::inode::{FLAG_REAPING, FLAG_SWEEP, Inode};
+use luna_format::{BlockNo, Ino};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+/// A healthy host releases an allocation group or a quota within this time.
+const MAX_LOCK_WAIT: Duration = Duration::from_millis(200);
+/// A batch takes at most this fraction of the metadata cache.
+const CACHE_SHARE_DIVISOR: usize = 4;
+
+/// Changes with every snapshot, rollback and hand-over of a version, and with its deletion.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct ListIdentity {
+    generation: u64,
+    birth: u32,
+    own_from: u32,
+    is_dying: bool,
+    /// Other threads that free a deleted image shorten its list from here.
+    first_block: BlockNo,
+}
+
+impl ListIdentity {
+    fn of(fields: &Inode) -> Self {
+        let Inode { generation, birth, own_from, .. } = *fields;
+        Self { generation, birth, own_from, is_dying: fields.flags & FLAG_REAPING != 0, first_block: fields.dropped_first }
+    }
+}
+
+impl Sweep {
+    /// Sweeps under one hold of the image's lock. `is_deleted`: the version itself is being freed.
+    pub(super) fn take_turn(&mut self, fs: &Fs, inode: &Arc<OpenInode>, is_deleted: bool, deadline: Duration) -> Result<TurnEnd, FsError> {
+        let volume = &fs.volume;
+        let must_postpone = || fs.stopping.load(Ordering::Acquire) || inode.version_waiters.load(Ordering::Acquire) > 0;
+        let Some(_turn) = inode.version_turn.try_take() else { return Ok(TurnEnd::Postponed) };
+        if self.cursor.is_some() && !inode.cache.read().is_sweep_undisturbed {
+            return Ok(self.start_again());
+        }
+        if self.cursor.is_none() && !is_deleted {
+            // A read in flight may still use a block that was dropped after it began.
+            fs.io.with_ex(inode, Wait::Yes, |_| Ok(Some(())))?;
+        }
+        let image = *inode.handle.name();
+        let hold = volume.locks.hold(&image, Mode::Ex).map_err(|error| FsError::Withdrawn(error.to_string()))?;
+        let mut holds = BTreeMap::from([(image, hold)]);
+        if !std::mem::replace(&mut inode.cache.write().is_sweep_undisturbed, true) && self.cursor.is_some() {
+            return Ok(self.start_again());
+        }
+        let mut cursor = self.cursor.take().unwrap_or_else(|| self.new_cursor(volume, inode, is_deleted));
+        while holds.contains_key(&image) && !must_postpone() {
+            let Some(stepped) = run(volume, image, &mut holds, |tx| self.step(tx, inode.ino, &cursor, is_deleted))? else { continue };
+            let (progress, fields) = match stepped {
+                Ok(stepped) => stepped,
+                Err(end) => return Ok(end),
+            };
+            self.fields = Some(fields);
+            cursor.advance(&progress);
+            match progress {
+                Progress::Needs(blocks) => volume.read_ahead_for_change(&image, &blocks),
+                Progress::Freed { blocks, .. } => self.was_disturbed &= blocks == 0,
+                Progress::Finished => return Ok(TurnEnd::Done),
+                Progress::Listed { .. } | Progress::Sorted => {}
+            }
+            if !self.was_disturbed && volume.monotonic() >= deadline {
+                break;
+            }
+        }
+        // Without a first step, nothing would show a hand-over before the next turn.
+        self.cursor = self.fields.and(Some(cursor));
+        Ok(if must_postpone() { TurnEnd::Postponed } else { TurnEnd::Unfinished })
+    }
+
+    fn start_again(&mut self) -> TurnEnd {
+        self.cursor = None;
+        self.was_disturbed = true;
+        TurnEnd::Disturbed
+    }
+
+    fn new_cursor(&mut self, volume: &Volume, inode: &OpenInode, is_deleted: bool) -> Cursor {
+        self.fields = None;
+        let limit = inode.cache.read().sweep_limit.filter(|_| !is_deleted);
+        let largest = if self.was_disturbed { MAX_BLOCKS_PER_SORT } else { MAX_BLOCKS_PER_BATCH };
+        Cursor::new(SweepPosition::until(limit), largest.min(volume.meta.lock().max_blocks / CACHE_SHARE_DIVISOR))
+    }
+
+    /// Returns the progress and the new fields of the version, or else how the turn ends without its cursor.
+    fn step(&self, tx: &mut Tx<'_>, ino: Ino, cursor: &Cursor, is_deleted: bool) -> Step<Result<(Progress, Inode), TurnEnd>> {
+        let fields = match inode::get(tx, ino) {
+            Err(Stop::Error(FsError::Stale)) => return Ok(Err(TurnEnd::Done)),
+            fields => fields?,
+        };
+        let is_due =
+            if is_deleted { fields.flags & FLAG_REAPING != 0 && fields.dropped_first != 0 } else { fields.flags & FLAG_SWEEP != 0 };
+        if !is_due {
+            return Ok(Err(TurnEnd::Done));
+        }
+        if self.fields.is_some_and(|before| ListIdentity::of(&before) != ListIdentity::of(&fields)) {
+            return Ok(Err(TurnEnd::Unfinished));
+        }
+        Ok(Ok((cursor.step(tx, ino, &fields)?, inode::get(tx, ino)?)))
+    }
+}
+
+/// Runs a transaction under `holds`. If it would have to wait, gets what it lacks, or gives up all holds, and returns `None`.
+fn run<T>(
+    volume: &Volume,
+    image: Name,
+    holds: &mut BTreeMap<Name, Hold>,
+    body: impl FnMut(&mut Tx<'_>) -> Step<T>,
+) -> Result<Option<T>, FsError> {
+    let given: LockModes = holds.keys().map(|name| (*name, Mode::Ex)).collect();
+    let mut needs = Needs::new();
+    let ran = volume.run_given(&given, &mut needs, Wait::ForLun, body)?;
+    holds.retain(|name, _| *name == image);
+    if let RunResult::Done(value, _) = ran {
+        return Ok(Some(value));
+    }
+    if !volume.allows_changes() {
+        holds.clear();
+        return Ok(None);
+    }
+    volume.make_room_in_journal()?;
+    let in_lock_order: BTreeSet<Name> = given.into_keys().chain(needs.into_keys()).filter(|name| *name != image).collect();
+    for name in in_lock_order {
+        let granted = volume.locks.hold_or_tell(&name, Mode::Ex, MAX_LOCK_WAIT, &mut || holds.clear());
+        let hold = granted.map_err(|error| FsError::Withdrawn(error.to_string()))?;
+        if holds.is_empty() {
+            break;
+        }
+        holds.insert(name, hold);
+    }
+    Ok(None)
+}
