@@ -73,6 +73,8 @@ fn a_reset_shows_a_crash_only_together_with_a_closed_port() {
     for (is_closed, expected) in [(false, 74..78), (true, 0..2)] {
         let mut world = cluster();
         world.vanish(2);
+        // Its last messages arrive before the reset.
+        world.run(world.now + 5);
         report_link(&mut world, 2, LinkState::Reset);
         if is_closed {
             report_link(&mut world, 2, LinkState::PartlyRefused);

@@ -45,7 +45,9 @@ fn troubled_replies() -> Vec<Value> {
     let stuck_bypass = json!({ "slot": 0, "disks": [{ "revoking_ms": 9000 }] });
     let fragmented = json!({ "slot": 0, "state": "member", "space": { "total_bytes": 100, "free_bytes": 15, "metadata_free_bytes": 0 } });
     let outdated = json!({ "slot": 0, "state": "member", "version": "0.2.0" });
-    vec![host, paused, withdrawn, read_from_lun, stuck_bypass, fragmented, outdated]
+    let counters = luna_control::counters::FileCounters { cache_lasting_miss_percent: 40, ..Default::default() };
+    let small_cache = json!({ "slot": 0, "state": "member", "counters": counters });
+    vec![host, paused, withdrawn, read_from_lun, stuck_bypass, fragmented, outdated, small_cache]
 }
 
 fn observe_problems(facts: &mut Facts) {
