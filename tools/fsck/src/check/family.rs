@@ -8,137 +8,84 @@
 //! input.
 
 use super::Code;
+use super::fingerprint::{Fingerprint, KnownBlocks, Owners, Subtree};
 use super::read::Reader;
 use super::tree::items;
 use luna_format::dropped;
-use luna_format::inode::{BODY_AT, Extent, FLAG_REAPING, FLAG_SNAPSHOT, Inode, Layout, MAX_DEPTH};
+use luna_format::inode::{BODY_AT, FLAG_REAPING, FLAG_SNAPSHOT, Inode, Layout, MAX_DEPTH};
 use luna_format::tree::{ENTRIES_AT, Entry, check};
 use luna_format::{Block, BlockNo, Expect, HEADER_BYTES, Ino, Kind, VolumeId, open};
 use luna_lun::LunError;
-use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::num::Wrapping;
-use std::ops::AddAssign;
-
-/// Number of nodes to read per batch.
-const BATCH: usize = 256;
+use std::collections::{BTreeMap, BTreeSet};
 
 type Result<T> = std::result::Result<T, LunError>;
 
-/// The size and an additive hash of a set of data blocks and tree nodes, including their birth generations.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Fingerprint {
-    blocks: u64,
-    sum: u64,
-}
-
-impl AddAssign for Fingerprint {
-    fn add_assign(&mut self, other: Self) {
-        self.blocks = self.blocks.wrapping_add(other.blocks);
-        self.sum = self.sum.wrapping_add(other.sum);
-    }
-}
-
-impl Fingerprint {
-    /// The blocks `[start, start + len)`. The result does not depend on how a run is divided.
-    fn run(start: BlockNo, len: u32, birth: u32, is_node: bool) -> Self {
-        // The sums of the offsets within the run are exact. The start may be any number on a damaged volume, so its terms wrap around.
-        let count = u128::from(len);
-        let offsets = count * count.saturating_sub(1) / 2;
-        let squared_offsets = Wrapping((offsets * (2 * count).saturating_sub(1) / 3) as u64);
-        let offsets = Wrapping(offsets as u64);
-        let count = Wrapping(u64::from(len));
-        let start = Wrapping(start);
-        let powers = [count, count * start + offsets, count * start * start + Wrapping(2) * start * offsets + squared_offsets];
-        let weight = |n: u64| Wrapping(mix(u64::from(birth) << 8 | n << 1 | u64::from(is_node)));
-        let sum: Wrapping<u64> = powers.into_iter().zip(1..).map(|(power, n)| power * weight(n)).sum();
-        Self { blocks: count.0, sum: sum.0 }
-    }
-}
-
-/// An odd number that depends on all bits of `x` (the last step of splitmix64).
-fn mix(mut x: u64) -> u64 {
-    x = (x ^ (x >> 30)).wrapping_add(0x9e37_79b9_7f4a_7c15).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    x = (x ^ (x >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    (x ^ (x >> 31)) | 1
-}
-
-/// The fingerprints of a subtree: of all its blocks, and of the inherited ones.
-#[derive(Clone, Copy, Default)]
-struct Subtree {
-    all: Fingerprint,
-    inherited: Fingerprint,
-}
-
-impl AddAssign for Subtree {
-    fn add_assign(&mut self, other: Self) {
-        self.all += other.all;
-        self.inherited += other.inherited;
-    }
-}
-
-/// Reads the trees of a family.
+/// Reads what is not yet known of one version.
 struct Trees<'r, 'd> {
     reader: &'r Reader<'d>,
     id: VolumeId,
     family: u64,
-    /// Birth generation and fingerprint of each node that was read.
-    seen: HashMap<BlockNo, (u32, Fingerprint)>,
+    known: &'r mut KnownBlocks,
 }
 
 impl Trees<'_, '_> {
     /// The fingerprints of the subtrees rooted at `nodes`; `None` if one is malformed.
-    fn subtrees(&mut self, nodes: &[BlockNo], level: u16, own_from: u32) -> Result<Option<Subtree>> {
+    fn subtrees(&mut self, nodes: &[BlockNo], level: u16) -> Result<Option<Subtree>> {
         let mut part = Subtree::default();
-        for batch in nodes.chunks(BATCH) {
-            let (known, new): (Vec<BlockNo>, Vec<BlockNo>) = batch.iter().partition(|n| self.seen.contains_key(n));
-            for (birth, fingerprint) in known.iter().filter_map(|n| self.seen.get(n)) {
-                if *birth >= own_from {
+        let mut unread = Vec::new();
+        for node in nodes {
+            if let Some(&(birth, all)) = self.known.subtrees.get(node) {
+                if birth >= self.known.owners.own_from {
                     return Ok(None);
                 }
-                part += Subtree { all: *fingerprint, inherited: *fingerprint };
+                part += Subtree { all, inherited: all };
+            } else if let Some((birth, below)) = self.known.leaves.remove(node).filter(|_| level == 0) {
+                part += self.add_node(*node, birth, below);
+            } else {
+                unread.push(*node);
             }
-            for (node, fetched) in new.iter().zip(self.reader.read_blocks(&new)?) {
-                let below = match fetched {
-                    Ok(b) if !self.seen.contains_key(node) => self.node(*node, &b, level, own_from)?,
-                    _ => None,
-                };
-                let Some(below) = below else { return Ok(None) };
-                part += below;
-            }
+        }
+        for (node, fetched) in unread.iter().zip(self.reader.read_blocks(&unread)?) {
+            let below = match fetched {
+                Ok(b) if !self.known.subtrees.contains_key(node) => self.node(*node, &b, level)?,
+                _ => None,
+            };
+            let Some(below) = below else { return Ok(None) };
+            part += below;
         }
         Ok(Some(part))
     }
 
-    fn node(&mut self, node: BlockNo, b: &Block, level: u16, own_from: u32) -> Result<Option<Subtree>> {
+    fn node(&mut self, node: BlockNo, b: &Block, level: u16) -> Result<Option<Subtree>> {
         let expect = Expect { kind: Kind::ExtentNode, volume: self.id, block: node, owner: Some(self.family) };
         let Some(h) = open(b, &expect).and_then(|_| check(b, level)).ok() else { return Ok(None) };
-        let body = &b.0[ENTRIES_AT..];
-        let count = h.count as usize;
-        let below = if level == 0 { Some(extents(body, count, own_from)) } else { self.children(body, count, level - 1, own_from)? };
-        let Some(mut part) = below else { return Ok(None) };
-        let itself = Fingerprint::run(node, 1, h.birth, true);
-        part.all += itself;
-        if h.birth < own_from {
-            part.inherited = part.all;
-        }
-        self.seen.insert(node, (h.birth, part.all));
-        Ok(Some(part))
+        Ok(self.entries(&b.0[ENTRIES_AT..], h.count, level)?.map(|below| self.add_node(node, h.birth, below)))
     }
 
-    fn children(&mut self, body: &[u8], count: usize, level: u16, own_from: u32) -> Result<Option<Subtree>> {
-        let nodes: Vec<BlockNo> = items::<Entry>(body, count).iter().map(|e| e.child).collect();
-        self.subtrees(&nodes, level, own_from)
+    fn add_node(&mut self, node: BlockNo, birth: u32, mut part: Subtree) -> Subtree {
+        part += self.known.owners.run(node, 1, birth, true);
+        if birth < self.known.owners.own_from {
+            part.inherited = part.all;
+        }
+        self.known.subtrees.insert(node, (birth, part.all));
+        part
+    }
+
+    /// Everything below the entries of a node at `level`.
+    fn entries(&mut self, body: &[u8], count: u16, level: u16) -> Result<Option<Subtree>> {
+        if level == 0 {
+            return Ok(Some(self.known.owners.extents(items(body, count.into()))));
+        }
+        let nodes: Vec<BlockNo> = items::<Entry>(body, count.into()).iter().map(|e| e.child).collect();
+        self.subtrees(&nodes, level - 1)
     }
 
     /// The fingerprints of the blocks that a version maps.
     fn mapped(&mut self, i: &Inode, b: &Block) -> Result<Option<Subtree>> {
         let body = &b.0[BODY_AT..];
-        let count = i.count as usize;
         match Layout::from_u8(i.layout) {
-            Some(Layout::Extents) => Ok(Some(extents(body, count, i.own_from))),
-            Some(Layout::ExtentTree) if (1..=MAX_DEPTH).contains(&i.depth) => {
-                self.children(body, count, u16::from(i.depth) - 1, i.own_from)
-            }
+            Some(Layout::Extents) => self.entries(body, i.count, 0),
+            Some(Layout::ExtentTree) if (1..=MAX_DEPTH).contains(&i.depth) => self.entries(body, i.count, i.depth.into()),
             Some(Layout::Empty | Layout::Inline) => Ok(Some(Subtree::default())),
             _ => Ok(None),
         }
@@ -146,6 +93,9 @@ impl Trees<'_, '_> {
 
     /// The fingerprint of the deadlist entries that the version does not own.
     fn deadlist(&self, i: &Inode) -> Result<Option<Fingerprint>> {
+        if self.known.dropped.is_some() {
+            return Ok(self.known.dropped);
+        }
         let mut at = i.dropped_first;
         let mut read = BTreeSet::new();
         let mut fingerprint = Fingerprint::default();
@@ -154,23 +104,11 @@ impl Trees<'_, '_> {
             let fetched = self.reader.read_blocks(&[at])?.pop().and_then(std::result::Result::ok);
             let Some(b) = fetched.filter(|b| read.insert(at) && open(b, &expect).is_ok()) else { return Ok(None) };
             let (header, entries) = dropped::read(&b);
-            entries
-                .iter()
-                .filter(|e| e.birth() < i.own_from)
-                .for_each(|e| fingerprint += Fingerprint::run(e.start, e.len, e.birth(), e.is_node()));
+            fingerprint += self.known.owners.dropped(&entries);
             at = header.next;
         }
         Ok(Some(fingerprint))
     }
-}
-
-fn extents(body: &[u8], count: usize, own_from: u32) -> Subtree {
-    let mut part = Subtree::default();
-    for e in items::<Extent>(body, count) {
-        let fingerprint = Fingerprint::run(e.physical, e.len, e.birth(), false);
-        part += Subtree { all: fingerprint, inherited: if e.birth() < own_from { fingerprint } else { Fingerprint::default() } };
-    }
-    part
 }
 
 /// The inodes of all versions of one image.
@@ -210,77 +148,95 @@ pub(crate) struct Comparison {
 
 /// Finds where the versions of a family contradict each other.
 pub(crate) fn cross_check(reader: &Reader<'_>, id: VolumeId, family: &Family) -> Result<Comparison> {
-    let mut out = Vec::new();
-    let mut inherited = BTreeMap::new();
-    // Sort origins before their children, so that each node is read with the version that owns it.
-    let mut order: Vec<(u32, Ino, Inode)> = family.iter().map(|(ino, b)| (fields(b).birth, *ino, fields(b))).collect();
-    order.sort_by_key(|(birth, ino, _)| (*birth, *ino));
-    let mut children = count_children(order.iter().map(|(_, ino, i)| (*ino, i)));
-    let Some((_, first, i)) = order.first() else { return Ok(Comparison::default()) };
-    let mut trees = Trees { reader, id, family: i.family(*first), seen: HashMap::new() };
-    let mut all = BTreeMap::from([(0, Some(Fingerprint::default()))]);
-    for (_, ino, i) in &order {
-        let found = children.remove(ino).unwrap_or_default();
+    let mut check = CrossCheck::new(id, family);
+    let mut known = KnownBlocks::default();
+    for (ino, version) in origins_first(family) {
+        known.owners = owners_of(family, &version);
+        check.add(reader, &mut known, ino)?;
+    }
+    Ok(check.finish())
+}
+
+/// In this order, each node is read with the version that owns it.
+pub(super) fn origins_first(family: &Family) -> Vec<(Ino, Inode)> {
+    let mut order: Vec<(Ino, Inode)> = family.iter().map(|(ino, block)| (*ino, fields(block))).collect();
+    order.sort_by_key(|(ino, version)| (version.birth, *ino));
+    order
+}
+
+pub(super) fn owners_of(family: &Family, version: &Inode) -> Owners {
+    let origin = |child: &Inode| family.get(&child.origin).map(fields).filter(|origin| origin.own_from < child.own_from);
+    let ancestors = std::iter::successors(origin(version), origin).map(|ancestor| ancestor.own_from).collect();
+    Owners { own_from: version.own_from, ancestors }
+}
+
+/// The steps of [`cross_check`].
+pub(super) struct CrossCheck<'f> {
+    id: VolumeId,
+    family: &'f Family,
+    /// Those of the versions that have not been added yet.
+    children: BTreeMap<Ino, Children>,
+    /// What each added version maps; `None` if that is unreadable.
+    mapped: BTreeMap<Ino, Option<Fingerprint>>,
+    result: Comparison,
+}
+
+impl<'f> CrossCheck<'f> {
+    pub(super) fn new(id: VolumeId, family: &'f Family) -> Self {
+        let children = count_children(origins_first(family).iter().map(|(ino, version)| (*ino, version)));
+        Self { id, family, children, mapped: BTreeMap::from([(0, Some(Fingerprint::default()))]), result: Comparison::default() }
+    }
+
+    pub(super) fn add(&mut self, reader: &Reader<'_>, known: &mut KnownBlocks, ino: Ino) -> Result<()> {
+        let block = &self.family[&ino];
+        let version = fields(block);
+        self.check_ancestry(ino, &version);
+        let mut trees = Trees { reader, id: self.id, family: version.family(ino), known };
+        let mapped = trees.mapped(&version, block)?;
+        self.mapped.insert(ino, mapped.map(|part| part.all));
+        self.result.inherited.extend(mapped.map(|part| (ino, part.inherited.blocks)));
+        // A version that is being freed drops inherited blocks without adding them to its deadlist, so the two no longer add up.
+        let Some(&of_origin) = self.mapped.get(&version.origin).filter(|_| version.flags & FLAG_REAPING == 0) else { return Ok(()) };
+        let accounted = mapped.zip(trees.deadlist(&version)?).map(|(part, mut fingerprint)| {
+            fingerprint += part.inherited;
+            fingerprint
+        });
+        if accounted.is_none() || accounted != of_origin {
+            let count = |set: Option<Fingerprint>| set.map_or_else(|| "unreadable".into(), |set| format!("{} blocks", set.blocks));
+            let text = format!("expected all that its origin has ({}), found {}, or other blocks", count(of_origin), count(accounted));
+            self.result.findings.push((Code::V04, ino, text));
+        }
+        Ok(())
+    }
+
+    fn check_ancestry(&mut self, ino: Ino, i: &Inode) {
+        let out = &mut self.result.findings;
+        let found = self.children.remove(&ino).unwrap_or_default();
         if i.children != found.count || i.successor != found.successor {
             let text = format!("expected {} versions made from this one, found {} in the inode, or another set", found.count, i.children);
-            out.push((Code::V01, *ino, text));
+            out.push((Code::V01, ino, text));
         }
         if found.count > 0 && i.flags & FLAG_SNAPSHOT == 0 {
-            out.push((Code::V01, *ino, format!("expected a frozen inode, because {} versions were made from it", found.count)));
+            out.push((Code::V01, ino, format!("expected a frozen inode, because {} versions were made from it", found.count)));
         }
-        let of_origin = family.get(&i.origin).map(fields);
+        let of_origin = self.family.get(&i.origin).map(fields);
         if i.own_from > i.birth || of_origin.is_some_and(|o| o.birth >= i.own_from) {
             let text = format!(
                 "expected own blocks from {} on to have birth generations above those of its origin, and up to {}",
                 i.own_from, i.birth
             );
-            out.push((Code::V01, *ino, text));
-        }
-        let mapped = match family.get(ino) {
-            Some(b) => trees.mapped(i, b)?,
-            None => None,
-        };
-        all.insert(*ino, mapped.map(|p| p.all));
-        inherited.extend(mapped.map(|p| (*ino, p.inherited.blocks)));
-        // A version that is being freed drops inherited blocks without adding them to its deadlist, so the two no longer add up.
-        let Some(of_origin) = all.get(&i.origin).copied().filter(|_| i.flags & FLAG_REAPING == 0) else { continue };
-        let accounted = mapped.zip(trees.deadlist(i)?).map(|(part, mut fingerprint)| {
-            fingerprint += part.inherited;
-            fingerprint
-        });
-        if accounted.is_none() || accounted != of_origin {
-            let count = |t: Option<Fingerprint>| t.map_or_else(|| "unreadable".into(), |t| format!("{} blocks", t.blocks));
-            let text = format!("expected all that its origin has ({}), found {}, or other blocks", count(of_origin), count(accounted));
-            out.push((Code::V04, *ino, text));
+            out.push((Code::V01, ino, text));
         }
     }
-    for (ino, Children { count: number, .. }) in children {
-        out.push((Code::V01, ino, format!("expected a frozen inode, from which {number} versions were made; found none")));
-    }
-    Ok(Comparison { findings: out, inherited })
-}
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_largest_addresses_do_not_overflow() {
-        let start = u64::MAX - u64::from(u32::MAX);
-        let mut parts = Fingerprint::run(start, 7, 5, false);
-        parts += Fingerprint::run(start + 7, u32::MAX - 7, 5, false);
-        assert_eq!(parts, Fingerprint::run(start, u32::MAX, 5, false));
-    }
-
-    #[test]
-    fn sums_do_not_depend_on_the_division_but_on_everything_else() {
-        let whole = Fingerprint::run(1 << 31, 1000, 5, false);
-        for at in [1, 500, 999] {
-            let mut parts = Fingerprint::run(1 << 31, at, 5, false);
-            parts += Fingerprint::run((1 << 31) + u64::from(at), 1000 - at, 5, false);
-            assert_eq!(parts, whole);
+    pub(super) fn finish(mut self) -> Comparison {
+        for (ino, Children { count, .. }) in self.children {
+            self.result.findings.push((
+                Code::V01,
+                ino,
+                format!("expected a frozen inode, from which {count} versions were made; found none"),
+            ));
         }
-        let others = [(1 << 31, 1000, 6, false), (1 << 31, 1000, 5, true), ((1 << 31) + 1, 1000, 5, false), (0, 1000, 5, false)];
-        assert!(others.iter().all(|(start, len, birth, node)| Fingerprint::run(*start, *len, *birth, *node) != whole));
+        self.result
     }
 }

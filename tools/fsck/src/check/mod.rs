@@ -15,6 +15,7 @@ pub(crate) mod bits;
 mod codes;
 pub(crate) mod family;
 pub(crate) mod finding;
+mod fingerprint;
 pub(crate) mod inodes;
 mod lost;
 mod name_state;
@@ -135,7 +136,9 @@ struct Check<'a> {
     space: space_state::SpaceCheck,
     names: name_state::Names,
     /// The snapshots and clones that were found, by family.
-    versions: BTreeMap<u64, Vec<luna_format::Ino>>,
+    versions: BTreeMap<u64, BTreeMap<luna_format::Ino, name_state::Reference>>,
+    /// Set while the trees of a family are walked.
+    known: Option<fingerprint::KnownBlocks>,
     quotas: quota_state::Quotas,
     summary: Summary,
     /// Some metadata was unreadable, so blocks without an owner are not necessarily lost.
@@ -158,6 +161,7 @@ impl<'a> Check<'a> {
             space: space_state::SpaceCheck::new(&sb),
             names: name_state::Names::default(),
             versions: BTreeMap::new(),
+            known: None,
             quotas: quota_state::Quotas::default(),
             sb,
             id,

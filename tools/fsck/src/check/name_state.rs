@@ -21,6 +21,7 @@ pub(super) enum Role {
 }
 
 /// A reference to an inode that must be checked.
+#[derive(Clone)]
 pub(super) struct Reference {
     pub(super) ino: Ino,
     pub(super) dir: Ino,
@@ -50,6 +51,11 @@ pub(super) struct Names {
 }
 
 impl Names {
+    /// Lets findings show the path of this file.
+    pub(super) fn select(&mut self, file: &Reference) {
+        self.current = Some((file.ino, file.dir, file.name.clone().into_boxed_slice()));
+    }
+
     /// The path of a directory, or of the inode that is being checked.
     pub(super) fn path(&self, sb: &Superblock, ino: Ino) -> Option<String> {
         let mut parts: Vec<&[u8]> = Vec::new();

@@ -84,7 +84,7 @@ impl Check<'_> {
             let wanted: Vec<BlockNo> = batch.iter().map(|r| r.ino).collect();
             let mut xattrs = Vec::new();
             for (r, fetched) in batch.iter().zip(self.reader.read_blocks(&wanted)?) {
-                self.names.current = Some((r.ino, r.dir, r.name.clone().into_boxed_slice()));
+                self.names.select(r);
                 let found = self.check_reference(r, &fetched)?;
                 let dir = found.map_or(r.in_entry.is_some_and(|(_, kind)| u32::from(kind) << 12 == S_IFDIR), |i| is_dir(i.mode));
                 subdirs += u64::from(dir);
@@ -196,7 +196,12 @@ impl Check<'_> {
             let place = self.place(r.ino);
             self.add_finding(Code::I02, place, format!("expected a directory as root, found mode {:#o}", i.mode));
         }
-        self.check_version(r.ino, i)?;
+        if i.family != 0 {
+            // Its blocks are checked with those of its relatives.
+            self.summary.versions += 1;
+            self.versions.entry(i.family).or_default().insert(r.ino, r.clone());
+            return Ok(());
+        }
         let tally = self.check_extents(r.ino, i, b)?;
         self.check_block_count(r.ino, i, tally);
         Ok(())

@@ -120,7 +120,10 @@ impl Check<'_> {
                 continue;
             }
             tally.nodes += 1;
-            if t.own_from > 0 || self.claim(e.child, 1, SegmentType::Meta, &|c| c.place(t.ino)) {
+            if self.known.as_ref().and_then(|known| known.subtrees.get(&e.child)).is_some_and(|(birth, _)| *birth < t.own_from) {
+                tally.inherited = true;
+                self.check_inherited(t.ino, e.child, 1);
+            } else if t.own_from > 0 || self.claim(e.child, 1, SegmentType::Meta, &|c| c.place(t.ino)) {
                 todo.push((e.child, Bounds { low, high: next.or(bounds.high) }));
             } else {
                 tally.broken = true;
@@ -193,6 +196,9 @@ impl Check<'_> {
                 let level = u16::from(i.depth).saturating_sub(1);
                 self.walk_tree(Tree::extents(ino, i), &entries, level, Bounds::ALL, &mut |c, leaf, h, bounds| {
                     let list: Vec<Extent> = items::<Extent>(&leaf.0[ENTRIES_AT..], h.count as usize).to_vec();
+                    if let Some(known) = &mut c.known {
+                        known.leaves.insert(leaf.header().block, (h.birth, known.owners.extents(&list)));
+                    }
                     Ok(c.check_extent_list((ino, i), Some(leaf.header().block), &list, bounds))
                 })
             }
