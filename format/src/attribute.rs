@@ -38,8 +38,12 @@ pub const INHERITED: &str = "user.luna.lent:";
 /// Reading it returns a [`Space`].
 pub const SPACE: &str = "user.luna.space";
 
-/// Like [`SPACE`], but fails with EAGAIN instead of waiting while a deleted snapshot is being freed.
+/// Like [`SPACE`], but fails with EAGAIN instead of waiting while a deleted snapshot is being freed. After half a second it fails with EBUSY, and
+/// the next call continues the count.
 pub const SPACE_NOW: &str = "user.luna.space:now";
+
+/// Like [`SPACE_NOW`], but avoids reading long deadlists. It then leaves out the blocks that store them, at most one for 125 listed ones.
+pub const SPACE_QUICK: &str = "user.luna.space:quick";
 
 /// With a byte offset as suffix, initially 0: an [`ExtentReport`] about the file from that offset on.
 pub const EXTENTS: &str = "user.luna.extents:";
@@ -225,6 +229,15 @@ pub struct Fragmentation {
     pub fragmented_bytes: u64,
     /// The part of it that a snapshot or a template shares. Copying it takes that much more space, and it counts as changed afterwards.
     pub shared_bytes: u64,
+    /// The extents of data in the tree, which take memory in the cache. Release 0.3.0 does not count them.
+    pub stored_extents: u64,
+}
+
+impl Fragmentation {
+    /// Whether the tree has far more extents than the layout of the data needs.
+    pub fn has_oversized_tree(&self) -> bool {
+        self.stored_extents > 2 * self.extents + 1000
+    }
 }
 
 impl std::ops::AddAssign for Fragmentation {
@@ -235,6 +248,7 @@ impl std::ops::AddAssign for Fragmentation {
         self.avoidable_requests += other.avoidable_requests;
         self.fragmented_bytes += other.fragmented_bytes;
         self.shared_bytes += other.shared_bytes;
+        self.stored_extents += other.stored_extents;
     }
 }
 
@@ -263,6 +277,7 @@ impl ExtentReport {
             avoidable_requests: number()?,
             fragmented_bytes: number()?,
             shared_bytes: number()?,
+            stored_extents: number().unwrap_or(0),
         };
         Some(Self { is_snapshot, next, found })
     }
@@ -272,8 +287,12 @@ impl fmt::Display for ExtentReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let kind = if self.is_snapshot { "snapshot" } else { "file" };
         let next = self.next.map_or_else(|| "end".to_owned(), |offset| offset.to_string());
-        let Fragmentation { extents, data_bytes, read_requests, avoidable_requests, fragmented_bytes, shared_bytes } = self.found;
-        write!(f, "{kind} {next} {extents} {data_bytes} {read_requests} {avoidable_requests} {fragmented_bytes} {shared_bytes}")
+        let Fragmentation { extents, data_bytes, read_requests, avoidable_requests, fragmented_bytes, shared_bytes, stored_extents } =
+            self.found;
+        write!(
+            f,
+            "{kind} {next} {extents} {data_bytes} {read_requests} {avoidable_requests} {fragmented_bytes} {shared_bytes} {stored_extents}"
+        )
     }
 }
 

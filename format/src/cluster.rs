@@ -452,7 +452,10 @@ pub struct Settings {
 /// | 5 | undelete: `FLAG_RETAINED` with its entries and notes, `Record::retention_seconds` |
 /// | 6 | POSIX ACLs (`acl`), `FLAG_IMMUTABLE` and `FLAG_APPEND_ONLY` |
 /// | 7 | the decision RESTART |
-pub const FEATURE_LEVEL: u32 = 7;
+/// | 8 | an inherited extent may have any birth generation of its owner |
+pub const FEATURE_LEVEL: u32 = 8;
+/// The first level at which inherited extents are merged. The fsck of earlier releases would take them for damage.
+pub const COMPACTION_LEVEL: u32 = 8;
 /// The first level at which a host may replace its daemon without leaving the cluster.
 pub const RESTART_LEVEL: u32 = 7;
 /// The first level with ACLs and with immutable and append-only files. Earlier releases would not enforce them.

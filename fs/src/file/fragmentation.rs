@@ -59,15 +59,19 @@ pub(crate) fn survey(tx: &mut Tx<'_>, ino: Ino, first_window: u64) -> Step<Surve
     let mut runs = Vec::new();
     // One physical run of an old image can consist of millions of stored ones, so the limit counts those.
     let mut stored_runs = 0;
+    let mut data_starts = Vec::new();
     extent::walk(tx, ino, before..file_end, true, |run| {
-        extent::push(&mut runs, run.seen_by(writable_from));
+        let run = run.seen_by(writable_from);
+        data_starts.extend(run.kind.data().map(|_| run.logical));
+        extent::push(&mut runs, run);
         stored_runs += 1;
         stored_runs < MAX_RUNS_PER_STEP
     })?;
     let mapped_end = runs.last().map_or(file_end, |run| run.logical + run.len);
     let end = if mapped_end == file_end { file_end } else { mapped_end / WINDOW_BLOCKS * WINDOW_BLOCKS };
 
-    let mut found = Fragmentation::default();
+    let stored_extents = data_starts.iter().filter(|logical| (start..end).contains(logical)).count() as u64;
+    let mut found = Fragmentation { stored_extents, ..Fragmentation::default() };
     let mut seeks = BTreeMap::<u64, usize>::new();
     for (n, whole) in runs.iter().enumerate() {
         let Some(run) = clip(whole, start, end).filter(|run| run.kind.data().is_some()) else { continue };

@@ -43,6 +43,7 @@ pub(crate) mod privileges;
 mod read;
 mod region_counts;
 pub(crate) mod relocate;
+mod relocation_copy;
 pub(crate) mod relocation_plan;
 pub(crate) mod relocation_state;
 mod retain;

@@ -33,15 +33,17 @@ use crate::metadata::transaction::Tx;
 use crate::metadata::{inode, quota};
 use crate::volume::{Needs, RunResult, Wait};
 use luna_dlm::{Hold, Mode};
-use luna_format::{BLOCK_U64, Ino};
-use luna_lun::{AlignedBuf, Durability, LunError};
-use parking_lot::Mutex;
-use std::ops::Range;
+use luna_format::Ino;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 /// The windows of one call. Applications wait twice for all of them together.
-pub(crate) const MAX_WINDOWS_PER_STEP: usize = 8;
+pub(crate) const MAX_WINDOWS_PER_STEP: usize = 256;
+/// A step copies at most the data of this many whole windows.
+pub(crate) const MAX_REWRITES_PER_STEP: usize = 8;
+/// Windows are copied together until they have this many runs, or the data of a whole window. Whoever needs the file waits for that.
+const MAX_RUNS_PER_BATCH: usize = 120;
 /// One change of the extent tree replaces at most this many runs, because freeing each may change another bitmap.
 const MAX_RUNS_PER_MOVE: usize = 8;
 
@@ -80,28 +82,11 @@ impl Relocation<'_> {
     }
 }
 
-/// One request to the LUN, for a part of a window's buffer.
-struct Part {
-    address: u64,
-    bytes: Range<usize>,
-}
-
-impl Part {
-    fn new(block: u64, logical: u64, len: u64) -> Self {
-        let start = (logical % WINDOW_BLOCKS * BLOCK_U64) as usize;
-        Self { address: block * BLOCK_U64, bytes: start..start + (len * BLOCK_U64) as usize }
-    }
-}
-
 fn count_shared(runs: &[Run]) -> u64 {
     runs.iter().filter(|run| is_shared(run)).map(|run| run.len).sum()
 }
 
 impl Transfer {
-    fn window(&self) -> u64 {
-        self.old[0].logical / WINDOW_BLOCKS
-    }
-
     /// Divides the blocks that are not written into the arguments of [`extent::move_data`].
     fn moves(&self, is_written: &[bool]) -> Vec<Vec<Run>> {
         let mut first = self.window() * WINDOW_BLOCKS;
@@ -224,13 +209,20 @@ impl FileIo {
         relocation: &Relocation<'_>,
         wait: Wait,
     ) -> Result<(Vec<Transfer>, Relocated), FsError> {
+        let count_blocks = |copies: &[Transfer]| copies.iter().map(|copy| u64::from(copy.new.len)).sum::<u64>();
+        let count_runs = |copies: &[Transfer]| copies.iter().map(|copy| copy.old.len()).sum::<usize>();
+        let max_blocks = relocation.max_blocks.min((MAX_REWRITES_PER_STEP as u64 - 1) * WINDOW_BLOCKS + 1);
         let mut copies = Vec::<Transfer>::new();
+        // The copies from this one on have no data yet.
+        let mut batch_start = 0;
+        let mut unreadable = BTreeSet::new();
         let mut result = Relocated::default();
         for &window in relocation.windows {
             let is_awaited =
                 inode.io_lock.is_wanted() || inode.version_waiters.load(Ordering::Acquire) > 0 || inode.handle.available_mode() != Mode::Ex;
-            let copied: u64 = copies.iter().map(|copy| u64::from(copy.new.len)).sum();
-            if result.windows > 0 && (is_awaited || copied >= relocation.max_blocks) {
+            let is_full =
+                count_blocks(&copies) >= max_blocks || result.windows >= MAX_REWRITES_PER_STEP && count_runs(&copies) >= MAX_RUNS_PER_BATCH;
+            if result.windows > 0 && (is_awaited || is_full) {
                 break;
             }
             let request = WindowRequest {
@@ -241,70 +233,17 @@ impl FileIo {
             };
             let Some((transfers, _)) = self.transact(inode, access, wait, |tx| prepare_window(tx, inode.ino, request))? else { break };
             result.windows += 1;
-            if transfers.is_empty() {
-                continue;
-            }
-            match self.read_window(&transfers) {
-                Ok(data) => {
-                    self.write_copies(&transfers, data)?;
-                    copies.extend(transfers);
-                }
-                Err(LunError::Io { .. }) => result.unreadable = result.unreadable.or(Some(window)),
-                Err(error) => return Err(error.into()),
+            copies.extend(transfers);
+            let batch = &copies[batch_start..];
+            if count_runs(batch) >= MAX_RUNS_PER_BATCH || count_blocks(batch) >= WINDOW_BLOCKS {
+                unreadable.extend(self.copy_data(batch)?);
+                batch_start = copies.len();
             }
         }
+        unreadable.extend(self.copy_data(&copies[batch_start..])?);
+        copies.retain(|copy| !unreadable.contains(&copy.window()));
+        result.unreadable = unreadable.pop_first();
         Ok((copies, result))
-    }
-
-    /// Reads the data that is to move, each block to its offset in the window.
-    fn read_window(&self, transfers: &[Transfer]) -> Result<AlignedBuf, LunError> {
-        let runs = transfers.iter().flat_map(|transfer| &transfer.old);
-        let parts: Vec<Part> = runs.filter_map(|run| Some(Part::new(run.kind.data()?, run.logical, run.len))).collect();
-        let buffer = Arc::new(Mutex::new(Ok(AlignedBuf::new((WINDOW_BLOCKS * BLOCK_U64) as usize))));
-        let disk = Arc::clone(&self.volume.disk);
-        let destination = Arc::clone(&buffer);
-        self.volume.send_in_parallel(parts.len(), move |n| {
-            let mut data = AlignedBuf::new(parts[n].bytes.len());
-            let read = disk.read_at(data.bytes_mut(), parts[n].address);
-            match (&mut *destination.lock(), read) {
-                (Ok(whole), Ok(())) => whole.bytes_mut()[parts[n].bytes.clone()].copy_from_slice(data.bytes()),
-                (whole, Err(error)) => *whole = Err(error),
-                (Err(_), Ok(())) => {}
-            }
-        });
-        std::mem::replace(&mut *buffer.lock(), Ok(AlignedBuf::empty()))
-    }
-
-    /// Counts as I/O in flight, so that this host does not leave the cluster unfenced while a write may still arrive.
-    fn write_copies(&self, transfers: &[Transfer], data: AlignedBuf) -> Result<(), FsError> {
-        let mut parts = Vec::new();
-        for transfer in transfers {
-            let sources: Vec<&Run> = transfer.old.iter().filter(|run| run.kind.data().is_some()).collect();
-            for adjacent in sources.chunk_by(|a, b| a.logical + a.len == b.logical) {
-                let logical = adjacent[0].logical;
-                parts.push(Part::new(
-                    transfer.new.physical + transfer.offset_of(logical),
-                    logical,
-                    adjacent.iter().map(|run| run.len).sum(),
-                ));
-            }
-        }
-        let durability = if self.disabled.contains(Rule::FlushBeforeMove) { Durability::Plain } else { Durability::Fua };
-        let disk = Arc::clone(&self.volume.disk);
-        let failure = Arc::new(Mutex::new(None));
-        let reported = Arc::clone(&failure);
-        self.in_flight.fetch_add(1, Ordering::SeqCst);
-        if self.has_ended() {
-            *failure.lock() = Some(FsError::ended());
-        } else {
-            self.volume.send_in_parallel(parts.len(), move |n| {
-                if let Err(error) = disk.write_at_once(&data.bytes()[parts[n].bytes.clone()], parts[n].address, durability) {
-                    *reported.lock() = Some(error.into());
-                }
-            });
-        }
-        self.in_flight.fetch_sub(1, Ordering::SeqCst);
-        failure.lock().take().map_or(Ok(()), Err)
     }
 
     /// Runs a transaction without committing it, which gets its locks and blocks while applications can continue. The caller has no I/O lock,

@@ -52,6 +52,10 @@ pub(super) struct Transfer {
 }
 
 impl Transfer {
+    pub(super) fn window(&self) -> u64 {
+        self.old[0].logical / WINDOW_BLOCKS
+    }
+
     /// The position of a logical block in the new blocks.
     pub(super) fn offset_of(&self, logical: u64) -> u64 {
         logical - self.old[0].logical

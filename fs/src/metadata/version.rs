@@ -260,7 +260,7 @@ pub(crate) fn sweep(tx: &mut Tx<'_>, ino: Ino, from: SweepPosition) -> Step<Opti
 }
 
 /// Counts what [`sweep`] would free, from the same blocks of the deadlist.
-#[derive(Debug)]
+#[derive(Clone, Copy, Debug)]
 pub(crate) struct SweepCount {
     own_from: u32,
     /// Data blocks and tree nodes that would be freed.

@@ -135,9 +135,26 @@ restrict_access() {
     chattr +a "$a/team/append-only"
 }
 
+# From feature level 8 on, the image gets single extents where its snapshot has several, of two birth generations.
+merge_inherited_extents() {
+    local image=$a/merged.raw
+    local n
+    "$luna" defrag --help 2>/dev/null | grep -q -- --in-place || return 0
+    write_blocks "$image" merged 0 1024
+    "$luna" snapshot "$image" --name 1 >/dev/null
+    for n in 1 2; do
+        scatter "$image" "merged-$n" $((n * 10))
+        "$luna" snapshot "$image" --name $((n + 1)) >/dev/null
+        rm "$image@$n"
+        sleep 2
+        "$luna" defrag --in-place "$image" >/dev/null
+    done
+}
+
 populate() {
     "$luna" tune "$a" failover=100s >/dev/null
     create_images
+    merge_inherited_extents
     create_other_files
     restrict_access
     # Early releases lack the command.

@@ -45,11 +45,13 @@ pub enum Mutant {
     BirthFalls,
     /// An inherited block is merged with one that the disk owns.
     InheritedMerged,
+    /// Blocks of two ancestors are merged.
+    AncestorsMerged,
 }
 
 impl Mutant {
     /// All mutants.
-    pub const ALL: [Self; 11] = [
+    pub const ALL: [Self; 12] = [
         Self::DroppedNotNoted,
         Self::InheritedLeafChanged,
         Self::InheritedBlockOverwritten,
@@ -61,6 +63,7 @@ impl Mutant {
         Self::LeftTooEarly,
         Self::BirthFalls,
         Self::InheritedMerged,
+        Self::AncestorsMerged,
     ];
 }
 
@@ -246,14 +249,22 @@ impl World {
         self.drop_thing(n, old)
     }
 
-    /// Merging extents gives the owned blocks of a leaf the highest birth number among them.
+    /// Merging extents gives the blocks of a leaf that have the same owner the highest birth number among them.
     fn merge(&mut self, n: Number, index: usize) -> Result<(), &'static str> {
-        let merges_all = self.has(Mutant::InheritedMerged);
-        let own_from = self.version(n)?.own_from;
+        let line = std::iter::successors(self.versions.get(&n), |version| self.versions.get(&version.origin?));
+        let mut bounds: Vec<Birth> = line.map(|version| version.own_from).collect();
+        match self.mutant {
+            Some(Mutant::InheritedMerged) => bounds.clear(),
+            Some(Mutant::AncestorsMerged) => bounds.truncate(1),
+            _ => {}
+        }
+        let owner = |birth: Birth| bounds.iter().position(|own_from| *own_from <= birth);
         let address = self.own_leaf(n, index)?;
         let slots = &mut self.leaf(address)?.slots;
-        let newest = slots.iter().flatten().map(|(_, birth)| *birth).max().unwrap_or(0);
-        slots.iter_mut().flatten().filter(|(_, birth)| *birth >= own_from || merges_all).for_each(|(_, birth)| *birth = newest);
+        let births: Vec<Birth> = slots.iter().flatten().map(|(_, birth)| *birth).collect();
+        for (_, birth) in slots.iter_mut().flatten() {
+            *birth = births.iter().copied().filter(|other| owner(*other) == owner(*birth)).fold(*birth, Birth::max);
+        }
         Ok(())
     }
 

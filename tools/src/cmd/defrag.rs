@@ -15,6 +15,7 @@ use luna_client::snapshots::attribute::hosts_that_write;
 use luna_client::{daemon, mounts};
 use luna_control::{Command, reply::Defragmented};
 use luna_format::attribute::Fragmentation;
+use luna_format::cluster::COMPACTION_LEVEL;
 use luna_format::image::MIN_IMAGE_BYTES;
 use luna_format::pressure::MIN_FREE_PERCENT_FOR_REQUESTED_DEFRAG;
 use serde::Serialize;
@@ -106,7 +107,7 @@ pub fn run(args: &DefragArgs) -> Result<()> {
     }
     if !args.dry_run {
         let bar = ProgressBar::new(total.fragmented_bytes).with_style(bar_style("defragmenting"));
-        for image in images.iter_mut().filter(|image| image.before.fragmented_bytes > 0) {
+        for image in images.iter_mut().filter(|image| image.before.fragmented_bytes > 0 || image.before.has_oversized_tree()) {
             let end = bar.position() + image.before.fragmented_bytes;
             if let Err(error) = defragment(image, args, space_deadline, &bar) {
                 bar.suspend(|| eprintln!("luna: cannot defragment {}: {error:#}", escaped(&image.path)));
@@ -161,6 +162,13 @@ fn examine(paths: &[PathBuf]) -> Result<Vec<Image>> {
 }
 
 fn print_plan(images: &[Image], total: Fragmentation, args: &DefragArgs) {
+    let oversized: Vec<&Image> = images.iter().filter(|image| image.before.has_oversized_tree()).collect();
+    for Image { path, before, .. } in &oversized {
+        println!("{} stores {} extents, although its data has only {}.", escaped(path), before.stored_extents, before.extents);
+    }
+    if total.fragmented_bytes == 0 && !oversized.is_empty() {
+        return println!("Merging them copies no data.");
+    }
     if total.fragmented_bytes == 0 && args.paths.iter().any(|path| path.is_dir()) {
         return println!("No image of {} or more is fragmented.", human(MIN_IMAGE_BYTES));
     }
@@ -219,6 +227,16 @@ fn defragment(image: &mut Image, args: &DefragArgs, space_deadline: Instant, bar
         }
     }
     let after = survey(&image.path, |_| bar.tick())?.found;
+    if image.before.has_oversized_tree() && !args.json {
+        let path = escaped(&image.path);
+        let rest = match (after.has_oversized_tree(), status.setting("level") < COMPACTION_LEVEL.into()) {
+            (false, _) => String::new(),
+            (true, false) if args.in_place => " More may be merged without --in-place, or once snapshots are deleted.".to_owned(),
+            (true, false) => " More can be merged once snapshots are deleted.".to_owned(),
+            (true, true) => format!(" Merging those that snapshots share needs feature level {COMPACTION_LEVEL}; see 'luna tune --help'."),
+        };
+        bar.suspend(|| println!("{path} now stores {} extents.{rest}", after.stored_extents));
+    }
     if let Some(requests) = requests_per_mib(after.read_requests, after.data_bytes).filter(|_| after.fragmented_bytes > 0 && !args.json) {
         let path = escaped(&image.path);
         bar.suspend(|| println!("{path} still takes {requests:.1} reads per MiB; more can be repaired once snapshots are deleted."));

@@ -22,7 +22,7 @@ mod staging;
 mod tests;
 mod tree;
 
-pub(crate) use compact::compact;
+pub(crate) use compact::Compaction;
 pub use compare::{Change, compare, list_data, same_until};
 pub(crate) use staging::{
     RELOCATION, SPARE, adopt_spare, allocate_fitted, allocate_spare, blank_inherited, move_data, prepare_fitted, stage_all,

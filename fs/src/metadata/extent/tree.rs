@@ -202,13 +202,17 @@ pub(super) fn load(tx: &mut Tx<'_>, ino: Ino, logical: u64) -> Step<Leaf> {
     Ok(Leaf { version, extents, next: p.next, path: p.path, block: p.block })
 }
 
-/// The position of the leaf for `logical` in its parent; `None` if the leaf is inherited.
-pub(super) fn position_if_owned(tx: &mut Tx<'_>, ino: Ino, logical: u64) -> Step<Option<usize>> {
+pub(super) struct LeafPlace {
+    pub(super) is_owned: bool,
+    pub(super) is_first_child: bool,
+}
+
+pub(super) fn place_of_leaf(tx: &mut Tx<'_>, ino: Ino, logical: u64) -> Step<LeafPlace> {
     let i = inode::get(tx, ino)?;
     let version = Version::of(ino, &i);
     let p = find_leaf(tx, ino, &i, logical)?;
-    let Some(&(_, position)) = p.path.last() else { return Ok(Some(0)) };
-    Ok(version.owns(birth_of(tx, version, p.block)?).then_some(position))
+    let Some(&(_, position)) = p.path.last() else { return Ok(LeafPlace { is_owned: true, is_first_child: true }) };
+    Ok(LeafPlace { is_owned: version.owns(birth_of(tx, version, p.block)?), is_first_child: position == 0 })
 }
 
 /// The birth generation of a node.

@@ -1,5 +1,6 @@
 //! The steps of `luna defrag`, and what they share with the daily pass (`pass.rs`). `file/relocate.rs` moves the data.
 
+mod compaction;
 mod pass;
 pub(super) mod state;
 
@@ -7,12 +8,12 @@ use super::Fs;
 use crate::error::{FsError, Step, Stop};
 use crate::file::fragmentation::survey;
 use crate::file::open_inode::OpenInode;
-use crate::file::relocate::{MAX_WINDOWS_PER_STEP, Relocated, Relocation};
+use crate::file::relocate::{MAX_REWRITES_PER_STEP, MAX_WINDOWS_PER_STEP, Relocated, Relocation};
 use crate::file::relocation_plan::Rewrite;
 use crate::file::relocation_state::WINDOW_BLOCKS;
 use crate::metadata::transaction::Tx;
-use crate::metadata::{extent, inode, quota, version};
-use crate::volume::{ImageEvent, Needs, RunResult, Wait, statfs};
+use crate::metadata::{inode, quota, version};
+use crate::volume::{ImageEvent, Wait, statfs};
 use luna_dlm::Mode;
 use luna_format::attribute::Fragmentation;
 use luna_format::inode::STAGED;
@@ -22,13 +23,10 @@ use luna_format::pressure::{
 use luna_format::retained::printable;
 use luna_format::{BLOCK_U64, BlockNo, Ino};
 use state::DefragState;
-use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 const WINDOW_BYTES: u64 = WINDOW_BLOCKS * BLOCK_U64;
-/// Several times the leaves of one survey.
-const MAX_COMPACTIONS_PER_STEP: usize = 128;
 const UNREADABLE: &str = "the LUN cannot read a block";
 
 /// What `luna status` shows about defragmentation on this host.
@@ -115,7 +113,8 @@ impl Defragmenter<'_> {
             version::require_image(tx, ino)?;
             survey(tx, ino, offset / WINDOW_BYTES)
         })?;
-        let windows = &found.windows[..found.windows.len().min(MAX_WINDOWS_PER_STEP)];
+        let max_windows = if rewrite == Rewrite::Always { MAX_REWRITES_PER_STEP } else { MAX_WINDOWS_PER_STEP };
+        let windows = &found.windows[..found.windows.len().min(max_windows)];
         let mut done = Relocated::default();
         let mut moved_blocks = 0;
         if !windows.is_empty() {
@@ -145,27 +144,15 @@ impl Defragmenter<'_> {
             }
         }
         let next = found.windows.get(done.windows).copied().or(found.next).map(|window| window * WINDOW_BYTES);
-        self.compact_tree(ino, offset / BLOCK_U64..next.map_or(STAGED, |next| next / BLOCK_U64), Wait::Yes)?;
+        let may_unshare = rewrite == Rewrite::Always && self.spare_blocks(ino, MIN_FREE_PERCENT_FOR_REQUESTED_DEFRAG)? > 0;
+        self.compact_tree(
+            &self.plan_compaction(ino, may_unshare)?,
+            offset / BLOCK_U64..next.map_or(STAGED, |next| next / BLOCK_U64),
+            Wait::Yes,
+        )?;
         let unreadable = done.unreadable.map(|window| window * WINDOW_BYTES);
         unreadable.inspect(|offset| self.report_failure(ino, *offset, UNREADABLE));
         Ok(DefragStep { moved_bytes: moved_blocks * BLOCK_U64, next, unreadable })
-    }
-
-    /// Shrinks the part of the extent tree for these blocks. It ends early if it would have to wait for longer than `wait` allows.
-    fn compact_tree(&self, ino: Ino, blocks: Range<u64>, wait: Wait) -> Result<(), FsError> {
-        let inode = self.fs.inodes.get_or_insert(ino, &self.fs.volume.locks);
-        // The leaf before these blocks may be able to absorb the first one now.
-        let mut next = Some(blocks.start.saturating_sub(1));
-        for _ in 0..MAX_COMPACTIONS_PER_STEP {
-            // A snapshot command needs a tree without changes in the cache.
-            let Some(logical) = next.filter(|next| *next < blocks.end && inode.version_turn.try_take().is_some()) else { break };
-            let mut needs = Needs::from([(*inode.handle.name(), Mode::Cr)]);
-            let RunResult::Done(following, _) = self.fs.volume.run_with(&mut needs, wait, |tx| extent::compact(tx, ino, logical))? else {
-                break;
-            };
-            next = following;
-        }
-        Ok(())
     }
 
     /// The blocks that the volume and the quota of an image both have beyond `min_free_percent`. Retained images count as used.

@@ -9,7 +9,7 @@
 
 use super::{DefragStep, Defragmenter, UNREADABLE, WINDOW_BYTES};
 use crate::error::FsError;
-use crate::file::fragmentation::survey;
+use crate::file::fragmentation::{Survey, survey};
 use crate::file::open_inode::OpenInode;
 use crate::file::relocate::{MAX_WINDOWS_PER_STEP, Relocated, Relocation};
 use crate::file::relocation_state::WINDOW_BLOCKS;
@@ -38,6 +38,7 @@ const MAX_ATTEMPTS_PER_WINDOW: u32 = 16;
 const MAX_STALLS: u32 = 3 * MAX_ATTEMPTS_PER_WINDOW;
 /// An attached image gets no pauses and has no direct mapping during its pass, so that is interrupted after this many steps.
 const MAX_ATTACHED_STEPS: u32 = 512;
+const SURVEYS_PER_BATCH: usize = 8;
 /// A pass that was interrupted is repeated after the interval divided by this.
 const RETRY_DIVISOR: u32 = 24;
 
@@ -126,21 +127,37 @@ impl Defragmenter<'_> {
 
     fn visit_windows(&self, pass: &mut Pass<'_>, windows: Range<u64>) -> Result<(), FsError> {
         let ino = pass.inode.ino;
+        let mut compaction = self.plan_compaction(ino, false)?;
         let mut next = Some(windows.start);
         while let Some(first) = next.filter(|first| *first < windows.end && self.continues_at(pass, *first)) {
-            let found = self.fs.run_reading([ino], |tx| survey(tx, ino, first))?;
+            let found = self.paced(pass.inode, || self.survey_batch(ino, first..windows.end))?;
             let mut rest = &found.windows[..found.windows.partition_point(|window| *window < windows.end)];
             while rest.first().is_some_and(|window| self.continues_at(pass, *window)) {
                 let count = self.paced_step(pass, &rest[..rest.len().min(MAX_WINDOWS_PER_STEP)])?;
                 rest = &rest[count..];
             }
             next = found.next;
-            if !pass.is_over() {
+            if pass.result.next.is_none() {
                 let blocks = first * WINDOW_BLOCKS..next.unwrap_or(windows.end) * WINDOW_BLOCKS;
-                self.paced(pass.inode, || self.compact_tree(ino, blocks, Wait::ForLun))?;
+                if !compaction.is_current(&self.fields_of(ino)?) {
+                    compaction = self.plan_compaction(ino, false)?;
+                }
+                self.paced(pass.inode, || self.compact_tree(&compaction, blocks, Wait::ForLun))?;
             }
         }
         Ok(())
+    }
+
+    /// Most windows have only a page or two to move, so one survey does not fill a step.
+    fn survey_batch(&self, ino: Ino, windows: Range<u64>) -> Result<Survey, FsError> {
+        let mut batch = Survey { next: Some(windows.start), ..Survey::default() };
+        for _ in 0..SURVEYS_PER_BATCH {
+            let Some(first) = batch.next.filter(|first| *first < windows.end) else { break };
+            let part = self.fs.run_reading([ino], |tx| survey(tx, ino, first))?;
+            batch.windows.extend(part.windows);
+            batch.next = part.next;
+        }
+        Ok(batch)
     }
 
     fn continues_at(&self, pass: &mut Pass<'_>, window: u64) -> bool {
