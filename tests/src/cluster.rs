@@ -30,6 +30,8 @@ const TIME_LIMIT: Duration = Duration::from_secs(300);
 /// Settings of a cluster.
 #[derive(Clone, Debug)]
 pub struct Setup {
+    /// The second host caches almost nothing, unless the binary is a release build.
+    pub has_tiny_cache: bool,
     /// Size of the LUN.
     pub bytes: u64,
     /// The program that serves the LUN.
@@ -59,6 +61,7 @@ pub struct Setup {
 impl Default for Setup {
     fn default() -> Self {
         Self {
+            has_tiny_cache: false,
             bytes: 16 << 30,
             kind: Kind::Luna,
             hosts: 3,
@@ -302,6 +305,9 @@ impl Cluster {
         command.arg("--log").arg(self.dir.join(format!("{}.log", host.name)));
         if self.setup.kind == Kind::StorageDaemon {
             command.arg("-o").arg(format!("fence_qmp={}", qmp_socket(&self.dir.join("lun.sock")).display()));
+        }
+        if self.setup.has_tiny_cache && n == 1 {
+            command.env("LUNA_TINY_CACHES", "1");
         }
         if !self.setup.options.is_empty() {
             command.args(["-o", self.setup.options]);

@@ -20,6 +20,17 @@ impl Fs {
         let _ = self.io.copies.budget.set(budget);
         self.inodes.extents.max_bytes.store(budget.extent_bytes(), Relaxed);
         self.volume.meta.lock().max_blocks = budget.metadata_blocks();
+        #[cfg(feature = "fault-injection")]
+        if std::env::var_os("LUNA_TINY_CACHES").is_some() {
+            self.use_tiny_caches();
+        }
+    }
+
+    /// Makes the small files of a test miss the caches as often as large, old images do.
+    #[cfg(feature = "fault-injection")]
+    pub fn use_tiny_caches(&self) {
+        self.limit_extent_cache(512);
+        self.volume.meta.lock().max_blocks = 8;
     }
 
     /// Makes the extent cache so small that the tiny files of a test overflow it.

@@ -168,7 +168,10 @@ struct Run<'a> {
 impl<'a> Run<'a> {
     fn new(options: &'a Options) -> Result<Self> {
         let time_limit = options.time + options.stall * 2 + UNMOUNT * 5;
-        let mut cluster = Cluster::with("lin", Setup { hosts: 0, time_limit, devices: options.devices.clone(), ..Setup::default() })?;
+        let mut cluster = Cluster::with(
+            "lin",
+            Setup { hosts: 0, has_tiny_cache: true, time_limit, devices: options.devices.clone(), ..Setup::default() },
+        )?;
         let mut cables = Vec::new();
         for n in 0..options.hosts {
             cluster.add_host()?;

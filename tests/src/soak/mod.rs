@@ -121,6 +121,7 @@ impl Conductor {
         let net = Net::new(HOSTS)?;
         net.lose_large_packets()?;
         let setup = Setup {
+            has_tiny_cache: true,
             bytes: LUN_BYTES,
             disk_bytes: DISK_BYTES,
             hosts: 0,

@@ -84,6 +84,9 @@ impl World {
                 }
             };
             let fs = Fs::new(Arc::clone(&volume), PosixClient::local(), Arc::new(wake));
+            if epoch.is_multiple_of(3) {
+                fs.use_tiny_caches();
+            }
             locks.set_hooks(mutant::hooks(fs.hooks(), &fs, &runtime, broken));
             if let Some(rule) = broken.and_then(mutant::version_rule) {
                 fs.disable_rule(rule);

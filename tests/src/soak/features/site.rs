@@ -69,7 +69,7 @@ impl Site {
     pub(super) fn new(seed: u64, time_limit: Duration) -> Result<Self> {
         let setup = Setup { bytes: 512 * MIB, slots: 4, options: "discard", time_limit, ..Setup::default() };
         let site = Self {
-            cluster: Cluster::with("features", Setup { hosts: HOSTS, kind: Kind::LunaVolatile, ..setup.clone() })?,
+            cluster: Cluster::with("features", Setup { hosts: HOSTS, has_tiny_cache: true, kind: Kind::LunaVolatile, ..setup.clone() })?,
             remote: Cluster::with("remote", Setup { hosts: 1, bytes: 4096 * MIB, ..setup })?,
             rng: Rng::with_seed(seed),
         };
