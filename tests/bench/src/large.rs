@@ -70,6 +70,7 @@ fn measure_size(gib: u64, latency: Duration) -> Result<()> {
     row(&volume, "`luna diff`, per change", CHANGES, || luna(&["diff"], &[&volume.snapshot(1), &volume.snapshot(2)]))?;
     remount()?;
     row(&volume, "`luna disks`", 1, || luna(&["disks"], &[dir]))?;
+    row(&volume, "`luna disks --snapshots`", 1, || luna(&["disks", "--snapshots"], &[dir]))?;
     remount()?;
     row(&volume, "copy-on-write of 256 KiB", LARGE_WRITES, || write_ranges(&direct(&volume.image)?, LARGE_WRITE_BYTES, LARGE_WRITES, 2))?;
     remount()?;

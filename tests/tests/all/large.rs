@@ -161,3 +161,68 @@ fn space_that_cannot_be_counted_during_a_deletion_is_shown_as_unknown() -> Resul
     ensure!(afterwards.as_u64().is_some_and(|bytes| bytes < 1 << 20), "{afterwards}");
     volume.cluster.finish()
 }
+
+#[test]
+fn fsck_reads_a_leaf_once_however_many_snapshots_share_it() -> Result {
+    let node_reads = |rewrites: &[u64]| -> Result<u64> {
+        let volume =
+            LargeVolume::generate(&Shape { volume_bytes: 4 * GIB, image_bytes: GIB, rewrites: rewrites.to_vec(), is_crowded: false })?;
+        volume.cluster.luna(&["fsck", "-n", &volume.meter.lun])?.ok("fsck")?;
+        let reads = volume.meter.traffic().node_reads;
+        volume.cluster.discard();
+        Ok(reads)
+    };
+    let few = node_reads(&[10_000, 0])?;
+    let many = node_reads(&[10_000, 0, 0, 0, 0, 0, 0, 0])?;
+    ensure!(few > 0 && many == few, "{few} reads with one snapshot, and {many} with seven");
+    Ok(())
+}
+
+#[test]
+fn space_reports_read_a_long_deadlist_at_most_once() -> Result {
+    // Each deadlist has about 100 blocks.
+    let volume = mounted(8, 2, &[0, 25_000, 25_000, 25_000], false)?;
+    let dir = volume.cluster.hosts[0].dir.display().to_string();
+    let image = volume.image.display().to_string();
+    let snapshots = [0, 1, 2].map(|number| volume.snapshot(number).display().to_string());
+    let run = |arguments: &[&str], max_requests: u64| -> Result<serde_json::Value> {
+        volume.meter.reset();
+        let output = volume.cluster.luna(arguments)?.ok(arguments[0])?;
+        let traffic = volume.meter.traffic();
+        ensure!(traffic.requests <= max_requests, "{arguments:?}: {traffic:?}");
+        Ok(serde_json::from_str(&output.out).unwrap_or_default())
+    };
+    wait_for_rest(dir.as_ref())?;
+    run(&["disks", &dir], 20)?;
+    let quick = run(&["disks", "--json", &dir], 250)?["disks"][0]["snapshots_reclaimable"].as_u64().context("no total")?;
+    let total = ["du", "--total", "--json", &snapshots[0], &snapshots[1], &snapshots[2]];
+    let exact = run(&total, 150)?["total_exclusive"].as_u64().context("no total")?;
+    ensure!((exact - exact / 250..=exact).contains(&quick), "{quick} bytes instead of {exact}");
+    write_ranges(&direct(&volume.image)?, 16 << 10, 600, 1)?;
+    wait_for_rest(dir.as_ref())?;
+    let each = ["du", "--json", &image, &snapshots[2]];
+    let resumed = run(&each, u64::MAX)?;
+    volume.cluster.umount(0)?;
+    volume.cluster.mount(0)?;
+    // This count takes several replies.
+    volume.meter.set_latency(Duration::from_millis(20));
+    let recounted = run(&each, 250)?;
+    volume.meter.set_latency(Duration::ZERO);
+    ensure!(resumed == recounted, "{resumed} instead of {recounted}");
+    volume.cluster.finish()
+}
+
+#[test]
+fn defragmentation_copies_the_pages_of_many_windows_together() -> Result {
+    let volume = mounted(4, 1, &[0, 1300], false)?;
+    std::fs::remove_file(volume.snapshot(0))?;
+    wait_for_rest(&volume.cluster.hosts[0].dir)?;
+    volume.meter.set_latency(Duration::from_millis(40));
+    volume.meter.reset();
+    let output = volume.cluster.luna(&["defrag", "--in-place", "--json", &volume.image.to_string_lossy()])?.ok("defrag")?;
+    let traffic = volume.meter.traffic();
+    volume.meter.set_latency(Duration::ZERO);
+    let mib = serde_json::from_str::<serde_json::Value>(&output.out)?[0]["moved_bytes"].as_u64().unwrap_or(0) >> 20;
+    ensure!(mib > 15 && traffic.round_trips < 20 * mib, "for {mib} MiB: {traffic:?}");
+    volume.cluster.finish()
+}

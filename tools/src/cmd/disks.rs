@@ -90,7 +90,7 @@ pub fn run(args: &DisksArgs) -> Result<()> {
         return Ok(());
     }
     let mut disks = if waiting.is_empty() {
-        all_disks(&mount, &traffic, policy)?
+        all_disks(&mount, &traffic, policy, args.json)?
     } else {
         // Looking up a file with waiting writes would block this process and the file's directory, and even SIGKILL would not end the wait.
         disks_in_use(&mount, &traffic)

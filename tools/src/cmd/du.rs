@@ -1,4 +1,4 @@
-//! `luna du`: the exclusive and the shared space of images and snapshots. The daemon counts (`fs/src/mount/snapshots/sharing.rs`).
+//! `luna du`: the exclusive and the shared space of images and snapshots. The daemon counts (`fs/src/mount/snapshots/space.rs`).
 
 use crate::output::print_json;
 use crate::output::table::{self, fitted, right};
@@ -8,17 +8,12 @@ use luna_client::escape::{escaped, lossy_path};
 use luna_client::fragmentation::{requests_per_mib, survey};
 use luna_client::lun_check::require_lun_of;
 use luna_client::size::human;
-use luna_client::snapshots::attribute::read;
 use luna_client::snapshots::names::possible_images;
 use luna_client::{daemon, mounts};
-use luna_format::attribute::{Fragmentation, SPACE};
+use luna_format::attribute::Fragmentation;
 use serde::Serialize;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
-
-/// The command waits this long altogether for snapshots that are being freed.
-const MAX_WAIT: Duration = Duration::from_secs(30);
 
 /// Arguments of `luna du`.
 #[derive(Debug, clap::Args)]
@@ -69,6 +64,8 @@ struct TotalJson<'a> {
 #[derive(Serialize)]
 struct Layout {
     extents: u64,
+    /// `None` with the daemon of an earlier release.
+    stored_extents: Option<u64>,
     data_bytes: u64,
     read_requests: u64,
 }
@@ -76,15 +73,14 @@ struct Layout {
 /// Runs the command.
 pub fn run(args: &DuArgs) -> Result<()> {
     let _lun = args.files.first().map(|file| require_lun_of(file, None)).transpose()?;
-    let mut spaces = SpaceReader { patience: MAX_WAIT };
+    let spaces = SpaceReader::exact();
     let mut rows = Vec::new();
     for file in &args.files {
         let size = file.metadata().with_context(|| format!("cannot read {}", escaped(file)))?.len();
         let space = spaces.read(file)?;
         // Scripts rely on getting numbers or a failure.
         ensure!(space.is_some() || !(args.json || args.total), "cannot count the space of {}: {STILL_FREEING}", escaped(file));
-        let layout = args.extents.then(|| survey(file, |_| ())).transpose()?.map(|report| report.found);
-        let layout = layout.map(|Fragmentation { extents, data_bytes, read_requests, .. }| Layout { extents, data_bytes, read_requests });
+        let layout = args.extents.then(|| read_layout(file, args.json)).transpose()?;
         rows.push(Row {
             file: file.clone(),
             size,
@@ -117,10 +113,20 @@ pub fn run(args: &DuArgs) -> Result<()> {
     Ok(())
 }
 
+fn read_layout(file: &Path, is_quiet: bool) -> Result<Layout> {
+    let report = survey(file, |_| ())?;
+    let Fragmentation { extents, stored_extents, data_bytes, read_requests, .. } = report.found;
+    if report.found.has_oversized_tree() && !report.is_snapshot && !is_quiet {
+        eprintln!("luna: {} stores {stored_extents} extents; 'luna defrag' merges those that no snapshot keeps apart", escaped(file));
+    }
+    Ok(Layout { extents, stored_extents: (stored_extents >= extents).then_some(stored_extents), data_bytes, read_requests })
+}
+
 fn total_exclusive(files: &[PathBuf]) -> Result<u64> {
     let images: BTreeSet<PathBuf> = files.iter().flat_map(|file| possible_images(file)).collect();
-    let readable: Vec<PathBuf> = images.into_iter().filter(|image| image.is_file() && read(image, SPACE).is_ok()).collect();
-    reclaimable_bytes(files, &readable).context("cannot count the total")
+    let spaces = SpaceReader::exact();
+    let readable: Vec<PathBuf> = images.into_iter().filter(|image| image.is_file() && spaces.read(image).is_ok()).collect();
+    reclaimable_bytes(&spaces, files, &readable).context("cannot count the total")
 }
 
 /// The space of deleted images, which no file accounts for. `None` if there is none, or if the caller may not ask the daemon.

@@ -1,7 +1,7 @@
 //! The images of a volume with their snapshots and ancestors. Reading them blocks while the LUN is unreachable, so only a probe does it.
 
 use anyhow::Result;
-use luna_client::disks::{self, Disk};
+use luna_client::disks::{self, Disk, SpaceReader};
 use luna_client::escape::escaped;
 use luna_client::fragmentation::{requests_per_mib, survey_part};
 use luna_client::images::Policy;
@@ -77,20 +77,21 @@ impl Inventory {
         let traffic = daemon::disks(&mount.dir).unwrap_or_default().disks;
         let (images, snapshots) = disks::images_and_snapshots(mount, &traffic, Policy::LargeFiles)?;
         let snapshots: BTreeMap<u64, disks::Snapshot> = snapshots.into_iter().map(|snapshot| (snapshot.inode, snapshot)).collect();
+        let spaces = SpaceReader::quick();
         let mut inventory = Self::default();
         for (inode, disks::Snapshot { file, taken_ms, exclusive, .. }) in &snapshots {
-            inventory.add_ancestors(&mount.dir.join(file), *inode);
+            inventory.add_ancestors(&spaces, &mount.dir.join(file), *inode);
             inventory.snapshots.insert(*inode, Snapshot { file: escaped(file), taken_ms: *taken_ms, exclusive: *exclusive });
         }
         for disk in &images {
-            inventory.add_ancestors(&mount.dir.join(&disk.file), disk.inode);
+            inventory.add_ancestors(&spaces, &mount.dir.join(&disk.file), disk.inode);
             inventory.images.entry(disk.inode).or_insert_with(|| Image::new(&mount.dir, disk));
         }
-        inventory.add_snapshot_totals(&mount.dir, &images, &snapshots);
+        inventory.add_snapshot_totals(&spaces, &mount.dir, &images, &snapshots);
         Ok(inventory)
     }
 
-    fn add_snapshot_totals(&mut self, root: &Path, images: &[Disk], snapshots: &BTreeMap<u64, disks::Snapshot>) {
+    fn add_snapshot_totals(&mut self, spaces: &SpaceReader, root: &Path, images: &[Disk], snapshots: &BTreeMap<u64, disks::Snapshot>) {
         let named = || images.iter().filter(|image| !image.deleted);
         let by_path: BTreeMap<_, _> = named().map(|image| (&image.file, image.inode)).collect();
         let paths: BTreeMap<_, _> = named().map(|image| (image.inode, root.join(&image.file))).collect();
@@ -103,7 +104,7 @@ impl Inventory {
                 Image { inode: owner, file: escaped(file), is_snapshot: true, size, used, exclusive, ..Image::default() }
             });
             image.snapshots = group.len() as u64;
-            image.snapshots_reclaimable = disks::freed_together(&files, paths.get(&owner).cloned().as_slice(), one_by_one);
+            image.snapshots_reclaimable = disks::freed_together(spaces, &files, paths.get(&owner).cloned().as_slice(), one_by_one);
         }
     }
 
@@ -136,11 +137,11 @@ impl Inventory {
         children
     }
 
-    fn add_ancestors(&mut self, file: &Path, mut inode: u64) {
+    fn add_ancestors(&mut self, spaces: &SpaceReader, file: &Path, mut inode: u64) {
         for generations in 0.. {
             let Entry::Vacant(entry) = self.origins.entry(inode) else { return };
             // The file may have been deleted, or the daemon may be of an earlier release.
-            let Ok(Some(origin)) = disks::origin_of(file, generations, inode) else { return };
+            let Ok(Some(origin)) = disks::origin_of(spaces, file, generations, inode) else { return };
             inode = *entry.insert(origin);
         }
     }

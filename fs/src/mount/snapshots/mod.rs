@@ -7,11 +7,14 @@
 //! | `at_rest` | drains the writes to images for one transaction |
 //! | `hand_over` | passes the blocks of a deleted snapshot to its child, for `mount/freeing` |
 //! | `sharing` | reports changed and shared blocks |
+//! | `space`, `deadlist_counts` | count what a deletion would free |
 
 mod at_rest;
 mod commands;
+mod deadlist_counts;
 mod hand_over;
 mod sharing;
+mod space;
 mod split;
 pub(super) mod state;
 mod token;

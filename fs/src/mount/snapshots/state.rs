@@ -1,5 +1,6 @@
 //! What a mount remembers about snapshot commands in progress.
 
+use super::deadlist_counts::DeadlistCounts;
 use crate::mount::file_identity::File;
 use luna_format::Ino;
 use parking_lot::Mutex;
@@ -14,6 +15,7 @@ pub(crate) struct SnapshotState {
     /// The owner ID for the next byte-range lock that a command takes.
     pub(super) next_owner: AtomicU64,
     pub(super) hand_overs: Mutex<HandOvers>,
+    pub(super) deadlist_counts: Mutex<DeadlistCounts>,
     /// The members of group snapshots that are not complete yet.
     pub(super) announced: Mutex<Announced>,
     /// Rollbacks that are not in the event log yet, as pairs of image and snapshot.
@@ -27,6 +29,7 @@ impl Default for SnapshotState {
         Self {
             next_owner: AtomicU64::new(1),
             hand_overs: Mutex::default(),
+            deadlist_counts: Mutex::default(),
             announced: Mutex::default(),
             rolled_back: Mutex::default(),
             token_key: Mutex::new(TokenKey::random()),

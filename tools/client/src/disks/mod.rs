@@ -14,7 +14,9 @@ pub use reclaimable::{origin_of, reclaimable_bytes};
 pub use snapshots::Snapshot;
 pub use space::{STILL_FREEING, SpaceReader, human_or_unknown};
 
-use crate::images::Policy;
+use crate::concurrent;
+use crate::earlier_daemons::DaemonTooOld;
+use crate::images::{Entry, Policy};
 use crate::mounts;
 use crate::snapshots::attribute::UnknownAttribute;
 use anyhow::Result;
@@ -22,14 +24,11 @@ use luna_control::{Status, disks::OpenDisk};
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
-
-/// A scan waits this long altogether for snapshots that are being freed.
-const MAX_SCAN_WAIT: Duration = Duration::from_secs(5);
 
 /// The snapshots that the policy admits, grouped by image, oldest first.
 pub fn all_snapshots(mount: &mounts::Mount, policy: Policy) -> Result<Vec<Snapshot>> {
-    let (files, _) = scan(&mount.dir, policy)?;
+    let (mut files, _) = scan(&mount.dir, policy)?;
+    count_exclusive(&SpaceReader::quick(), files.iter_mut().filter(|(_, file)| file.is_snapshot));
     Ok(snapshots::among(&mount.dir, &files))
 }
 
@@ -38,15 +37,33 @@ pub fn disks_in_use(mount: &mounts::Mount, traffic: &[OpenDisk]) -> Vec<Disk> {
     deleted::find(traffic, &BTreeSet::new(), &mount.device).into_iter().map(|disk| Disk { deleted: false, ..disk }).collect()
 }
 
-/// The images that the policy admits, and those that are deleted but still open.
-pub fn all_disks(mount: &mounts::Mount, traffic: &[OpenDisk], policy: Policy) -> Result<Vec<Disk>> {
-    let (files, named) = scan(&mount.dir, policy)?;
-    Ok(fold_snapshots(files).into_iter().chain(deleted_disks(mount, traffic, policy, named)?).collect())
+/// The images that the policy admits, and those that are deleted but still open. Only `counts_each_snapshot` gives them a
+/// `snapshots_exclusive`, which takes far longer than the other figures.
+pub fn all_disks(mount: &mounts::Mount, traffic: &[OpenDisk], policy: Policy, counts_each_snapshot: bool) -> Result<Vec<Disk>> {
+    let (mut files, named) = scan(&mount.dir, policy)?;
+    let spaces = SpaceReader::quick();
+    let mut groups = take_snapshots(&mut files);
+    count_exclusive(
+        &spaces,
+        files.iter_mut().chain(groups.values_mut().filter(|group| counts_each_snapshot || group.len() == 1).flatten()),
+    );
+    concurrent::map(files.iter_mut(), |(image, disk)| {
+        let group = groups.get(image).into_iter().flatten();
+        let paths: Vec<PathBuf> = group.clone().map(|(path, _)| path.clone()).collect();
+        disk.snapshots = paths.len() as u64;
+        disk.snapshots_exclusive = group.map(|(_, snapshot)| snapshot.exclusive).sum();
+        disk.snapshots_reclaimable = match paths.len() {
+            0 | 1 => disk.snapshots_exclusive,
+            _ => freed_together(&spaces, &paths, std::slice::from_ref(image), disk.snapshots_exclusive),
+        };
+    });
+    Ok(files.into_values().chain(deleted_disks(mount, traffic, policy, named)?).collect())
 }
 
 /// The images of [`all_disks`] without the totals of their snapshots, and [`all_snapshots`], from one scan.
 pub fn images_and_snapshots(mount: &mounts::Mount, traffic: &[OpenDisk], policy: Policy) -> Result<(Vec<Disk>, Vec<Snapshot>)> {
-    let (files, named) = scan(&mount.dir, policy)?;
+    let (mut files, named) = scan(&mount.dir, policy)?;
+    count_exclusive(&SpaceReader::quick(), files.iter_mut());
     let snapshots = snapshots::among(&mount.dir, &files);
     let images = files.into_values().filter(|file| !file.is_snapshot).chain(deleted_disks(mount, traffic, policy, named)?);
     Ok((images.collect(), snapshots))
@@ -87,71 +104,69 @@ pub fn add_traffic(disk: &mut Disk, traffic: &[OpenDisk], status: &Status) {
     disk.latency_us = if count > 0.0 { (total_us / count).round() } else { 0.0 };
 }
 
-/// The files that the policy admits, by path, and the inode numbers of all files.
-fn scan(root: &Path, policy: Policy) -> Result<(BTreeMap<PathBuf, Disk>, BTreeSet<u64>)> {
-    let mut spaces = SpaceReader { patience: MAX_SCAN_WAIT };
+/// Files by their full path.
+type Files = BTreeMap<PathBuf, Disk>;
+
+/// The files that the policy admits, without their exclusive space, and the inode numbers of all files.
+fn scan(root: &Path, policy: Policy) -> Result<(Files, BTreeSet<u64>)> {
+    let entries = policy.walk(root).collect::<Result<Vec<Entry>>>()?;
+    // A file may be deleted at any time.
+    let examine = |entry: Entry| entry.metadata().is_ok().then(|| (entry.inode, describe(root, policy, &entry)));
     let mut found = BTreeMap::new();
     let mut named = BTreeSet::new();
-    for entry in policy.walk(root) {
-        let entry = entry?;
-        // A file may be deleted at any time.
-        let Ok(metadata) = entry.metadata() else { continue };
-        named.insert(entry.inode);
-        if policy.admits(&entry)? {
-            let used = metadata.blocks() * 512;
-            let exclusive = match spaces.read(&entry.path) {
-                Ok(space) => space.map(|space| space.exclusive),
-                // A daemon that cannot count has no snapshots either.
-                Err(error) => error.is::<UnknownAttribute>().then_some(used),
-            };
-            let disk = Disk {
-                file: entry.path.strip_prefix(root)?.to_owned(),
-                inode: entry.inode,
-                size: metadata.len(),
-                used,
-                exclusive,
-                snapshots_exclusive: Some(0),
-                ctime_ms: metadata.ctime().saturating_mul(1000).saturating_add(metadata.ctime_nsec() / 1_000_000),
-                // The daemon of an early release cannot tell.
-                is_snapshot: entry.is_snapshot().unwrap_or_else(|_| entry.is_named_like_snapshot()),
-                ..Disk::default()
-            };
-            found.insert(entry.path, disk);
-        }
+    for (inode, disk) in concurrent::map(entries, examine).into_iter().flatten() {
+        named.insert(inode);
+        found.extend(disk?.map(|disk| (root.join(&disk.file), *disk)));
     }
     Ok((found, named))
 }
 
-/// Replaces the snapshots that are in the same directory as their image by totals in the image's entry.
-fn fold_snapshots(mut found: BTreeMap<PathBuf, Disk>) -> Vec<Disk> {
-    let with_image = |path: &PathBuf| Some((path.clone(), snapshots::image_of(path, &found).filter(|image| found.contains_key(image))?));
-    let pairs: Vec<_> = found.iter().filter(|(_, file)| file.is_snapshot).filter_map(|(path, _)| with_image(path)).collect();
-    let mut groups = BTreeMap::<PathBuf, Vec<PathBuf>>::new();
-    for (path, image) in pairs {
-        if let Some(snapshot) = found.remove(&path)
-            && let Some(disk) = found.get_mut(&image)
-        {
-            disk.snapshots += 1;
-            disk.snapshots_exclusive = [disk.snapshots_exclusive, snapshot.exclusive].into_iter().sum();
-            groups.entry(image).or_default().push(path);
-        }
+fn describe(root: &Path, policy: Policy, entry: &Entry) -> Result<Option<Box<Disk>>> {
+    if !policy.admits(entry)? {
+        return Ok(None);
     }
-    for (image, disk) in &mut found {
-        disk.snapshots_reclaimable = match groups.get(image).filter(|group| group.len() > 1) {
-            Some(group) => freed_together(group, std::slice::from_ref(image), disk.snapshots_exclusive),
-            None => disk.snapshots_exclusive,
+    let metadata = entry.metadata()?;
+    Ok(Some(Box::new(Disk {
+        file: entry.path.strip_prefix(root)?.to_owned(),
+        inode: entry.inode,
+        size: metadata.len(),
+        used: metadata.blocks() * 512,
+        snapshots_exclusive: Some(0),
+        ctime_ms: metadata.ctime().saturating_mul(1000).saturating_add(metadata.ctime_nsec() / 1_000_000),
+        // The daemon of an early release cannot tell.
+        is_snapshot: entry.is_snapshot().unwrap_or_else(|_| entry.is_named_like_snapshot()),
+        ..Disk::default()
+    })))
+}
+
+fn count_exclusive<'a>(spaces: &SpaceReader, files: impl Iterator<Item = (&'a PathBuf, &'a mut Disk)>) {
+    concurrent::map(files, |(path, file)| {
+        file.exclusive = match spaces.read(path) {
+            Ok(space) => space.map(|space| space.exclusive),
+            // A daemon that cannot count has no snapshots either.
+            Err(error) => error.is::<UnknownAttribute>().then_some(file.used),
         };
+    });
+}
+
+/// Removes the snapshots that are in the same directory as their image, and returns them by image.
+fn take_snapshots(files: &mut Files) -> BTreeMap<PathBuf, Files> {
+    let with_image = |path: &PathBuf| Some((path.clone(), snapshots::image_of(path, files).filter(|image| files.contains_key(image))?));
+    let pairs: Vec<_> = files.iter().filter(|(_, file)| file.is_snapshot).filter_map(|(path, _)| with_image(path)).collect();
+    let mut groups = BTreeMap::<PathBuf, Files>::new();
+    for (path, image) in pairs {
+        groups.entry(image).or_default().extend(files.remove_entry(&path));
     }
-    found.into_values().collect()
+    groups
 }
 
 /// [`reclaimable_bytes`] for a listing. `one_by_one` is the sum of the exclusive space of the snapshots, if that is known.
-pub fn freed_together(snapshots: &[PathBuf], remaining: &[PathBuf], one_by_one: Option<u64>) -> Option<u64> {
-    let at_least = one_by_one?;
-    match reclaimable_bytes(snapshots, remaining) {
-        Err(error) if space::is_still_freeing(&error) => None,
-        // A snapshot may be deleted at any time, and the daemon of an earlier release cannot tell.
-        together => Some(together.unwrap_or(0).max(at_least)),
+pub fn freed_together(spaces: &SpaceReader, snapshots: &[PathBuf], remaining: &[PathBuf], one_by_one: Option<u64>) -> Option<u64> {
+    match reclaimable_bytes(spaces, snapshots, remaining) {
+        Ok(together) => Some(together.max(one_by_one.unwrap_or(0))),
+        // It can only count one snapshot at a time.
+        Err(error) if error.is::<DaemonTooOld>() => snapshots.iter().map(|file| Some(spaces.read(file).ok()??.exclusive)).sum(),
+        Err(_) => None,
     }
 }
 

@@ -1,12 +1,12 @@
 //! The space that deleting several files frees. It applies the rules for deletion in `docs/internals/snapshots.md` to what the daemon
-//! reports about their versions (`fs/src/mount/snapshots/sharing.rs`).
+//! reports about their versions (`fs/src/mount/snapshots/space.rs`).
 //!
 //! Invariant: what cannot be determined is left out, so the result for files at rest is not too high.
 
+use super::space::SpaceReader;
 use crate::snapshots::attribute::read_recent;
 use anyhow::{Context, Result};
 use luna_format::BLOCK_U64;
-use luna_format::attribute::SPACE;
 use serde::{Deserialize, de::DeserializeOwned};
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
@@ -15,6 +15,7 @@ use std::path::{Path, PathBuf};
 /// Leads from a file to a version that may have no name.
 #[derive(Clone, Copy)]
 struct Route<'a> {
+    spaces: &'a SpaceReader,
     file: &'a Path,
     /// How often it goes to the origin first.
     ancestors: u32,
@@ -47,7 +48,7 @@ struct Counts {
 
 impl Route<'_> {
     fn ask<T: DeserializeOwned>(self, question: &str) -> Result<T> {
-        let reply = read_recent(self.file, &format!("{SPACE}:{}:{}:{question}", self.ancestors, self.last_step))?;
+        let reply = self.spaces.ask(&format!(":{}:{}:{question}", self.ancestors, self.last_step), |name| read_recent(self.file, name))?;
         serde_json::from_slice(&reply).context("cannot parse the daemon's reply")
     }
 
@@ -80,8 +81,8 @@ impl<'a> Version<'a> {
 
 /// The inode number of the version from which `inode` inherits blocks. `inode` is the ancestor of `file` that lies this many generations
 /// back. `None` if it has no origin, or is no longer that ancestor.
-pub fn origin_of(file: &Path, generations: u32, inode: u64) -> Result<Option<u64>> {
-    let shape: Shape = Route { file, ancestors: generations, last_step: "self" }.ask("shape")?;
+pub fn origin_of(spaces: &SpaceReader, file: &Path, generations: u32, inode: u64) -> Result<Option<u64>> {
+    let shape: Shape = Route { spaces, file, ancestors: generations, last_step: "self" }.ask("shape")?;
     Ok((shape.inode == inode && shape.origin != 0).then_some(shape.origin))
 }
 
@@ -90,11 +91,11 @@ type Versions<'a> = BTreeMap<u64, Version<'a>>;
 
 /// The bytes that deleting all `files` frees. `remaining` are relatives that stay, such as their image. They are needed only where a
 /// snapshot loses several children and keeps one.
-pub fn reclaimable_bytes(files: &[PathBuf], remaining: &[PathBuf]) -> Result<u64> {
+pub fn reclaimable_bytes(spaces: &SpaceReader, files: &[PathBuf], remaining: &[PathBuf]) -> Result<u64> {
     let mut volumes = BTreeMap::<u64, Versions<'_>>::new();
     for (paths, is_deleted) in [(remaining, false), (files, true)] {
         for file in paths {
-            let mut version = Version::read(Route { file, ancestors: 0, last_step: "self" })?;
+            let mut version = Version::read(Route { spaces, file, ancestors: 0, last_step: "self" })?;
             version.shape.is_deleted = is_deleted;
             volumes.entry(file.metadata()?.dev()).or_default().insert(version.shape.inode, version);
         }
@@ -132,7 +133,8 @@ fn merge_into_heirs(versions: &Versions<'_>) -> Result<u64> {
         let oldest = chain.take(versions.len()).last().unwrap_or(version);
         blocks += version.shape.overhead_blocks;
         if let Some(heir) = versions.get(&version.shape.successor).map(|child| child.route).or(version.heir) {
-            blocks += heir.counts(oldest.shape.own_from)?.swept;
+            // Without an origin, the chain owns the blocks of every generation.
+            blocks += heir.counts(if oldest.shape.origin == 0 { 0 } else { oldest.shape.own_from })?.swept;
         }
     }
     Ok(blocks)

@@ -3,11 +3,12 @@
 //! Invariant: a figure that could not be counted is unknown, and no other figure takes its place.
 
 use crate::size::human;
-use crate::snapshots::attribute::{UnknownAttribute, read};
+use crate::snapshots::attribute::read;
 use anyhow::{Context, Result};
-use luna_format::attribute::{SPACE, SPACE_NOW, Space};
+use luna_format::attribute::{SPACE, SPACE_NOW, SPACE_QUICK, Space};
 use rustix::io::Errno;
 use std::path::Path;
+use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -15,45 +16,56 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Explains an unknown figure.
 pub const STILL_FREEING: &str = "a deleted snapshot is still being freed; try again later";
 
-/// Reads the space of several files, with one limit for all its waits.
+/// Reads the space of several files, with one limit for all its waits. Threads may share it.
 pub struct SpaceReader {
-    /// How much longer it may wait for deletions.
-    pub patience: Duration,
+    attribute: &'static str,
+    /// For how long after its first wait it waits for deletions.
+    patience: Duration,
+    first_wait: OnceLock<Instant>,
 }
 
 impl SpaceReader {
+    /// For files that the user has named.
+    pub fn exact() -> Self {
+        Self { attribute: SPACE_NOW, patience: Duration::from_secs(30), first_wait: OnceLock::new() }
+    }
+
+    /// For a listing of a whole volume; see [`SPACE_QUICK`].
+    pub fn quick() -> Self {
+        Self { attribute: SPACE_QUICK, patience: Duration::from_secs(5), first_wait: OnceLock::new() }
+    }
+
     /// `None` if a deletion has not finished in time.
-    pub fn read(&mut self, file: &Path) -> Result<Option<Space>> {
-        let mut attribute = SPACE_NOW;
+    pub fn read(&self, file: &Path) -> Result<Option<Space>> {
+        let text = match self.ask("", |name| read(file, name)) {
+            Err(error) if is_still_freeing(&error) => return Ok(None),
+            reply => String::from_utf8(reply?)?,
+        };
+        Space::parse(&text).map(Some).with_context(|| format!("cannot parse the daemon's reply: {text}"))
+    }
+
+    /// Reads the attribute [`SPACE`] with this suffix.
+    pub(super) fn ask(&self, suffix: &str, read: impl Fn(&str) -> Result<Vec<u8>>) -> Result<Vec<u8>> {
+        let name = self.attribute.replacen(SPACE, &format!("{SPACE}{suffix}"), 1);
         loop {
-            let begun = Instant::now();
-            let error = match read_once(file, attribute) {
-                Ok(space) => return Ok(Some(space)),
+            let error = match read(&name) {
+                Ok(reply) => return Ok(reply),
                 Err(error) => error,
             };
-            if attribute == SPACE_NOW && (error.is::<UnknownAttribute>() || error.downcast_ref() == Some(&Errno::INVAL)) {
-                // The daemon is of an earlier release.
-                attribute = SPACE;
-                continue;
+            match error.downcast_ref().copied() {
+                Some(Errno::BUSY) => {}
+                Some(Errno::AGAIN) if self.first_wait.get_or_init(Instant::now).elapsed() < self.patience => {
+                    std::thread::sleep(POLL_INTERVAL)
+                }
+                // The daemon may be of an earlier release.
+                Some(Errno::INVAL) | None => return read(&format!("{SPACE}{suffix}")),
+                Some(_) => return Err(error),
             }
-            if !is_still_freeing(&error) {
-                return Err(error);
-            }
-            self.patience = self.patience.saturating_sub(begun.elapsed() + POLL_INTERVAL);
-            if self.patience.is_zero() {
-                return Ok(None);
-            }
-            std::thread::sleep(POLL_INTERVAL);
         }
     }
 }
 
-fn read_once(file: &Path, attribute: &str) -> Result<Space> {
-    let text = String::from_utf8(read(file, attribute)?)?;
-    Space::parse(&text).with_context(|| format!("cannot parse the daemon's reply: {text}"))
-}
-
-pub(super) fn is_still_freeing(error: &anyhow::Error) -> bool {
+fn is_still_freeing(error: &anyhow::Error) -> bool {
     error.downcast_ref() == Some(&Errno::AGAIN)
 }
 
