@@ -244,7 +244,11 @@ fn an_unmount_does_not_lose_data_that_waits_for_space() -> Result {
     fs::remove_file(disk.0.join("filler"))?;
     let (big, free) = (c.path(0, "big"), rustix::fs::statvfs(&disk.0)?);
     let data = vec![1; (free.f_bavail * free.f_bsize) as usize + (4 << 20)];
-    fs::write(&big, &data)?;
+    // An append whose allocation has to wait is not buffered, so write(2) itself would wait for space.
+    let file = File::create(&big)?;
+    rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::KEEP_SIZE, 0, data.len() as u64)?;
+    file.write_all_at(&data, 0)?;
+    drop(file);
     // the other host knows it, too, and does not keep an administrator who looks for large disks
     (0..2).try_for_each(|n| wait_until_full(&c, n))?;
     for n in [0, 1] {

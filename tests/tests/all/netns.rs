@@ -1,7 +1,7 @@
 //! Hosts in separate network namespaces. They communicate over veth interfaces, and find each other only through the LUN.
 
 use anyhow::{Context, ensure};
-use luna_tests::{Cluster, Result, Setup, io, luna_bin, net::Net, tool, wait_until};
+use luna_tests::{Cluster, Result, Setup, io, luna_bin, net::Net, wait_until};
 use rustix::process::Signal;
 use std::{
     fs,
@@ -154,9 +154,8 @@ fn a_new_daemon_is_heard_after_a_long_time_without_a_network() -> Result {
         let time_limit = Duration::from_secs(330);
         let setup = Setup { namespaces: net.namespaces.clone(), listen: "10.77.0.{}:7700", time_limit, ..Setup::default() };
         let mut cluster = Cluster::without_volume("mail", setup)?;
-        tool(&previous.to_string_lossy(), &["mkfs", &cluster.lun(), "--slots", "4", "--yes"])?;
+        crate::upgrade::create_volume_with(&previous, &mut cluster, 3)?;
         for (host, program) in [writer, reader, reader].into_iter().enumerate() {
-            cluster.add_host()?;
             cluster.mount_by(host, program)?;
         }
         // An idle daemon needs well over a minute to write as many mailbox blocks as this does.

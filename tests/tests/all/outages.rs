@@ -223,9 +223,8 @@ fn a_queued_command_of_luna_itself_does_not_count() -> Result {
 fn status_says_when_an_earlier_release_would_evict_this_host_sooner() -> Result {
     let Some(previous) = crate::upgrade::previous_release() else { return Ok(()) };
     let mut cluster = Cluster::without_volume("out-old", Setup::default())?;
-    tool(&previous.to_string_lossy(), &["mkfs", &cluster.lun(), "--slots", "4", "--yes"])?;
-    for program in [luna_bin(), previous] {
-        let host = cluster.add_host()?;
+    crate::upgrade::create_volume_with(&previous, &mut cluster, 2)?;
+    for (host, program) in [luna_bin(), previous].into_iter().enumerate() {
         cluster.mount_by(host, &program)?;
     }
     let outage = cluster.status(0)?["outage"].take();

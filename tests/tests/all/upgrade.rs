@@ -236,3 +236,11 @@ fn hosts_of_the_oldest_release_are_upgraded_and_taken_back_under_load() -> Resul
     let Some(binary) = oldest_release() else { return Ok(()) };
     upgrade_and_downgrade(&Release { binary, version: Value::Null, commit: Value::Null }, false)
 }
+
+/// Creates a volume with the highest feature level of an earlier release. The first mount sets that level.
+pub(crate) fn create_volume_with(earlier: &Path, cluster: &mut Cluster, hosts: usize) -> Result {
+    tool(&earlier.to_string_lossy(), &["mkfs", &cluster.lun(), "--slots", "4", "--yes"])?;
+    (0..hosts).try_for_each(|_| cluster.add_host().map(drop))?;
+    cluster.mount_by(0, earlier)?;
+    cluster.umount(0)
+}

@@ -2,9 +2,9 @@
 
 use super::guests::run_under_qemu;
 use super::kit::{Image, LIMIT, ROLLED_BACK, expect_failure, restart, restart_with, script, successor, two_hosts};
-use crate::upgrade::previous_release;
+use crate::upgrade::{create_volume_with, previous_release};
 use anyhow::ensure;
-use luna_tests::{Cluster, Result, Setup, copied_machine::tree, luna_bin, tool, wait_until};
+use luna_tests::{Cluster, Result, Setup, copied_machine::tree, luna_bin, wait_until};
 use std::{fs, path::Path, time::Duration};
 
 fn expect_program(pid: i32, program: &Path) -> Result {
@@ -16,9 +16,8 @@ fn expect_program(pid: i32, program: &Path) -> Result {
 /// Both hosts mount with `first`, which therefore provides the supervisor. Each release also has to resume after a rollback.
 fn alternate_under_qemu(previous: &Path, first: &Path, second: &Path) -> Result {
     let mut cluster = Cluster::without_volume("rs-releases", Setup { time_limit: Duration::from_secs(400), ..two_hosts() })?;
-    tool(&previous.to_string_lossy(), &["mkfs", &cluster.lun(), "--slots", "4", "--yes"])?;
+    create_volume_with(previous, &mut cluster, 2)?;
     for host in 0..2 {
-        cluster.add_host()?;
         cluster.mount_by(host, first)?;
     }
     run_under_qemu(cluster, 4, &|cluster, round| {
