@@ -4,7 +4,7 @@ use super::image_for_tests::{Image, defragment, watched_mount};
 use super::versions_tests::assert_no_errors;
 use crate::metadata::inode;
 use crate::mount::Fs;
-use crate::testkit::hosts::quiet_hosts;
+use crate::testkit::hosts::hosts;
 use crate::testkit::kit_watched;
 use crate::volume::refresh_hints;
 use luna_dlm::PosixClient;
@@ -32,6 +32,8 @@ fn a_tree_shrinks_once_the_image_owns_its_blocks() {
 fn image_with_history(fs: &Arc<Fs>) -> Image {
     let image = Image::fragmented(fs, 8, 4);
     image.delete("first");
+    let fields = fs.run(|tx| inode::get(tx, image.ino())).expect("inode");
+    assert!(fields.origin == 0 && fields.dropped_first == 0, "the snapshot is not freed: {fields:?}");
     image.snapshot("second");
     fs.volume.reclaim_all().expect("reclaim");
     defragment(fs, image.ino());
@@ -62,7 +64,7 @@ fn extents_of_one_snapshot_are_merged_and_later_freed_exactly() {
 
 #[test]
 fn inherited_extents_are_not_merged_while_an_earlier_release_may_check_the_volume() {
-    let hosts = quiet_hosts(1);
+    let hosts = hosts(1, |_| None);
     let fs = &hosts[0].fs;
     refresh_hints(&fs.volume);
     hosts[0].cluster.feature_level.store(7, std::sync::atomic::Ordering::SeqCst);

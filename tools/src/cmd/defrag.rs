@@ -167,7 +167,9 @@ fn print_plan(images: &[Image], total: Fragmentation, args: &DefragArgs) {
         println!("{} stores {} extents, although its data has only {}.", escaped(path), before.stored_extents, before.extents);
     }
     if total.fragmented_bytes == 0 && !oversized.is_empty() {
-        return println!("Merging them copies no data.");
+        return println!(
+            "Merging them copies no data. Those that snapshots share need feature level {COMPACTION_LEVEL}, and no --in-place."
+        );
     }
     if total.fragmented_bytes == 0 && args.paths.iter().any(|path| path.is_dir()) {
         return println!("No image of {} or more is fragmented.", human(MIN_IMAGE_BYTES));
@@ -235,7 +237,7 @@ fn defragment(image: &mut Image, args: &DefragArgs, space_deadline: Instant, bar
             (true, false) => " More can be merged once snapshots are deleted.".to_owned(),
             (true, true) => format!(" Merging those that snapshots share needs feature level {COMPACTION_LEVEL}; see 'luna tune --help'."),
         };
-        bar.suspend(|| println!("{path} now stores {} extents.{rest}", after.stored_extents));
+        bar.suspend(|| println!("The number of stored extents of {path} is now {}.{rest}", after.stored_extents));
     }
     if let Some(requests) = requests_per_mib(after.read_requests, after.data_bytes).filter(|_| after.fragmented_bytes > 0 && !args.json) {
         let path = escaped(&image.path);

@@ -117,7 +117,10 @@ fn read_layout(file: &Path, is_quiet: bool) -> Result<Layout> {
     let report = survey(file, |_| ())?;
     let Fragmentation { extents, stored_extents, data_bytes, read_requests, .. } = report.found;
     if report.found.has_oversized_tree() && !report.is_snapshot && !is_quiet {
-        eprintln!("luna: {} stores {stored_extents} extents; 'luna defrag' merges those that no snapshot keeps apart", escaped(file));
+        eprintln!(
+            "luna: {} stores {stored_extents} extents; 'luna defrag' can merge them, but those in snapshots need feature level 8",
+            escaped(file)
+        );
     }
     Ok(Layout { extents, stored_extents: (stored_extents >= extents).then_some(stored_extents), data_bytes, read_requests })
 }
