@@ -45,6 +45,8 @@ is "status names the limits" "survives 8 s without any link, or 71 s" luna statu
 put /mnt/h2/shared before
 outage 8 put /mnt/h1/shared during
 outage 60 true
+# A host delays this event by up to half a second for each slot, in case all hosts have one.
+sleep 10
 is "the outage is an event" "h2 could not reach the LUN for [6-9][0-9]" luna events /mnt/h1
 is "the other host reads the same" "\[0\]" hammer check /mnt/h1/h2.raw /tmp/h2.state 256
 for host in h1 h2; do is "umount $host" "\[0\]" timeout 60 luna umount /mnt/$host; done
