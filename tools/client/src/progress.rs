@@ -10,6 +10,7 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 static OBSERVER: OnceLock<Box<dyn Observer>> = OnceLock::new();
+static STEPS: AtomicU64 = AtomicU64::new(0);
 
 /// How much attention a notice needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -57,6 +58,16 @@ fn report(level: Level, text: &str) {
     }
 }
 
+/// Counts a finished operation that belongs to no [`Progress`].
+pub fn note_step() {
+    STEPS.fetch_add(1, Relaxed);
+}
+
+/// Grows for as long as this process gets work done.
+pub fn steps() -> u64 {
+    STEPS.load(Relaxed)
+}
+
 /// A running activity, which several threads may advance. Dropping it removes its display.
 pub struct Progress {
     meter: Option<Box<dyn Meter>>,
@@ -94,6 +105,7 @@ impl Progress {
     }
 
     fn show(&self) {
+        note_step();
         if let Some(meter) = &self.meter {
             meter.update(self.done.load(Relaxed), self.total.load(Relaxed));
         }

@@ -39,6 +39,9 @@ use target::Target;
 pub use target::TargetFull;
 use writer::Writer;
 
+/// Otherwise a host with much memory could take so long for the last flush that the export seems to hang.
+const SYNC_INTERVAL_BYTES: u64 = 256 << 20;
+
 /// What an incremental export builds on.
 struct Base<'a> {
     snapshot: Snapshot<'a>,
@@ -160,8 +163,12 @@ fn write(snapshot: &Snapshot<'_>, base: Option<&Base<'_>>, path: &Path, compress
     map_in_order(in_chunks(ranges()?), read, |(range, chunk, runs)| {
         let Some(chunk) = chunk else {
             totals.discarded_bytes += range.length;
+            luna_client::progress::note_step();
             return writer.put_zeros(range.offset, range.length).map_err(explain);
         };
+        if totals.read_bytes % SYNC_INTERVAL_BYTES + range.length >= SYNC_INTERVAL_BYTES {
+            target.file().sync_data().map_err(explain)?;
+        }
         totals.read_bytes += range.length;
         progress.advance(range.length);
         runs.into_iter().try_for_each(|run| writer.put_data(range.offset + run.start as u64, &chunk.bytes()[run])).map_err(explain)

@@ -30,6 +30,8 @@ use std::time::Duration;
 /// The hidden command that calls [`run`].
 pub const COMMAND: &str = "protect-job";
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// The guest chooses this text, and it goes into the log and the record of the job.
+const MAX_AGENT_ERROR_CHARS: usize = 500;
 const LINK_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Who wants the job.
@@ -88,6 +90,8 @@ fn wait_for_any(store: &JobStore, locks: &[String]) -> Result<StoreLock> {
         if let Some(lock) = locks.iter().find_map(|name| store.try_lock(name).transpose()) {
             return lock;
         }
+        // Waiting for its turn is no stall.
+        progress::note_step();
         std::thread::sleep(LOCK_POLL_INTERVAL);
     }
 }
@@ -269,7 +273,7 @@ impl Freeze {
     }
 
     fn note(&self, consequence: &str, error: &anyhow::Error) {
-        let note = format!("{consequence}: {}", one_line(error));
+        let note = format!("{consequence}: {:.MAX_AGENT_ERROR_CHARS$}", one_line(error));
         progress::warn(&note);
         self.notes.borrow_mut().push(note);
     }
