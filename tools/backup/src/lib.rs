@@ -7,12 +7,14 @@
 //! - A restore needs nothing but the repository and `qemu-img`.
 #![forbid(unsafe_code)]
 
+pub mod holds;
 pub mod manifest;
 mod pending_marks;
 pub mod prune;
 mod qemu_img;
 pub mod repository;
 pub mod restore;
+mod restore_mark;
 mod retention;
 pub mod run;
 mod script_chains;

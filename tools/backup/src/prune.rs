@@ -1,5 +1,6 @@
 //! Deletes the expired backups of a set, and the exports that no backup needs.
 
+use super::holds;
 use super::manifest::{Manifest, sequence_of};
 use super::pending_marks;
 use super::retention::Retention;
@@ -9,6 +10,7 @@ use luna_client::escape::escaped;
 use luna_client::failure::one_line;
 use luna_client::progress;
 use serde::Serialize;
+use std::cell::LazyCell;
 use std::collections::BTreeSet;
 
 /// The settings of `luna backup prune`.
@@ -58,7 +60,9 @@ pub(crate) fn apply(set: &BackupSet, retention: Retention, is_dry_run: bool) -> 
     if let Some(unreadable) = set.unreadable.first() {
         bail!("{unreadable}; nothing is pruned until you repair or delete that file");
     }
-    let kept = retention.kept(&set.backups, |backup| set.check(backup).is_ok());
+    let current_names = LazyCell::new(|| set::names_in(&set.directory).ok());
+    let is_held = |backup: &Manifest| current_names.as_ref().is_none_or(|names| holds::among(names, backup).next().is_some());
+    let kept = retention.kept(&set.backups, |backup| set.check(backup).is_ok(), is_held);
     let (staying, expired): (Vec<_>, Vec<_>) = set.backups.iter().partition(|backup| kept.contains(backup.name.as_str()));
     let mut pruned = Pruned::default();
     for backup in expired {
@@ -84,5 +88,6 @@ fn delete(set: &BackupSet, name: &str, is_dry_run: bool) -> Result<u64> {
     if !is_dry_run {
         std::fs::remove_file(&path).with_context(|| format!("cannot delete {}", escaped(&path)))?;
     }
+    progress::note_step();
     Ok(bytes)
 }

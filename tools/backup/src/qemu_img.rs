@@ -5,7 +5,7 @@ use luna_client::escape::escaped;
 use luna_client::progress::Progress;
 use std::fs::File;
 use std::io::{BufRead, BufReader};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 
 /// `qemu-img` reports its progress in percent, with two decimals.
@@ -31,17 +31,27 @@ fn require_success(output: &Output, export: &Path) -> Result<()> {
     Ok(())
 }
 
+/// A name for the top of a chain that makes `qemu-img` lock none of its files. Some shares have no locks, and exports never change.
+fn without_locks(export: &Path, chain_files: usize) -> PathBuf {
+    let backing_files = chain_files.saturating_sub(1);
+    let below = r#","backing":{"file.locking":"off""#.repeat(backing_files) + &"}".repeat(backing_files);
+    let name = serde_json::Value::from(export.to_string_lossy());
+    format!(r#"json:{{"file.filename":{name},"file.locking":"off"{below}}}"#).into()
+}
+
 /// Writes the content of an export to a sparse file that has the right size already.
-pub(crate) fn convert(export: &Path, file: &File) -> Result<()> {
+pub(crate) fn convert(export: &Path, chain_files: usize, file: &File) -> Result<()> {
     let options = ["convert", "-p", "-n", "--target-is-zero", "-f", "qcow2", "--target-image-opts"];
     // The caller has locked the file, and others may be able to replace its name.
     let target = Path::new("driver=raw,file.locking=off,file.filename=/proc/self/fd/0");
-    require_success(&run("restoring", &options, &[export, target], file.try_clone()?.into())?, export)
+    require_success(&run("restoring", &options, &[&without_locks(export, chain_files), target], file.try_clone()?.into())?, export)
 }
 
 /// Whether a file has the content of an export. It has not if a VM is writing to it.
-pub(crate) fn is_equal(export: &Path, file: &Path) -> Result<bool> {
-    Ok(run("comparing", &["compare", "-p", "-f", "qcow2", "-F", "raw"], &[export, file], Stdio::null())?.status.success())
+pub(crate) fn is_equal(export: &Path, chain_files: usize, file: &Path) -> Result<bool> {
+    Ok(run("comparing", &["compare", "-p", "-f", "qcow2", "-F", "raw"], &[&without_locks(export, chain_files), file], Stdio::null())?
+        .status
+        .success())
 }
 
 /// Checks the tables of an export.

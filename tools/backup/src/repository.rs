@@ -34,6 +34,12 @@ pub(crate) fn label(text: &str) -> String {
     text.chars().map(portable).take(MAX_LABEL_CHARS).collect()
 }
 
+/// A NAS keeps its own snapshots and its recycle bin under such names. The set of a VM below a hidden directory begins with a dot too.
+fn belongs_to_nas(name: &str) -> bool {
+    let is_hash = |suffix: &str| suffix.len() == short_hash(&[]).len() && suffix.bytes().all(|byte| byte.is_ascii_hexdigit());
+    name == "lost+found" || name.starts_with(['.', '#', '@']) && !name.rsplit('.').next().is_some_and(is_hash)
+}
+
 /// The repository at this path has no marker. Other hosts may have it mounted.
 #[derive(Debug, thiserror::Error)]
 #[error(
@@ -134,8 +140,7 @@ impl Repository {
         if !set.backups.is_empty() || !set.unreadable.is_empty() {
             sets.push(set);
         } else if depth < MAX_SET_DEPTH {
-            // A NAS keeps its own snapshots and its recycle bin under such names.
-            let names = names_in(directory)?.into_iter().filter(|name| !name.starts_with(['.', '#', '@']) && name != "lost+found");
+            let names = names_in(directory)?.into_iter().filter(|name| !belongs_to_nas(name));
             for below in names.map(|name| directory.join(name)).filter(|path| path.is_dir() && !path.is_symlink()) {
                 if let Err(error) = self.search(&below, depth + 1, sets) {
                     let source = below.strip_prefix(&self.path)?.to_string_lossy().into_owned();

@@ -20,7 +20,12 @@ pub(crate) struct Retention {
 
 impl Retention {
     /// The names of the backups that stay. They are given oldest first.
-    pub(crate) fn kept(self, backups: &[Manifest], is_intact: impl Fn(&Manifest) -> bool) -> BTreeSet<&str> {
+    pub(crate) fn kept(
+        self,
+        backups: &[Manifest],
+        is_intact: impl Fn(&Manifest) -> bool,
+        is_held: impl Fn(&Manifest) -> bool,
+    ) -> BTreeSet<&str> {
         let mut kept = Vec::new();
         let mut days = BTreeSet::new();
         let mut disks = BTreeSet::new();
@@ -45,6 +50,8 @@ impl Retention {
                 }
             }
         }
+        // This comes after the slow checks, because a hold can be added at any time.
+        kept.extend(backups.iter().filter(|backup| is_held(backup)));
         // Deleting a backup would free nothing while later ones build on it.
         let needed: BTreeSet<_> = kept.iter().flat_map(|backup| backup.exports()).collect();
         backups.iter().filter(|backup| backup.exports().all(|export| needed.contains(export))).map(|backup| backup.name.as_str()).collect()
@@ -68,7 +75,10 @@ mod tests {
     }
 
     fn kept(backups: &[Manifest], damaged: &str) -> String {
-        Retention { days: 3, keeps_departed_disks: true }.kept(backups, |backup| !damaged.contains(&backup.name)).into_iter().collect()
+        Retention { days: 3, keeps_departed_disks: true }
+            .kept(backups, |backup| !damaged.contains(&backup.name), |_| false)
+            .into_iter()
+            .collect()
     }
 
     #[test]

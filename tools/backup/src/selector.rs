@@ -27,6 +27,8 @@ pub enum Purpose {
     Verify,
     /// It restores them.
     Restore,
+    /// It adds or removes holds.
+    Hold,
     /// It deletes backups, or changes the retention.
     Prune,
 }
@@ -59,6 +61,34 @@ pub fn require_unambiguous(set: &BackupSet, selected: &[BackupSet]) -> Result<()
     bail!("several directories have backups of this VM; to choose this one, specify {} as the VM", paste::path(&set.directory))
 }
 
+/// Drops the VMs of volumes that are not mounted here, if the volume that holds `into` has the same VM. It has probably replaced them.
+pub fn prefer_volume_of(sets: &mut Vec<BackupSet>, into: &Path) {
+    let Some(own) = std::path::absolute(into).ok().and_then(|into| volume_of(into.ancestors().find(|above| above.exists())?).ok()) else {
+        return;
+    };
+    let sources: BTreeSet<String> = sets.iter().filter(|set| set.volume() == Some(&own)).map(|set| set.source.clone()).collect();
+    let Ok(mounted) = mounted_volumes() else { return };
+    let is_namesake = |set: &mut BackupSet| {
+        sources.contains(&set.source) && set.volume().is_some_and(|volume| volume != own && !mounted.contains_key(volume))
+    };
+    for other in volumes_of(&sets.extract_if(.., is_namesake).collect::<Vec<_>>()).iter().map(escaped) {
+        progress::notice(format!("using the backups of the destination's own volume; for those of another volume, add --volume {other}"));
+    }
+}
+
+/// Except for pruning, the end of a VM's path is enough, such as its ID.
+fn keep_relative_path(sets: &mut Vec<BackupSet>, vm: &Path, purpose: Purpose) -> Result<()> {
+    let is_below = |set: &BackupSet| Path::new(&set.source).starts_with(vm);
+    if purpose == Purpose::Prune || sets.iter().any(is_below) {
+        sets.retain(is_below);
+        return Ok(());
+    }
+    sets.retain(|set| Path::new(&set.source).ends_with(vm));
+    let sources = Vec::from_iter(sets.iter().map(|set| escaped(&set.source)).collect::<BTreeSet<_>>());
+    ensure!(sources.len() <= 1, "several VMs are called {}; specify one of these: {}", escaped(vm), sources.join(", "));
+    Ok(())
+}
+
 fn volumes_of(sets: &[BackupSet]) -> BTreeSet<String> {
     sets.iter().filter_map(BackupSet::volume).map(String::from).collect()
 }
@@ -88,13 +118,18 @@ impl Selector<'_> {
             if vm.is_absolute() {
                 self.keep_absolute_path(&mut sets, vm, purpose)?;
             } else {
-                sets.retain(|set| Path::new(&set.source).starts_with(vm));
+                keep_relative_path(&mut sets, vm, purpose)?;
             }
             ensure!(!sets.is_empty(), "there is no backup of {}; {} shows the VMs", escaped(vm), self.list_command());
         }
         match purpose {
             Purpose::List | Purpose::Verify => {}
             Purpose::Restore => self.prefer_originals(&mut sets),
+            Purpose::Hold => {
+                self.prefer_originals(&mut sets);
+                let is_named = self.volume.is_some() || self.vm.is_some_and(Path::is_absolute);
+                ensure!(is_named || known_volumes.len() <= 1, "the repository has several volumes; specify one with --volume");
+            }
             Purpose::Prune => self.keep_prunable(&mut sets, &known_volumes),
         }
         Ok(sets)

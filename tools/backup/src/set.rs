@@ -5,9 +5,12 @@ use super::script_chains;
 use anyhow::{Context, Result, bail, ensure};
 use luna_client::escape::escaped;
 use luna_client::failure::one_line;
+use luna_client::progress;
+use rustix::fs::OFlags;
 use std::collections::BTreeSet;
 use std::fs::{self, File, TryLockError};
 use std::io::{self, ErrorKind, Read, Write};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 pub(crate) const MANIFEST_SUFFIX: &str = ".json";
@@ -55,8 +58,13 @@ pub(crate) fn names_in(directory: &Path) -> Result<BTreeSet<String>> {
 /// Admits one command at a time to a set, as far as the share has locks.
 pub(crate) fn lock(directory: &Path) -> Result<File> {
     let path = directory.join(".lock");
-    let file = File::options().write(true).create(true).truncate(false).open(&path);
-    let file = file.with_context(|| format!("cannot write to {}", escaped(directory)))?;
+    let file = File::options()
+        .write(true)
+        .create(true)
+        .truncate(false)
+        .custom_flags((OFlags::NOFOLLOW | OFlags::NONBLOCK).bits().cast_signed())
+        .open(&path);
+    let file = file.with_context(|| format!("cannot write to {}", escaped(&path)))?;
     if matches!(file.try_lock(), Err(TryLockError::WouldBlock)) {
         bail!("another command is changing {}; try again when it has finished", escaped(directory));
     }
@@ -76,6 +84,7 @@ fn read_manifest(directory: &Path, file: &str) -> Result<Manifest> {
     ensure!(path.metadata()?.is_file(), "it is not a regular file");
     let mut bytes = Vec::new();
     File::open(path)?.take(MAX_MANIFEST_BYTES).read_to_end(&mut bytes)?;
+    progress::note_step();
     let manifest = Manifest::parse(&bytes)?;
     ensure!(file.strip_suffix(MANIFEST_SUFFIX) == Some(&manifest.name), "it has been renamed");
     Ok(manifest)
@@ -129,6 +138,7 @@ impl BackupSet {
         let top = self.top_of(file);
         let directory = self.directory.canonicalize()?;
         let found = luna_export::read_chain(&top)?;
+        progress::note_step();
         let expected = file.chain.iter().rev().map(|export| (directory.join(&export.file), export.bytes));
         let is_same = found.size == file.size && found.files.into_iter().map(|link| (link.path, link.bytes)).eq(expected);
         ensure!(is_same, "{} has been replaced by another export", escaped(&top));

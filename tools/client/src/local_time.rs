@@ -15,9 +15,18 @@ pub fn is_in_future(time_ms: i64, now_ms: i64) -> bool {
     time_ms.saturating_sub(now_ms) > MAX_CLOCK_SKEW_MS
 }
 
-/// Parses a time such as `2026-12-22 10:15`. Without an offset, it is in the time zone of this host.
+/// Parses the latest time that `--at` admits, such as `2026-12-22 10:15`. Without an offset, it is in the time zone of this host. A date
+/// alone, `today` and `yesterday` stand for the end of that day.
 pub fn parse_local(text: &str) -> Option<Timestamp> {
-    text.parse().or_else(|_| TimeZone::system().to_timestamp(text.parse()?)).ok()
+    let zone = TimeZone::system();
+    let today = zone.to_datetime(Timestamp::now()).date();
+    let day = match text {
+        "today" => today,
+        "yesterday" => today.yesterday().ok()?,
+        _ if text.contains([' ', 'T', 't']) => return text.parse().or_else(|_| zone.to_timestamp(text.parse()?)).ok(),
+        _ => text.parse().ok()?,
+    };
+    zone.to_timestamp(day.at(23, 59, 59, 0)).ok()
 }
 
 /// Formats milliseconds since the Unix epoch as `2026-12-20 21:40:10`, in the time zone of this host. `None` if the value is out of range.

@@ -10,6 +10,7 @@ use crate::libvirt::{View, definition_file};
 use crate::platforms::Platforms;
 use anyhow::{Context, Result, ensure};
 use luna_client::escape::escaped;
+use luna_client::images::vm::RESTORE_MARK;
 use luna_client::mounts;
 use luna_client::snapshots::attribute::{hosts_that_write, volume_of};
 use luna_client::temporary::Unfinished;
@@ -35,7 +36,7 @@ impl Host {
                 residents.entry(directory).or_default().insert(index);
             }
         }
-        for directory in directories.iter().filter(|_| !guests.is_empty()) {
+        for directory in directories.iter().filter(|directory| !guests.is_empty() && !directory.join(RESTORE_MARK).exists()) {
             let saved = platforms.saved_in(directory);
             let mut indexes = residents.remove(directory.as_path()).unwrap_or_default();
             // A guest that has moved to another storage may have left its old images here. They must not pass for its disks.

@@ -38,7 +38,7 @@ impl BackingFiles {
 
 /// A directory that cannot be examined is reported by its own job.
 fn needed_by(directories: &[PathBuf]) -> BTreeSet<PathBuf> {
-    let vms = concurrent::map(directories, |directory| VmFiles::find(std::slice::from_ref(directory)).unwrap_or_default());
+    let vms = concurrent::map(directories, |directory| VmFiles::find_present(std::slice::from_ref(directory)).unwrap_or_default());
     vms.into_iter().flat_map(|vm| vm.files).filter(|file| file.role == Role::Dependency).map(|file| file.path).collect()
 }
 

@@ -18,6 +18,8 @@ fn protection_is_as_listed() -> Result {
         ("backup list", "SHARE"),
         ("backup verify", "SHARE"),
         ("backup restore", "SHARE --into VOLUME"),
+        ("backup hold", "SHARE"),
+        ("backup release", "SHARE"),
         ("backup prune", "SHARE"),
     ] {
         let succeeded = lab.json(&format!("{command} {arguments}"))?;

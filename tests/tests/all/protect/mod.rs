@@ -4,6 +4,7 @@ mod backups;
 pub(crate) mod lab;
 mod ninety_days;
 mod policies;
+mod restores;
 mod service;
 mod shared_repository;
 mod surroundings;

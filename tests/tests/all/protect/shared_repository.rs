@@ -92,6 +92,8 @@ fn list_verify_and_restore_tell_volumes_apart() -> Result {
     fs::copy(lab.expand("REMOTE/images/101/disk.raw"), lab.path("expected"))?;
     lab.remote.take().context("no second volume")?.finish()?;
     lab.fails("backup verify SHARE VOLUME/images/101", "there is no backup of")?;
+    lab.ok("backup restore SHARE images/100 --into VOLUME/successor")?;
+    compare(&lab.path("successor/images/100/disk.raw"), &lab.path("images/100/disk.raw"))?;
     ensure!(lab.ok("backup restore SHARE VOLUME/images/101 --into VOLUME")?.err.contains(&other));
     compare(&lab.path("images/101/disk.raw"), &lab.path("expected"))?;
     files(&own_set, "json")?.iter().try_for_each(|manifest| fs::write(manifest, "damaged"))?;

@@ -10,11 +10,17 @@ use crate::escape::escaped;
 use crate::failure::one_line;
 use crate::snapshots::attribute::token;
 use crate::snapshots::names::dir_of;
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
+use rustix::fs::{Mode, OFlags, ResolveFlags};
+use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
-use std::os::unix::fs::{FileTypeExt, MetadataExt};
+use std::fs::File;
+use std::os::unix::fs::FileTypeExt;
 use std::path::{Component, Path, PathBuf};
+
+/// Lies in the directory of a VM until its restore has finished. No job copies such a VM, because it may lack disks.
+pub const RESTORE_MARK: &str = ".luna-restore";
 
 /// Identifies a file on its volume. It survives a rename and a rollback, but a new file with the same name has another one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -73,10 +79,20 @@ pub struct VmFiles {
 impl VmFiles {
     /// Examines images, and the files directly in directories. The paths must be canonical.
     pub fn find(paths: &[PathBuf]) -> Result<Self> {
+        Self::find_checked(paths, require_finished_restore)
+    }
+
+    /// Like [`Self::find`], but also accepts a VM that is being restored.
+    pub fn find_present(paths: &[PathBuf]) -> Result<Self> {
+        Self::find_checked(paths, |_| Ok(()))
+    }
+
+    fn find_checked(paths: &[PathBuf], check: fn(&Listing) -> Result<()>) -> Result<Self> {
         let mut vm = Self::default();
         for path in paths {
             if path.is_dir() {
                 let listing = list(path)?;
+                check(&listing)?;
                 vm.add_entries(&listing, |_| true)?;
             } else {
                 vm.add(path.clone(), Role::Disk)?;
@@ -95,6 +111,7 @@ impl VmFiles {
 
     /// A quick look at one directory, for monitoring. It reads no headers, and takes `IMAGE@NAME` beside its image for a snapshot.
     fn glance(listing: &Listing) -> Result<Self> {
+        require_finished_restore(listing)?;
         let paths: BTreeSet<&[u8]> = listing.files.iter().map(|entry| entry.path.as_os_str().as_encoded_bytes()).collect();
         let has_image = |path: &[u8]| path.iter().rposition(|byte| *byte == b'@').is_some_and(|at| paths.contains(&path[..at]));
         let mut vm = Self::default();
@@ -142,15 +159,36 @@ impl VmFiles {
                 is_trusted || dir_of(&path) == dir_of(image),
                 "rename the image so that it ends in .qcow2 or .vmdk, or in .raw if it is raw"
             );
-            let metadata = path.symlink_metadata()?;
-            ensure!(metadata.dev() == dir_of(image).metadata()?.dev(), "it is not on this volume");
-            ensure!(metadata.is_file() && path.canonicalize()? == path, "it is not a regular file, or its path has a symbolic link");
+            require_file_on_volume(dir_of(image), &path)?;
             self.add(path.clone(), Role::Dependency)
         };
         if let Err(error) = add() {
             self.missing.push(format!("{} needs {}: {}", escaped(image), escaped(&path), one_line(&error)));
         }
     }
+}
+
+fn require_finished_restore(listing: &Listing) -> Result<()> {
+    let Some(mark) = listing.files.iter().find(|entry| entry.path.ends_with(RESTORE_MARK)) else { return Ok(()) };
+    bail!("its restore has not finished; if that was interrupted, run it again, or give it up by deleting {}", escaped(&mark.path))
+}
+
+/// Looks up nothing outside the volume of `directory`, where a share could hang.
+fn require_file_on_volume(directory: &Path, path: &Path) -> Result<()> {
+    const ELSEWHERE: &str = "it is not on this volume";
+    const IRREGULAR: &str = "it is not a regular file, or its path has a symbolic link";
+    let shared = directory.components().zip(path.components()).take_while(|(own, other)| own == other).count();
+    let upward = directory.components().skip(shared).map(|_| Component::ParentDir);
+    let relative: PathBuf = upward.chain(path.components().skip(shared)).collect();
+    let flags = OFlags::PATH | OFlags::CLOEXEC;
+    let start = rustix::fs::open(directory, flags, Mode::empty())?;
+    let file = match rustix::fs::openat2(start, relative, flags, Mode::empty(), ResolveFlags::NO_XDEV | ResolveFlags::NO_SYMLINKS) {
+        Err(Errno::XDEV) => bail!(ELSEWHERE),
+        Err(Errno::LOOP) => bail!(IRREGULAR),
+        opened => File::from(opened?),
+    };
+    ensure!(file.metadata()?.is_file(), IRREGULAR);
+    Ok(())
 }
 
 /// The VMs in and below `root`: each directory with a disk, and each that cannot be read. It skips the trees that `enters` rejects.

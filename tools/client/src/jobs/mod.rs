@@ -6,4 +6,4 @@ mod record;
 mod store;
 
 pub use record::{Coverage, Disk, Filling, Job, JobKind, Record, Trouble, Writer};
-pub use store::{JobStore, StoreLock, short_hash};
+pub use store::{JobStore, STORE_DIRECTORY, StoreLock, short_hash};

@@ -18,7 +18,8 @@ use std::io::{self, ErrorKind, Read, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-const DIRECTORY: &str = ".luna-protect";
+/// In the root of the volume.
+pub const STORE_DIRECTORY: &str = ".luna-protect";
 const RECORD_SUFFIX: &str = ".job";
 const MAX_FILE_BYTES: u64 = 16 << 20;
 
@@ -115,12 +116,12 @@ impl JobStore {
 
     /// The path of an entry.
     pub fn path(&self, name: &str) -> PathBuf {
-        self.root.join(DIRECTORY).join(name)
+        self.root.join(STORE_DIRECTORY).join(name)
     }
 
     fn create(&self) -> Result<()> {
         ensure!(rustix::process::geteuid().is_root(), "only root can change the protection of {}", escaped(&self.root));
-        let directory = self.root.join(DIRECTORY);
+        let directory = self.root.join(STORE_DIRECTORY);
         if !directory.exists() {
             ensure!(mounts::at(&self.root)?.is_some_and(|mount| mount.is_luna()), "{} is no longer mounted", escaped(&self.root));
         }
@@ -161,7 +162,7 @@ impl JobStore {
 
     /// The names of the entries that end in `suffix`.
     pub fn names(&self, suffix: &str) -> Result<Vec<String>> {
-        let directory = self.root.join(DIRECTORY);
+        let directory = self.root.join(STORE_DIRECTORY);
         let list = || -> io::Result<Vec<String>> {
             require_trusted(&directory.symlink_metadata()?)?;
             directory.read_dir()?.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()

@@ -35,6 +35,10 @@ pub enum Action {
     Restore(RestoreArgs),
     /// Delete expired backups, or change the retention, for one volume at a time
     Prune(PruneArgs),
+    /// Keep a backup of each selected VM beyond its retention
+    Hold(HoldArgs),
+    /// Let held backups expire again, for one volume at a time
+    Release(HoldArgs),
     /// Accept an empty directory as a repository, after its share was replaced
     Init {
         /// The directory
@@ -91,7 +95,7 @@ pub struct RestoreArgs {
     /// The directory that stands for the root of the volume; with the mount point, the files return to their old paths
     #[arg(long, value_name = "DIR")]
     pub into: PathBuf,
-    /// The name of a backup, or a time such as '2026-12-27 11:30' [default: the newest]
+    /// The name of a backup, a time such as '2026-12-27 11:30', or a day such as 2026-12-27 or yesterday [default: the newest]
     #[arg(long, value_name = "BACKUP")]
     pub at: Option<String>,
     /// Restore even if a checksum is wrong
@@ -112,4 +116,13 @@ pub struct PruneArgs {
     /// Show what would be deleted, and change nothing
     #[arg(long)]
     pub dry_run: bool,
+}
+
+#[derive(Debug, clap::Args)]
+pub struct HoldArgs {
+    #[command(flatten)]
+    pub selection: Selection,
+    /// The name of a backup, a time or a day, as for 'restore' [default: hold the newest, or release all that no restore needs]
+    #[arg(long, value_name = "BACKUP")]
+    pub at: Option<String>,
 }

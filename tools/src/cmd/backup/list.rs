@@ -30,6 +30,9 @@ struct Row<'a> {
     backup: &'a str,
     time_ms: i64,
     full: bool,
+    held: bool,
+    #[serde(skip)]
+    is_being_restored: bool,
     written_bytes: u64,
     files: Vec<FileJson<'a>>,
     missing: &'a [String],
@@ -54,6 +57,8 @@ impl<'a> Row<'a> {
             backup: &backup.name,
             time_ms: backup.time_ms,
             full: backup.is_full(),
+            held: luna_backup::holds::is_held(set, backup),
+            is_being_restored: luna_backup::holds::is_held_by_restore(set, backup),
             written_bytes: backup.added_bytes(),
             files: files.collect(),
             missing: &backup.missing,
@@ -67,6 +72,8 @@ impl<'a> Row<'a> {
             None if self.missing.is_empty() => "ok".to_owned(),
             None => escaped(format!("incomplete: {}", self.missing.join("; "))),
         };
+        let holder = if self.is_being_restored { " by a restore" } else { "" };
+        let state = if self.held { format!("{state} (held{holder})") } else { state };
         let kind = if self.full { "full" } else { "incremental" };
         let taken = from_unix_ms(self.time_ms).unwrap_or_default();
         [escaped(self.vm), escaped(self.backup), taken, kind.to_owned(), self.files.len().to_string(), human(self.written_bytes), state]

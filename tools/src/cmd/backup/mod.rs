@@ -7,12 +7,14 @@ mod list;
 
 use crate::output::print_json;
 use anyhow::{Context, Result, ensure};
-use args::{Action, BackupArgs, PruneArgs, RestoreArgs, RunArgs, Selection};
+use args::{Action, BackupArgs, HoldArgs, PruneArgs, RestoreArgs, RunArgs, Selection};
+use luna_backup::holds;
+use luna_backup::manifest::Manifest;
 use luna_backup::prune::{PruneOptions, Pruned};
 use luna_backup::repository::Repository;
-use luna_backup::restore::RestoredFile;
+use luna_backup::restore::{RestoredFile, choose, choose_or_resume};
 use luna_backup::run::Backup;
-use luna_backup::selector::{Purpose, Selector, require_unambiguous};
+use luna_backup::selector::{Purpose, Selector, prefer_volume_of, require_unambiguous};
 use luna_backup::set::BackupSet;
 use luna_client::escape::escaped;
 use luna_client::failure::one_line;
@@ -30,6 +32,8 @@ pub fn run(args: &BackupArgs) -> Result<()> {
         Action::Verify(selection) => inspect(selection, list::Depth::Checksums),
         Action::Restore(args) => restore(args),
         Action::Prune(args) => prune(args),
+        Action::Hold(args) => hold(args),
+        Action::Release(args) => release(args),
         Action::Init { repository } => Repository::at(repository)?.init(),
     }
 }
@@ -152,15 +156,22 @@ impl Outcome for Restored {
 
 fn restore(args: &RestoreArgs) -> Result<()> {
     let mut sets = sets(&args.selection, Purpose::Restore)?;
+    prefer_volume_of(&mut sets, &args.into);
     luna_backup::restore::sort_for_restore(&mut sets);
     ensure!(!sets.is_empty(), "{} has no backups yet", escaped(&args.selection.repository));
-    let restore_one = |set: &BackupSet| -> Result<Restored> {
+    let reserve = |set| {
         require_unambiguous(set, &sets)?;
-        let backup = luna_backup::restore::choose(set, args.at.as_deref())?;
+        choose_or_resume(set, args.at.as_deref(), &args.into).inspect(|backup| holds::hold_for_restore(set, backup, &args.into))
+    };
+    // The last VM may get its turn only days later.
+    let chosen: Vec<Result<&Manifest>> = sets.iter().map(reserve).collect();
+    let restore_one = |set: &BackupSet, backup: &Manifest| -> Result<Restored> {
         let files = luna_backup::restore::restore(set, backup, &args.into, args.force)?;
         Ok(Restored { backup: backup.name.clone(), time_ms: backup.time_ms, files, missing: backup.missing.clone() })
     };
-    let results = sets.iter().map(|set| (set.source.clone(), restore_one(set).with_context(|| format!("cannot restore {}", set.source))));
+    let results = sets.iter().zip(chosen).map(|(set, backup)| {
+        (set.source.clone(), backup.and_then(|backup| restore_one(set, backup)).with_context(|| format!("cannot restore {}", set.source)))
+    });
     report(results, args.selection.json)
 }
 
@@ -184,4 +195,50 @@ fn prune(args: &PruneArgs) -> Result<()> {
     let sets = sets(&args.selection, Purpose::Prune)?;
     let prune_one = |set: &BackupSet| luna_backup::prune::prune(set, options).map(|pruned| PruneOutcome { dry_run: args.dry_run, pruned });
     report(sets.iter().map(|set| (set.source.clone(), prune_one(set))), args.selection.json)
+}
+
+#[derive(Serialize)]
+struct HoldOutcome {
+    held: bool,
+    backups: Vec<String>,
+}
+
+impl Outcome for HoldOutcome {
+    fn text(&self) -> String {
+        match escaped(self.backups.join(", ")) {
+            names if self.held => format!("{names} is held until you run 'luna backup release'"),
+            names if names.is_empty() => "nothing to release".to_owned(),
+            names => format!("released {names}"),
+        }
+    }
+}
+
+fn hold(args: &HoldArgs) -> Result<()> {
+    let hold_one = |set: &BackupSet| {
+        let backup = choose(set, args.at.as_deref())?;
+        holds::hold(set, backup).map(|()| HoldOutcome { held: true, backups: vec![backup.name.clone()] })
+    };
+    let sets = sets(&args.selection, Purpose::Hold)?;
+    ensure!(!sets.is_empty(), "{} has no backups yet", escaped(&args.selection.repository));
+    let results =
+        sets.iter().map(|set| (set.source.clone(), hold_one(set).with_context(|| format!("cannot hold a backup of {}", set.source))));
+    report(results, args.selection.json)
+}
+
+fn release(args: &HoldArgs) -> Result<()> {
+    let release_one = |set: &BackupSet| {
+        let chosen = args.at.as_deref().map(|at| choose(set, Some(at))).transpose()?;
+        let mut backups = Vec::new();
+        for backup in set.backups.iter().filter(|backup| holds::is_held(set, backup)) {
+            if chosen.map_or(!holds::is_held_by_restore(set, backup), |chosen| chosen.name == backup.name) {
+                holds::release(set, backup)?;
+                backups.push(backup.name.clone());
+            } else {
+                progress::notice(format!("{0} of {1} stays held; to release it, use --at {0}", backup.name, set.source));
+            }
+        }
+        Ok(HoldOutcome { held: false, backups })
+    };
+    let sets = sets(&args.selection, Purpose::Hold)?;
+    report(sets.iter().map(|set| (set.source.clone(), release_one(set))), args.selection.json)
 }

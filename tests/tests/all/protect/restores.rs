@@ -1,0 +1,85 @@
+//! `luna backup restore` beside the other jobs, and the choice of its backup.
+
+use super::lab::{DISK_BYTES, Lab, scribble, text};
+use crate::full_target::SmallDisk;
+use anyhow::{Context, ensure};
+use luna_tests::{Result, tool};
+use std::fs;
+use std::path::PathBuf;
+
+/// Makes a full backup that supersedes all earlier ones, and returns its name.
+fn next_night(lab: &Lab) -> Result<String> {
+    lab.day.update(|day| day + 1);
+    lab.new_vm(100)?;
+    let report = lab.json("backup run VOLUME/images --to SHARE --full --keep 1")?;
+    report[0]["backup"].as_str().map(String::from).with_context(|| report.to_string())
+}
+
+fn expect_held(lab: &Lab, expected: &[bool]) -> Result {
+    let list = lab.json("backup list SHARE")?;
+    ensure!(list.as_array().into_iter().flatten().map(|backup| backup["held"] == true).eq(expected.iter().copied()), "{list}");
+    Ok(())
+}
+
+#[test]
+fn an_interrupted_restore_keeps_its_backup_and_continues_with_it() -> Result {
+    let lab = Lab::new("restore-repeat", 1)?;
+    scribble(&lab.new_vm(100)?.with_file_name("second.raw"), 0, DISK_BYTES, 1)?;
+    let chosen = next_night(&lab)?;
+    let target = SmallDisk::new("restore-target", "1536K")?;
+    let restore = format!("backup restore SHARE 100 --into {}", text(target.path()));
+    lab.fails(&restore, "second.raw")?;
+    next_night(&lab)?;
+    lab.ok("backup release SHARE")?;
+    lab.fails(&format!("{restore} --at 2999-01-01"), "--at now means")?;
+    expect_held(&lab, &[true, false])?;
+
+    tool("cp", &["-r", &text(target.path().join("images/100")), &text(lab.path("images/101"))])?;
+    lab.fails("backup run VOLUME/images/101 --to SHARE", "its restore has not finished")?;
+    fs::remove_dir_all(lab.path("images/101"))?;
+
+    tool("mount", &["-o", "remount,size=8M", &text(target.path())])?;
+    let report = lab.json(&restore)?;
+    ensure!(report[0]["backup"] == chosen && report[0]["error"].is_null(), "{report}");
+    ensure!(target.path().join("images/100").read_dir()?.count() == 2, "the mark has stayed");
+    next_night(&lab)?;
+    expect_held(&lab, &[false])?;
+    lab.finish()
+}
+
+#[test]
+fn a_held_backup_outlives_its_retention_and_is_found_by_its_day() -> Result {
+    let lab = Lab::new("restore-hold", 1)?;
+    let first = next_night(&lab)?;
+    lab.ok("backup hold SHARE")?;
+    next_night(&lab)?;
+    let day = format!("{}-{}-{}", &first[6..10], &first[10..12], &first[12..14]);
+    let report = lab.json(&format!("backup restore SHARE --at {day} --into VOLUME/test"))?;
+    ensure!(report[0]["backup"] == first, "{report}");
+    next_night(&lab)?;
+    expect_held(&lab, &[true, false])?;
+    lab.ok("backup release SHARE 100")?;
+    next_night(&lab)?;
+    expect_held(&lab, &[false])?;
+    lab.finish()
+}
+
+#[test]
+fn a_hidden_tree_is_restored_but_the_share_decides_nothing_outside_it() -> Result {
+    let lab = Lab::new("restore-share", 1)?;
+    lab.new_vm(100)?;
+    fs::rename(lab.path("images"), lab.path(".vms"))?;
+    let name = lab.json("backup run VOLUME/.vms --to SHARE")?[0]["backup"].as_str().context("no backup")?.to_owned();
+    lab.ok("backup restore SHARE --into VOLUME/test")?;
+
+    let export = PathBuf::from(lab.json("backup list SHARE")?[0]["files"][0]["export"].as_str().context("no export")?);
+    let manifest = export.with_file_name(format!("{name}.json"));
+    fs::write(&manifest, fs::read_to_string(&manifest)?.replace(".vms/100/disk.raw", ".luna-protect/policies.json"))?;
+    lab.fails("backup restore SHARE --into VOLUME", "among Luna's own files")?;
+
+    fs::remove_file(export.with_file_name(".lock"))?;
+    std::os::unix::fs::symlink(lab.path("outside"), export.with_file_name(".lock"))?;
+    lab.fails("backup run VOLUME/.vms --to SHARE", ".lock")?;
+    ensure!(!lab.path("outside").exists());
+    lab.finish()
+}
