@@ -143,12 +143,14 @@ impl FileIo {
         if let Some(coverage) = (load != Load::Part).then(cached).filter(|coverage| *coverage != Coverage::Unknown) {
             return Ok(coverage);
         }
+        let is_warming = load == Load::Around && inode.cache.read().extents.wants_neighbors();
+        let neighbors = if is_warming { extent::expect_neighbors(tx, inode.ino, blocks.start)? } else { Vec::new() };
         let (from, to) = if load == Load::Around { extent::leaf_around(tx, inode.ino, blocks.start)? } else { (blocks.start, blocks.end) };
-        let mut stored = Vec::with_capacity(LEAF_EXTENTS);
-        extent::walk(tx, inode.ino, from..to.max(blocks.end), load == Load::Part, |run| {
-            stored.push(run);
-            stored.len() < MAX_RUNS
-        })?;
+        let stored = read_runs(tx, inode, from..to.max(blocks.end), load == Load::Part)?;
+        for block in neighbors.into_iter().filter(|block| !(from..to).contains(block) && *block < MAX_SIZE / BLOCK_U64) {
+            // A damaged neighbor fails only the I/O that needs it.
+            let _ = load_neighbor(tx, inode, block);
+        }
         let mut cache = inode.cache.write();
         cache.extents.insert(&stored);
         match load {
@@ -159,4 +161,24 @@ impl FileIo {
         // This is looked up before the lock is released, because another thread may evict it.
         Ok(cache.extents.lookup(blocks.start, blocks.end))
     }
+}
+
+fn read_runs(tx: &mut Tx<'_>, inode: &OpenInode, blocks: Range<u64>, is_scan: bool) -> Step<Vec<extent::StoredRun>> {
+    let mut stored = Vec::with_capacity(LEAF_EXTENTS);
+    extent::walk(tx, inode.ino, blocks, is_scan, |run| {
+        stored.push(run);
+        stored.len() < MAX_RUNS
+    })?;
+    Ok(stored)
+}
+
+/// Caches the leaf of this logical block.
+fn load_neighbor(tx: &mut Tx<'_>, inode: &OpenInode, block: u64) -> Step<()> {
+    let is_missing = inode.cache.read().extents.lookup(block, block + 1) == Coverage::Unknown;
+    if is_missing {
+        let (from, to) = extent::leaf_around(tx, inode.ino, block)?;
+        let stored = read_runs(tx, inode, from..to, false)?;
+        inode.cache.write().extents.insert(&stored);
+    }
+    Ok(())
 }

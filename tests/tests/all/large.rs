@@ -45,6 +45,17 @@ fn the_extent_map_of_an_old_image_is_compact_and_read_once() -> Result {
 }
 
 #[test]
+fn a_cold_image_loads_several_leaves_with_each_miss() -> Result {
+    // The tree has about 1,500 leaves.
+    let volume = mounted(16, 8, &[100_000], false)?;
+    volume.meter.set_latency(Duration::from_millis(2));
+    read_pages(&direct(&volume.image)?, 4000, 1)?;
+    let counters = &volume.cluster.status(0)?["counters"];
+    ensure!(counters["cache_misses"].as_u64().is_some_and(|misses| (100..700).contains(&misses)), "{counters}");
+    volume.cluster.finish()
+}
+
+#[test]
 fn long_writes_on_a_crowded_volume_read_few_bitmaps_at_any_size() -> Result {
     for gib in [12, 120] {
         let volume = mounted(gib, 1, &[0, 0], true)?;

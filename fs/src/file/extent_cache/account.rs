@@ -24,6 +24,10 @@ impl Account {
         self.used_bytes.load(Ordering::Relaxed) > self.max_bytes.load(Ordering::Relaxed)
     }
 
+    pub(super) fn has_spare_room(&self) -> bool {
+        self.used_bytes.load(Ordering::Relaxed) < self.max_bytes.load(Ordering::Relaxed) / 4 * 3
+    }
+
     /// Something that took `old_bytes` now takes `new_bytes`.
     pub(super) fn resize(&self, old_bytes: usize, new_bytes: usize) {
         // The addition wraps around, so it also subtracts.

@@ -24,6 +24,8 @@ use std::sync::atomic::Ordering;
 const LEAVES_PER_EVICTION: usize = 256;
 /// After this many complete laps, the hand has evicted every leaf that was not used meanwhile.
 pub(super) const MAX_EVICTION_LAPS: u8 = leaf::MAX_USES + 1;
+/// A file that has needed this many leaves will probably need many more.
+const MIN_LEAVES_FOR_READ_AHEAD: usize = 256;
 /// Commits wait for a search, so it returns after this many runs.
 const MAX_RUNS_PER_SEARCH: usize = 1 << 16;
 
@@ -196,6 +198,11 @@ impl ExtentCache {
 
     fn take(&mut self, start: u64) -> Option<Leaf> {
         self.leaves.remove(&start).inspect(|leaf| self.account.resize(leaf.bytes(), 0))
+    }
+
+    /// Whether a miss should load the neighboring leaves too. They must not displace leaves that are in use.
+    pub(super) fn wants_neighbors(&self) -> bool {
+        self.leaves.len() >= MIN_LEAVES_FOR_READ_AHEAD && self.account.has_spare_room()
     }
 
     /// Counts a miss that has loaded `blocks`. That of a sequential reader does not count, because no cache would have avoided it.

@@ -28,6 +28,7 @@ pub(crate) use staging::{
     RELOCATION, SPARE, adopt_spare, allocate_fitted, allocate_spare, blank_inherited, move_data, prepare_fitted, stage_all,
 };
 pub use staging::{adopt, stage, write_targets};
+pub(crate) use tree::expect_neighbors;
 
 use crate::error::{FsError, Step, Stop};
 use crate::metadata::transaction::{Effect, MAX_CHANGED_BLOCKS, Tx};

@@ -25,6 +25,8 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 const MAX_EXTENTS_TO_COLLAPSE: usize = INLINE_EXTENTS / 2;
 /// Leaves that a scan reads together with one that is not in the cache.
 const LEAVES_AHEAD: usize = 11;
+/// Leaves that random I/O reads together. Even if they are scattered, that takes only two round trips.
+const MAX_NEIGHBORS: usize = 24;
 /// Nodes of each tree that a comparison reads together.
 const CHANGED_NODES_AHEAD: usize = 48;
 
@@ -188,6 +190,25 @@ pub(super) fn expect_scan(tx: &mut Tx<'_>, ino: Ino, logical: u64) -> Step<()> {
     let next: Vec<BlockNo> = entries.iter().skip(at + 1).take(LEAVES_AHEAD).map(|e| e.child).collect();
     tx.ahead = next.into_iter().filter(|b| tx.meta.get(*b).is_none()).map(|b| v.node(b)).collect();
     Ok(())
+}
+
+/// Lets the driver read the leaf for `logical` together with its neighbors. Returns a logical block of each one that needs no read.
+pub(crate) fn expect_neighbors(tx: &mut Tx<'_>, ino: Ino, logical: u64) -> Step<Vec<u64>> {
+    let fields = inode::get(tx, ino)?;
+    let version = Version::of(ino, &fields);
+    let leaf = find_leaf(tx, ino, &fields, logical)?;
+    let Some(&(parent, position)) = leaf.path.last() else { return Ok(Vec::new()) };
+    let mut entries: Vec<Entry> = if parent == ino {
+        entries_of(tx, version, &leaf.path).map(|(entries, _)| entries)?
+    } else {
+        node_items(ino, tx.read_tree_node(ino, version.node(parent))?, 1)?.to_vec()
+    };
+    // The first key has no meaning.
+    entries[0].key = entries.get(1).map_or(logical, |second| second.key.saturating_sub(1));
+    let group_size = entries.len().div_ceil(entries.len().div_ceil(MAX_NEIGHBORS));
+    let group = entries.chunks(group_size).nth(position / group_size).unwrap_or_default();
+    tx.ahead = group.iter().map(|entry| version.node(entry.child)).collect();
+    Ok(group.iter().filter(|entry| !tx.meta.lacks(&version.node(entry.child))).map(|entry| entry.key).collect())
 }
 
 /// Returns a copy of the leaf for `logical`. Needs EX.
