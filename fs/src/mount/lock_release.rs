@@ -96,6 +96,9 @@ impl Fs {
     /// Frees unused staged blocks and writes back the metadata while writes to the file continue. A host that takes a snapshot needs both,
     /// and doing them during the lock release would stall the writes.
     fn prepare_release(self: &Arc<Self>, ino: u64) {
+        if self.stopping.load(Ordering::Acquire) {
+            return;
+        }
         let is_ex = |inode: &OpenInode| inode.handle.available_mode() == Mode::Ex;
         let Some(inode) = self.inodes.get_used(ino).filter(|i| is_ex(i) && i.allocated_ahead.load(Ordering::Relaxed)) else { return };
         let fs = Arc::clone(self);
@@ -150,7 +153,7 @@ impl Fs {
             }
             inode.ahead.forget();
         }
-        if from == Mode::Ex && !to.writes() {
+        if from == Mode::Ex && !to.writes() && !self.has_stored_all.load(Ordering::Acquire) {
             let held = LockModes::from([(*name, from)]);
             if inode.as_ref().is_some_and(|n| n.allocated_ahead.load(Ordering::Relaxed)) {
                 // Most were freed before (`prepare_release`). What cannot be freed without waiting stays: a snapshot frees it.

@@ -83,6 +83,8 @@ pub struct Fs {
     pub(crate) files: HandleTable,
     pub(crate) pool: Arc<Pool>,
     pub(crate) stopping: AtomicBool,
+    /// The unmount is about to close the journal, so a lock release must start no transaction.
+    has_stored_all: AtomicBool,
     /// Changes of directories are durable before the reply.
     pub(crate) syncs_names: AtomicBool,
     /// Invalidates pages and attributes in the kernel.
@@ -239,6 +241,7 @@ impl Fs {
             files: HandleTable::default(),
             pool,
             stopping: AtomicBool::new(false),
+            has_stored_all: AtomicBool::new(false),
             syncs_names: AtomicBool::new(false),
             kernel,
             lanes: Arc::clone(&io.lanes),
@@ -438,6 +441,7 @@ impl Fs {
         for n in self.inodes.all() {
             self.io.write_mtime(&n, Wait::Yes)?;
         }
+        self.has_stored_all.store(true, Ordering::Release);
         self.volume.sync_all()?;
         self.volume.checkpoint()
     }
