@@ -19,9 +19,8 @@ use luna_client::local_time::{from_unix_ms, parse_local};
 use luna_client::progress;
 use luna_client::snapshots::names::dir_of;
 use luna_client::snapshots::new_file::remove_left;
-use luna_client::temporary::Unfinished;
+use luna_client::temporary::{Unfinished, hidden_name};
 use luna_export::SECTOR_BYTES;
-use luna_format::image::{NEW_VERSION_PREFIX, PART_SUFFIX};
 use rustix::fs::{Mode, OFlags};
 use serde::Serialize;
 use std::fs::{self, DirBuilder, File};
@@ -151,7 +150,7 @@ fn create_directories(backup: &Manifest, into: &Path, file: &str) -> Result<()> 
 fn create(export: &Path, file: &SavedFile, path: &Path) -> Result<()> {
     let directory = dir_of(path);
     remove_left([directory].into_iter());
-    let hidden = directory.join(format!("{NEW_VERSION_PREFIX}{:016x}{PART_SUFFIX}", fastrand::u64(..)));
+    let hidden = directory.join(hidden_name());
     let mut new = Unfinished::create(hidden, 0o600)?.context("another command has removed its temporary file; try again")?;
     new.file.set_len(file.size.checked_next_multiple_of(SECTOR_BYTES).context("its size is invalid")?)?;
     qemu_img::convert(export, file.chain.len(), &new.file)?;

@@ -8,8 +8,7 @@ use anyhow::{Context, Result};
 use luna_client::escape::escaped;
 use luna_client::images::vm::RESTORE_MARK;
 use luna_client::snapshots::names::dir_of;
-use luna_client::temporary::Unfinished;
-use luna_format::image::{NEW_VERSION_PREFIX, PART_SUFFIX};
+use luna_client::temporary::{Unfinished, hidden_name};
 use std::fs;
 use std::io::{ErrorKind, Write};
 use std::path::{Path, PathBuf};
@@ -39,7 +38,7 @@ impl RestoreMark {
     }
 
     pub(crate) fn set(&self, backup: &Manifest) -> Result<()> {
-        let hidden = self.path.with_file_name(format!("{NEW_VERSION_PREFIX}{:016x}{PART_SUFFIX}", fastrand::u64(..)));
+        let hidden = self.path.with_file_name(hidden_name());
         let mut new = Unfinished::create(hidden, 0o644)?.context("another command has removed its temporary file; try again")?;
         writeln!(new.file, "{}", backup.name)?;
         new.file.sync_all()?;

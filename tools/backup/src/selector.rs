@@ -127,12 +127,15 @@ impl Selector<'_> {
             Purpose::Restore => self.prefer_originals(&mut sets),
             Purpose::Hold => {
                 self.prefer_originals(&mut sets);
-                let is_named = self.volume.is_some() || self.vm.is_some_and(Path::is_absolute);
-                ensure!(is_named || known_volumes.len() <= 1, "the repository has several volumes; specify one with --volume");
+                ensure!(self.is_volume_unambiguous(&known_volumes), "the repository has several volumes; specify one with --volume");
             }
             Purpose::Prune => self.keep_prunable(&mut sets, &known_volumes),
         }
         Ok(sets)
+    }
+
+    fn is_volume_unambiguous(&self, known_volumes: &BTreeSet<String>) -> bool {
+        self.volume.is_some() || self.vm.is_some_and(Path::is_absolute) || known_volumes.len() <= 1
     }
 
     fn list_command(&self) -> String {
@@ -220,7 +223,7 @@ impl Selector<'_> {
         for directory in elsewhere.iter().map(|set| self.repository.entry_of(set)).collect::<BTreeSet<_>>() {
             progress::notice(format!("skipping the backups in {}; to prune them, specify it as the repository", escaped(directory)));
         }
-        if self.volume.is_some() || self.vm.is_some_and(Path::is_absolute) || known_volumes.len() <= 1 {
+        if self.is_volume_unambiguous(known_volumes) {
             return;
         }
         let mounted = mounted_volumes().inspect_err(|error| progress::warn(one_line(error)));

@@ -4,6 +4,7 @@
 //! - Each is locked (flock, which Luna applies on all hosts) until its last writer has exited. So every host can tell whether it is left over.
 //! - If the command fails or gets a signal, it is removed. After a SIGKILL or a power failure it stays, and a later command removes it.
 
+use luna_format::image::{NEW_VERSION_PREFIX, PART_SUFFIX};
 use parking_lot::Mutex;
 use rustix::fs::{AtFlags, CWD, FlockOperation, RenameFlags, flock};
 use rustix::io::Errno;
@@ -19,7 +20,12 @@ use std::{
 static OWN: Mutex<Vec<PathBuf>> = Mutex::new(Vec::new());
 static SIGNALS: Once = Once::new();
 
-/// Such a file. Dropping it removes it, unless it was kept.
+/// A random file name, in the form by which later commands recognize a leftover.
+pub fn hidden_name() -> String {
+    format!("{NEW_VERSION_PREFIX}{:016x}{PART_SUFFIX}", fastrand::u64(..))
+}
+
+/// A file under a hidden name. Dropping it removes it, unless it was kept.
 pub struct Unfinished {
     /// Empty: it was kept.
     path: PathBuf,

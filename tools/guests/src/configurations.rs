@@ -13,8 +13,7 @@ use luna_client::escape::escaped;
 use luna_client::images::vm::RESTORE_MARK;
 use luna_client::mounts;
 use luna_client::snapshots::attribute::{hosts_that_write, volume_of};
-use luna_client::temporary::Unfinished;
-use luna_format::image::{NEW_VERSION_PREFIX, PART_SUFFIX};
+use luna_client::temporary::{Unfinished, hidden_name};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io::Write;
@@ -137,7 +136,7 @@ fn save_nvram(guest: &Guest, nvram: &Path, copy: &Path) -> Result<()> {
 
 /// The copy gets the date of its original, which the hosts compare. That of a running guest also supersedes all that exist by now.
 fn replace(guest: &Guest, path: &Path, content: &[u8], changed: Option<SystemTime>) -> Result<()> {
-    let hidden = path.with_file_name(format!("{NEW_VERSION_PREFIX}{:016x}{PART_SUFFIX}", fastrand::u64(..)));
+    let hidden = path.with_file_name(hidden_name());
     let mut new = Unfinished::create(hidden, 0o600)?.context("another command has removed its temporary file")?;
     new.file.write_all(content)?;
     new.file.sync_all()?;

@@ -14,9 +14,12 @@ const MAX_STALL: Duration = Duration::from_secs(20 * 60);
 /// From now on, this process records a failure and kills itself if it finishes nothing. Only SIGKILL ends a wait for NFS.
 pub(crate) fn watch(store: JobStore, mut record: Record) -> Result<()> {
     std::thread::Builder::new().name("stall".into()).spawn(move || {
-        let mut last = None;
-        while last.replace(progress::steps()) != last {
+        loop {
+            let steps_before = progress::steps();
             std::thread::sleep(MAX_STALL);
+            if progress::steps() == steps_before {
+                break;
+            }
         }
         let error = format!("it has made no progress for {} minutes; check {}", MAX_STALL.as_secs() / 60, record.job.target);
         record.fail(error, now_ms());

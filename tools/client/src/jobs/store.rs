@@ -9,9 +9,8 @@ use crate::escape::escaped;
 use crate::images::vm::{FileId, Role, VmFiles};
 use crate::local_time::now_ms;
 use crate::mounts::{self, Mount};
-use crate::temporary::Unfinished;
+use crate::temporary::{Unfinished, hidden_name};
 use anyhow::{Context, Result, ensure};
-use luna_format::image::{NEW_VERSION_PREFIX, PART_SUFFIX};
 use serde::{Serialize, de::DeserializeOwned};
 use std::fs::{self, DirBuilder, File, Metadata, TryLockError};
 use std::io::{self, ErrorKind, Read, Write};
@@ -150,7 +149,7 @@ impl JobStore {
     pub fn write(&self, name: &str, value: &impl Serialize) -> Result<()> {
         self.create()?;
         let write = || -> Result<()> {
-            let hidden = self.path(&format!("{NEW_VERSION_PREFIX}{:016x}{PART_SUFFIX}", fastrand::u64(..)));
+            let hidden = self.path(&hidden_name());
             let mut new = Unfinished::create(hidden, 0o600)?.context("another command has removed its temporary file")?;
             new.file.write_all(&serde_json::to_vec(value)?)?;
             new.file.sync_all()?;

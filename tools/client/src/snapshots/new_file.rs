@@ -9,10 +9,10 @@ use super::{
     source::Source,
 };
 use crate::escape::escaped;
-use crate::temporary::{Unfinished, take_left};
+use crate::temporary::{Unfinished, hidden_name, take_left};
 use anyhow::{Context, Result, bail};
 use luna_format::attribute::MakeAction;
-use luna_format::image::{NEW_VERSION_PREFIX, PART_SUFFIX, Temporary};
+use luna_format::image::Temporary;
 use std::{
     collections::BTreeSet,
     fs::{File, Permissions},
@@ -64,7 +64,7 @@ impl<'a> NewFile<'a> {
             bail!("{context}: it already exists; choose another name, or delete it with rm");
         }
         for _ in 0..ATTEMPTS {
-            let hidden = target.with_file_name(format!("{NEW_VERSION_PREFIX}{:016x}{PART_SUFFIX}", fastrand::u64(..)));
+            let hidden = target.with_file_name(hidden_name());
             if let Some(file) = Unfinished::create(hidden, 0o600).context(context.clone())? {
                 return Ok(Self { kind, source, target, file });
             }
