@@ -91,6 +91,8 @@ pub(crate) struct HeartbeatMonitor {
     with_watchdog: BTreeMap<Slot, Announcer>,
     /// Per slot, the last process that asked to join there or claimed it.
     join_requests: BTreeMap<Slot, JoinRequest>,
+    /// Per slot, the nonce of the process that the log has last admitted.
+    owner_nonces: BTreeMap<Slot, u64>,
     /// This mount could not take over the VMs of another host.
     pub(crate) is_read_only: bool,
     waits: BTreeMap<Waiter, Wait>,
@@ -194,10 +196,15 @@ impl HeartbeatMonitor {
         self.beat(s).filter(|b| b.incarnation == i)
     }
 
+    /// The heartbeat of the slot, unless another process has claimed it. Just after JOIN, this is still the owner's request to join.
+    pub(crate) fn owner_beat(&self, s: Slot) -> Option<&Beat> {
+        self.beat(s).filter(|beat| beat.state != BEAT_JOINING || self.owner_nonces.get(&s) == Some(&beat.nonce))
+    }
+
     /// The time limits for the host in slot `s`: the longer ones of `t` and of those in its heartbeat. While a setting
     /// changes, some hosts use the old value and some the new one.
     pub(crate) fn bounds(&self, s: Slot, t: &Timing) -> Timing {
-        let away_ms = if self.has_storage_fencing(s) || self.is_restarting(s) { t.away_ms.max(t.fenced_away_ms) } else { t.away_ms };
+        let away_ms = if self.may_have_storage_fencing(s) || self.is_restarting(s) { t.away_ms.max(t.fenced_away_ms) } else { t.away_ms };
         let t = &Timing { away_ms, ..*t };
         let Some(peer) = self.announced.get(&s).copied().filter(|a| a.lease_ms <= MAX_LEASE_MS && a.margin_ms < a.lease_ms) else {
             return *t;
@@ -265,7 +272,8 @@ impl HeartbeatMonitor {
     }
 
     /// The slot has a new owner: its silence starts now.
-    pub(crate) fn reset_silence(&mut self, s: Slot, now: Ms) {
+    pub(crate) fn note_new_owner(&mut self, s: Slot, nonce: u64, now: Ms) {
+        self.owner_nonces.insert(s, nonce);
         self.links.forget(s);
         if let Some(x) = self.slots.get_mut(&s) {
             x.changed_ms = now;

@@ -454,6 +454,8 @@ pub enum Input {
     /// From now on, all requests of this host carry its slot and incarnation, and no earlier request is in flight. So
     /// the storage target can fence this incarnation.
     NamedAtTarget,
+    /// Whether [`Input::NamedAtTarget`] may still follow. Meanwhile, the other hosts wait for this one as if the storage could fence it.
+    FencingUntested(bool),
     /// Something has waited several seconds for a lock while a member is late. Repeat it at least twice a second for as long as that lasts.
     Waits(Waiter),
     /// From its next heartbeat on, this host asks to be evicted a few seconds after it has lost both the LUN and the network.

@@ -4,7 +4,7 @@
 mod world;
 
 use luna_cluster::*;
-use luna_format::cluster::DECIDE_EVICT;
+use luna_format::cluster::{DECIDE_ENTER, DECIDE_EVICT, DECIDE_JOIN};
 use world::*;
 
 /// The last of the four hosts has not mounted.
@@ -124,16 +124,64 @@ fn a_mount_waits_for_a_silent_member_instead_of_having_it_evicted() {
 }
 
 #[test]
-fn a_mount_that_finds_no_host_waits_for_the_failover_time_unless_it_has_failed_with_them() {
-    for (host, is_read_only, expected) in [(0, false, 12..18), (0, true, 75..80), (3, false, 75..80), (3, true, 75..80)] {
+fn a_mount_that_finds_no_host_waits_for_the_failover_time() {
+    for (host, is_read_only) in [(0, false), (0, true), (3, false), (3, true)] {
         let mut world = cluster();
         (0..3).for_each(|host| world.vanish(host));
         world.start(host);
         if is_read_only {
             world.give(host, Input::ReadOnly);
         }
-        assert!(expected.contains(&evicted_after(&mut world, None).unwrap()), "{}", world.tail());
+        assert!((75..80).contains(&evicted_after(&mut world, None).unwrap()), "{}", world.tail());
     }
+}
+
+#[test]
+fn hosts_that_have_all_rebooted_do_not_wait_for_each_other() {
+    let mut world = cluster();
+    (0..3).for_each(|host| world.vanish(host));
+    (0..3).for_each(|host| world.start(host));
+    assert!(evicted_after(&mut world, None).unwrap() < 20, "{}", world.tail());
+}
+
+/// The fourth host mounts until the log has a record of this kind for it.
+fn cluster_with_new_host(kind: u16) -> World {
+    let mut world = cluster();
+    let earlier = world.decisions().len();
+    world.start(3);
+    world.give(3, Input::FencingUntested(true));
+    assert!(world.run_until(5000, |world| world.decisions()[earlier..].iter().any(|(found, ..)| *found == kind)), "{}", world.tail());
+    world
+}
+
+fn cut_off_new_host(world: &mut World) {
+    let (_, slot, _) = world.decisions().into_iter().rfind(|(kind, ..)| *kind == DECIDE_JOIN).unwrap();
+    world.vanish(3);
+    world.run(world.now + 100);
+    (0..3).for_each(|host| world.give(host, Input::PeerLink { slot, now: LinkState::Mute }));
+}
+
+#[test]
+fn a_host_gets_the_failover_time_before_it_has_tested_its_fencing() {
+    for kind in [DECIDE_JOIN, DECIDE_ENTER] {
+        for (reboots, expected) in [(false, 74..78), (true, 11..18)] {
+            let mut world = cluster_with_new_host(kind);
+            cut_off_new_host(&mut world);
+            if reboots {
+                world.start(3);
+            }
+            assert!(expected.contains(&evicted_after(&mut world, None).unwrap()), "{}", world.tail());
+        }
+    }
+}
+
+#[test]
+fn a_host_gets_only_the_lease_once_it_knows_that_the_storage_cannot_fence() {
+    let mut world = cluster_with_new_host(DECIDE_ENTER);
+    world.give(3, Input::FencingUntested(false));
+    world.run(world.now + 500);
+    cut_off_new_host(&mut world);
+    assert!(evicted_after(&mut world, None).unwrap() < 15, "{}", world.tail());
 }
 
 #[test]

@@ -54,6 +54,8 @@ pub const RESTARTING: u64 = 2;
 pub const QUICK_EVICT: u64 = 4;
 /// Bit of [`Beat::flags`]: the host evicts others that quickly only if they ask for it. Earlier releases always do.
 pub const GIVES_GRACE: u64 = 8;
+/// Bit of [`Beat::flags`]: the host is mounting, and does not know yet whether the storage can fence it. This only delays its eviction.
+pub const FENCING_UNTESTED: u64 = 16;
 
 /// Body of a heartbeat, at byte 64 of its block. Only the owner of the slot writes it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, FromBytes, IntoBytes, Immutable, KnownLayout)]

@@ -57,7 +57,8 @@ impl Core {
         if !alive && !self.suspects_outage() {
             return self.claim(out);
         }
-        if same.is_some_and(|(slot, _)| !self.monitor.has_storage_fencing(slot) || self.monitor.owner_silent_ms(slot) < t.lease_ms / 4) {
+        if same.is_some_and(|(slot, _)| !self.monitor.may_have_storage_fencing(slot) || self.monitor.owner_silent_ms(slot) < t.lease_ms / 4)
+        {
             // This may be an earlier process of this host. Wait until it is evicted, or until its heartbeat changes. If the members are
             // giving it the failover time, a request to join tells them that it is gone.
             return;

@@ -58,8 +58,14 @@ impl Core {
             Input::NamedAtTarget => {
                 // The next heartbeat announces it. That heartbeat itself already carries the incarnation.
                 self.fence_flags |= FENCED_AT_TARGET;
+                self.beat_flags &= !FENCING_UNTESTED;
                 self.next_beat = self.now;
                 self.monitor.enable_storage_fencing();
+            }
+            Input::FencingUntested(true) => self.beat_flags |= FENCING_UNTESTED,
+            Input::FencingUntested(false) => {
+                self.beat_flags &= !FENCING_UNTESTED;
+                self.next_beat = self.now;
             }
             Input::WatchdogRuns => self.fence_flags |= FENCED_BY_WATCHDOG,
             Input::EvictWhenCutOff => self.beat_flags |= EVICT_WHEN_CUT_OFF,

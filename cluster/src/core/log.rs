@@ -220,8 +220,7 @@ impl Core {
         }
         for s in 0..self.cfg.layout.slots {
             if old.slot(s).incarnation != self.membership.slot(s).incarnation {
-                // A new owner: its silence starts now.
-                self.monitor.reset_silence(s, self.now);
+                self.monitor.note_new_owner(s, self.membership.slot(s).nonce, self.now);
             }
         }
         match self.phase {

@@ -43,13 +43,10 @@ impl Core {
 
     /// Whether this mount gives the members the failover time, although none of them responds.
     ///
-    /// If the log still lists this host, it has failed together with them, which suggests a power failure rather than an outage. Even then,
-    /// a read-only mount is not worth the risk.
+    /// That this host has failed proves nothing about the others: a watchdog may have reset it during an outage that they have survived.
     pub fn suspects_outage(&self) -> bool {
-        let is_own = |slot: Slot| self.membership.slot(slot).host_id == self.cfg.host_id;
-        let has_failed_too = self.other_members().any(|(slot, _)| is_own(slot));
-        (self.monitor.is_read_only || !has_failed_too)
-            && self.other_members().any(|(slot, _)| !is_own(slot) && self.monitor.may_be_in_outage(slot, &self.cfg.timing))
+        let has_rebooted = |slot: Slot| self.membership.slot(slot).host_id == self.cfg.host_id || self.is_mounting_again(slot);
+        self.other_members().any(|(slot, _)| self.monitor.may_be_in_outage(slot, &self.cfg.timing) && !has_rebooted(slot))
     }
 
     /// A host that has claimed its slot has already waited for the silent members, and cannot serve anything until they are recovered.
@@ -64,9 +61,9 @@ impl Core {
     }
 
     /// Whether the host of this silent member has rebooted and asks to join, which it cannot do while its name is taken.
-    pub(super) fn is_mounting_again(&self, slot: Slot, incarnation: Incarnation) -> bool {
+    pub(super) fn is_mounting_again(&self, slot: Slot) -> bool {
         let t = &self.cfg.timing;
-        let Some(old) = self.monitor.beat_of(slot, incarnation) else { return false };
+        let Some(old) = self.monitor.owner_beat(slot) else { return false };
         let asks_to_join = |other: Slot| {
             let is_same_host = |new: &Beat| new.state == BEAT_JOINING && new.name == old.name && new.nonce != old.nonce;
             self.monitor.beat(other).is_some_and(is_same_host) && self.monitor.silent_ms(other) < t.lease_ms / 2

@@ -46,7 +46,7 @@ impl Core {
             let wire = || self.monitor.beat_of(s, i).is_some_and(|b| !WireVersions::of(b).meets(self.cfg.wire));
             let suspicion = || self.monitor.suspicion(s, t).or_else(|| wire().then_some("incompatible wire version"));
             let requested = || is_requested.then_some("it cannot reach the LUN, and has on_evict set");
-            let rebooted = || self.is_mounting_again(s, i).then_some("no heartbeat, and it is mounting again");
+            let rebooted = || self.is_mounting_again(s).then_some("no heartbeat, and it is mounting again");
             if let Some(why) = claimed.or_else(suspicion).or_else(requested).or_else(rebooted) {
                 all.get_or_insert_with(|| Decision { text: text(why), ..Decision::new(DECIDE_EVICT, s, i, by) }).add_slot(s);
             }

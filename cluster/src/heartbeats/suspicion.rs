@@ -15,7 +15,7 @@ use super::{HeartbeatMonitor, SlotHeartbeat, Wait, max_read_gap_ms};
 use crate::links::LinkFailure;
 use crate::types::{Ms, Timing, Waiter};
 use luna_format::Slot;
-use luna_format::cluster::{BEAT_LEAVING, BEAT_MEMBER, QUICK_EVICT, RESTARTING};
+use luna_format::cluster::{BEAT_LEAVING, BEAT_MEMBER, FENCING_UNTESTED, QUICK_EVICT, RESTARTING};
 
 /// A wait that has not been reported again within this time has ended.
 const WAIT_REPORT_MS: Ms = 750;
@@ -69,7 +69,7 @@ impl HeartbeatMonitor {
 
     /// Whether this member may get the failover time although it answers nobody.
     fn has_grace(&self, s: Slot) -> bool {
-        let is_entitled = self.is_restarting(s) || self.has_storage_fencing(s) && !self.has_flag(s, QUICK_EVICT);
+        let is_entitled = self.is_restarting(s) || self.may_have_storage_fencing(s) && !self.has_flag(s, QUICK_EVICT);
         is_entitled && !self.links.is_refusing(s)
     }
 
@@ -132,8 +132,13 @@ impl HeartbeatMonitor {
     }
 
     /// Whether the storage can reject the writes of the host that has written the last heartbeat in this slot.
-    pub(crate) fn has_storage_fencing(&self, s: Slot) -> bool {
+    fn has_storage_fencing(&self, s: Slot) -> bool {
         self.beat(s).is_some_and(|beat| self.named_at_target(s, beat.incarnation, beat.nonce))
+    }
+
+    /// A host can test its fencing only after it has joined, and may start VMs before a heartbeat has carried the result.
+    pub(crate) fn may_have_storage_fencing(&self, s: Slot) -> bool {
+        self.has_storage_fencing(s) || self.owner_beat(s).is_some_and(|beat| beat.flags & FENCING_UNTESTED != 0)
     }
 
     /// Whether this host can fence the one in slot `s` at the storage, and knows its heartbeat latency, which early releases do not announce.

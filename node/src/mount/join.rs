@@ -224,6 +224,8 @@ pub(super) fn reconnect_with_name(
     mount.cluster_disk.wait_for_replays();
     if matches!(mount.fencer.self_test(member_id.0, member_id.1), FenceCapability::Reservation | FenceCapability::Target) {
         mount.host.post(RouterInput::Cluster(cluster::Input::NamedAtTarget));
+    } else {
+        mount.host.post(RouterInput::Cluster(cluster::Input::FencingUntested(false)));
     }
     Ok((data, beats))
 }

@@ -112,6 +112,8 @@ fn mount_once(mut options: MountOptions) -> Result<MountedHost, NodeError> {
     let listener = options::listen(options.listen).map_err(NodeError::system("cannot listen for other hosts (--listen)"))?;
     let (mount, joined, left) = start_cluster(options, (volume_id, sb, nonce), Arc::clone(&unnamed), listener, &held.0)?;
     mount.host.post(RouterInput::Cluster(cluster::Input::Doubts(provenance.doubts())));
+    let may_fence = held.0.has_reservation() || !held.0.has_shared_disk();
+    mount.host.post(RouterInput::Cluster(cluster::Input::FencingUntested(may_fence)));
     mount.host.post(RouterInput::Cluster(cluster::Input::Start));
     let (slot, incarnation) = match join(&mount, &joined, &found.settings) {
         Ok(member_id) => member_id,

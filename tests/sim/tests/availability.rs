@@ -12,11 +12,11 @@ fn tolerable_faults_only_pause_guests() {
     assert!(reports.iter().any(|report| report.files.versions > 0 && report.files.copies > 0), "no snapshots beside a LUN move");
 }
 
-/// A mount on a flapping link, a reset during a hang, a successor that connects before its record is read, and a lock release after an
-/// unmount has closed the journal.
+/// A mount on a flapping link, a reset during a hang, a successor that connects before its record is read, an outage just after a join,
+/// and a lock release after an unmount has closed the journal.
 #[test]
 fn seeds_that_have_found_needless_evictions_pass() {
-    for seed in [129, 168, 229, 249, 960] {
+    for seed in [129, 168, 229, 249, 903, 960] {
         run(seed, None, false).unwrap_or_else(|violation| panic!("{}\n{violation}", violation.tail));
     }
 }

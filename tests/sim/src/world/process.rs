@@ -71,8 +71,9 @@ impl World {
         self.log_event(format!("host {i} starts"));
         let phase = self.rng.u64(0..TICK);
         self.later(phase, i, HostEvent::Tick);
-        if self.setup.availability && self.hosts[i].saved.is_some() {
-            self.input(i, RouterInput::Cluster(Input::NamedAtTarget))?;
+        if self.setup.availability {
+            let fencing = if self.hosts[i].saved.is_some() { Input::NamedAtTarget } else { Input::FencingUntested(true) };
+            self.input(i, RouterInput::Cluster(fencing))?;
         }
         if self.quick_evict {
             self.input(i, RouterInput::Cluster(Input::QuickEvict))?;
