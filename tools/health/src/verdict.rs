@@ -526,7 +526,7 @@ fn silent_hosts(r: &Status, _: &str) -> Vec<Problem> {
         };
         let why =
             format!("{host} has not written a heartbeat for {seconds} s; it will be evicted and recovered if it stays silent{condition}");
-        Problem { kind: Kind::Silent, health: Health::Recovering, why, action: format!("check {host} and its paths to the LUN") }
+        Problem { kind: Kind::Silent, health: Health::Degraded, why, action: format!("check {host} and its paths to the LUN") }
     };
     // without a slot, the report was read from the LUN: unmounted hosts are not members there
     let can_know = r.slot.is_some() && r.state == HostState::Member && r.silent_luns.is_empty();
@@ -673,7 +673,7 @@ mod tests {
             (member("member", "lun"), Health::Degraded, "firewall"),
             (
                 json!({ "members": [{ "slot": 1, "name": "b", "state": "member", "link": "tcp", "silent": true }] }),
-                Health::Recovering,
+                Health::Degraded,
                 "check b",
             ),
             (json!({ "lost": [{ "name": "c", "at_ms": 0 }] }), Health::Ok, "luna events /srv/vms"),

@@ -48,7 +48,8 @@ pub(super) fn state(scene: &Scene) -> Vec<Finding> {
         )];
     }
     let one = |p: Problem| {
-        let state = if p.health >= Health::Degraded { State::Bad } else { State::Warn };
+        // A silent host may still return by itself.
+        let state = if p.health >= Health::Degraded && p.kind != verdict::Kind::Silent { State::Bad } else { State::Warn };
         finding(state, &dir, p.why, "", p.action)
     };
     verdict::without_links(scene.status(), &dir).into_iter().map(one).collect()
