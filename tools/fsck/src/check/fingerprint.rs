@@ -9,6 +9,9 @@ use std::collections::BTreeMap;
 use std::num::Wrapping;
 use std::ops::AddAssign;
 
+/// Divides a multiple of three, even one that has wrapped around.
+const INVERSE_OF_THREE: Wrapping<u64> = Wrapping(0xaaaa_aaaa_aaaa_aaab);
+
 /// The size and an additive hash of a set of data blocks and tree nodes, including their owners.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Fingerprint {
@@ -29,7 +32,7 @@ impl Fingerprint {
         // The sums of the offsets within the run are exact. The start may be any number on a damaged volume, so its terms wrap around.
         let count = u128::from(len);
         let offsets = count * count.saturating_sub(1) / 2;
-        let squared_offsets = Wrapping((offsets * (2 * count).saturating_sub(1) / 3) as u64);
+        let squared_offsets = Wrapping((offsets * (2 * count).saturating_sub(1)) as u64) * INVERSE_OF_THREE;
         let offsets = Wrapping(offsets as u64);
         let count = Wrapping(u64::from(len));
         let start = Wrapping(start);

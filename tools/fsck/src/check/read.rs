@@ -25,6 +25,8 @@ pub(crate) struct Reader<'a> {
     total: u64,
     /// Images from journals that are newer than their home blocks.
     overlay: BTreeMap<BlockNo, Arc<Block>>,
+    /// The result of the last [`Self::read_ahead`].
+    ahead: BTreeMap<BlockNo, Fetched>,
 }
 
 /// One request: a range of indexes in the sorted list of blocks.
@@ -33,7 +35,7 @@ type Span = std::ops::Range<usize>;
 impl<'a> Reader<'a> {
     /// A reader of the first `total` blocks of `disk`.
     pub(crate) fn new(disk: &'a dyn Disk, total: u64) -> Self {
-        Self { disk, total, overlay: BTreeMap::new() }
+        Self { disk, total, overlay: BTreeMap::new(), ahead: BTreeMap::new() }
     }
 
     /// From now on, reads of `block` return `image`.
@@ -45,15 +47,28 @@ impl<'a> Reader<'a> {
         self.disk
     }
 
-    /// Reads many blocks. The result has the order of `wanted`.
-    pub(crate) fn read_blocks(&self, wanted: &[BlockNo]) -> Result<Vec<Fetched>, LunError> {
-        let mut sorted: Vec<BlockNo> = wanted.iter().copied().filter(|b| *b < self.total && !self.overlay.contains_key(b)).collect();
+    /// Keeps these blocks in memory, in place of those of the previous call.
+    pub(super) fn read_ahead(&mut self, wanted: &[BlockNo]) -> Result<(), LunError> {
+        self.ahead.clear();
+        self.ahead = self.read_sorted(&self.missing(wanted))?;
+        Ok(())
+    }
+
+    /// Those that must come from the LUN, in address order.
+    fn missing(&self, wanted: &[BlockNo]) -> Vec<BlockNo> {
+        let is_missing = |b: &BlockNo| *b < self.total && !self.overlay.contains_key(b) && !self.ahead.contains_key(b);
+        let mut sorted: Vec<BlockNo> = wanted.iter().copied().filter(is_missing).collect();
         sorted.sort_unstable();
         sorted.dedup();
-        let read = self.read_sorted(&sorted)?;
+        sorted
+    }
+
+    /// Reads many blocks. The result has the order of `wanted`.
+    pub(crate) fn read_blocks(&self, wanted: &[BlockNo]) -> Result<Vec<Fetched>, LunError> {
+        let read = self.read_sorted(&self.missing(wanted))?;
         let result = |b: &BlockNo| match self.overlay.get(b) {
             Some(image) => Ok(Arc::clone(image)),
-            None => read.get(b).cloned().unwrap_or_else(|| Err("it is outside of the volume".into())),
+            None => read.get(b).or_else(|| self.ahead.get(b)).cloned().unwrap_or_else(|| Err("it is outside of the volume".into())),
         };
         Ok(wanted.iter().map(result).collect())
     }

@@ -84,11 +84,19 @@ impl SpaceCheck {
         Self { groups: (0..sb.ag_count).map(|n| Group::new(sb, n)).collect(), claimed: 0, extent_blocks: 0, expected: 0 }
     }
 
+    /// [`Superblock::is_in_groups`] without its divisions, because a large volume has billions of extents.
+    pub(super) fn contains(&self, start: BlockNo, len: u64) -> bool {
+        let (Some(first), Some(last)) = (self.groups.first(), self.groups.last()) else { return false };
+        start >= first.start && (1..=(last.start + last.blocks).saturating_sub(start)).contains(&len)
+    }
+
     /// Number of blocks in `[start, start + len)` that are marked free.
     pub(super) fn count_free(&self, sb: &Superblock, start: BlockNo, len: u64) -> u64 {
         let mut at = start;
         let mut free = 0;
-        while let Some(g) = sb.ag_of(at).and_then(|n| self.groups.get(n as usize)).filter(|_| at < start + len) {
+        while at < start + len
+            && let Some(g) = sb.ag_of(at).and_then(|n| self.groups.get(n as usize))
+        {
             let end = (start + len).min(g.start + g.blocks.max(1));
             if end <= at {
                 break;

@@ -13,6 +13,8 @@ use zerocopy::FromBytes;
 
 /// Number of child nodes to read per batch.
 const BATCH: usize = 256;
+/// The leaves of this many nodes are read together, which takes up to 32 MiB. Neighbors on the LUN rarely have the same parent.
+const PARENTS_PER_BATCH: usize = 32;
 /// Maximum length of an extent in blocks.
 const MAX_EXTENT_BLOCKS: u64 = (1 << 31) - 1;
 
@@ -120,7 +122,7 @@ impl Check<'_> {
                 continue;
             }
             tally.nodes += 1;
-            if self.known.as_ref().and_then(|known| known.subtrees.get(&e.child)).is_some_and(|(birth, _)| *birth < t.own_from) {
+            if self.is_known_as_inherited(t, e.child) {
                 tally.inherited = true;
                 self.check_inherited(t.ino, e.child, 1);
             } else if t.own_from > 0 || self.claim(e.child, 1, SegmentType::Meta, &|c| c.place(t.ino)) {
@@ -129,9 +131,14 @@ impl Check<'_> {
                 tally.broken = true;
             }
         }
-        for batch in todo.chunks(BATCH) {
+        let reads_ahead = level == 1 && t.node == Kind::ExtentNode;
+        for batch in todo.chunks(if reads_ahead { PARENTS_PER_BATCH } else { BATCH }) {
             let wanted: Vec<BlockNo> = batch.iter().map(|(b, _)| *b).collect();
-            for ((block, bounds), fetched) in batch.iter().zip(self.reader.read_blocks(&wanted)?) {
+            let nodes = self.reader.read_blocks(&wanted)?;
+            if reads_ahead {
+                self.reader.read_ahead(&self.leaves_to_check(t, &nodes))?;
+            }
+            for ((block, bounds), fetched) in batch.iter().zip(nodes) {
                 if t.own_from > 0 {
                     // Everything below an inherited node is inherited too, and is checked with its owner.
                     let birth = fetched.as_ref().ok().and_then(|b| b.view::<NodeHeader>(HEADER_BYTES)).map_or(u32::MAX, |h| h.birth);
@@ -150,6 +157,19 @@ impl Check<'_> {
             }
         }
         Ok(tally)
+    }
+
+    fn is_known_as_inherited(&self, t: Tree, node: BlockNo) -> bool {
+        self.known.as_ref().and_then(|known| known.subtrees.get(&node)).is_some_and(|(birth, _)| *birth < t.own_from)
+    }
+
+    /// The parents have not been verified yet, so a damaged one can cause needless reads.
+    fn leaves_to_check(&self, t: Tree, parents: &[Fetched]) -> Vec<BlockNo> {
+        let entries = parents.iter().flatten().flat_map(|parent| {
+            let header = tree::check(parent, 1).ok().filter(|header| header.birth >= t.own_from);
+            items::<Entry>(&parent.0[ENTRIES_AT..], header.map_or(0, |header| header.count.into()))
+        });
+        entries.map(|entry| entry.child).filter(|leaf| !self.is_known_as_inherited(t, *leaf)).collect()
     }
 
     fn check_node(&mut self, t: Tree, block: BlockNo, level: u16, bounds: Bounds, fetched: &Fetched, on_leaf: OnLeaf<'_>) -> Result<Tally> {
@@ -245,7 +265,7 @@ impl Check<'_> {
             }
             end = end.max(e.end());
             tally.data += len;
-            if !self.sb.is_in_groups(e.physical, len) {
+            if !self.space.contains(e.physical, len) {
                 report(self, Code::E02, format!("expected blocks of the groups, found extent {n} at {} of {len} blocks", e.physical));
                 self.incomplete = true;
                 continue;
