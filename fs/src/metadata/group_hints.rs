@@ -224,6 +224,18 @@ impl GroupHint {
         }
     }
 
+    /// What the group contributes to each column of the index.
+    fn offers(&self) -> [u32; COLUMNS] {
+        let mut offers = [0; COLUMNS];
+        for request in KINDS {
+            let offer = self.offer(request);
+            for only_cached in [false, self.is_cached] {
+                offers[Selection { lost: self.lost, only_cached }.column(request)] = offer;
+            }
+        }
+        offers
+    }
+
     fn longest_possible_run(&self, scope: Scope) -> u32 {
         let room = self.header.room(scope).min(self.header.data_room.saturating_sub(self.pending));
         room.min(match scope {
@@ -235,6 +247,10 @@ impl GroupHint {
             Scope::All => self.longest_run,
         })
     }
+}
+
+fn larger_offers(one: [u32; COLUMNS], other: [u32; COLUMNS]) -> [u32; COLUMNS] {
+    std::array::from_fn(|column| one[column].max(other[column]))
 }
 
 /// Version of the header of a group that no host has used. 0: unknown.
@@ -302,23 +318,23 @@ impl Hints {
 
     fn change(&mut self, ag: u64, change: impl FnOnce(&mut GroupHint)) {
         if let Some(hint) = self.groups.get_mut(ag as usize) {
+            let before = hint.offers();
             change(hint);
-            self.index_bucket(ag as usize / GROUPS_PER_BUCKET);
+            let after = hint.offers();
+            let bucket = ag as usize / GROUPS_PER_BUCKET;
+            let maxima = self.index.maxima(bucket);
+            // The other groups of the bucket matter only if this one has had the best offer, and has lowered it.
+            if (0..COLUMNS).any(|column| after[column] < before[column] && before[column] == maxima[column]) {
+                self.index_bucket(bucket);
+            } else {
+                self.index.set(bucket, larger_offers(maxima, after));
+            }
         }
     }
 
     fn index_bucket(&mut self, bucket: usize) {
-        let mut maxima = [0; COLUMNS];
-        for hint in self.groups[bucket * GROUPS_PER_BUCKET..].iter().take(GROUPS_PER_BUCKET) {
-            for request in KINDS {
-                let offer = hint.offer(request);
-                for only_cached in [false, hint.is_cached] {
-                    let column = Selection { lost: hint.lost, only_cached }.column(request);
-                    maxima[column] = offer.max(maxima[column]);
-                }
-            }
-        }
-        self.index.set(bucket, maxima);
+        let hints = self.groups[bucket * GROUPS_PER_BUCKET..].iter().take(GROUPS_PER_BUCKET);
+        self.index.set(bucket, hints.map(GroupHint::offers).fold([0; COLUMNS], larger_offers));
     }
 
     fn get(&self, ag: u64) -> GroupHint {

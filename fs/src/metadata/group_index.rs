@@ -28,6 +28,10 @@ impl<const COLUMNS: usize> GroupIndex<COLUMNS> {
         }
     }
 
+    pub(super) fn maxima(&self, bucket: usize) -> [u32; COLUMNS] {
+        self.nodes[self.nodes.len() / 2 + bucket]
+    }
+
     /// The groups of `range` that lie in the first bucket whose maxima are enough.
     pub(super) fn first_bucket(&self, range: Range<usize>, is_enough: impl Fn(&[u32; COLUMNS]) -> bool) -> Option<Range<usize>> {
         let first_leaf = self.nodes.len() / 2;
