@@ -19,6 +19,7 @@ use crate::metadata::{alloc, inode, lock_names};
 use luna_format::inode::{BODY_AT, Extent, INLINE_EXTENTS, Inode, Layout, MAX_DEPTH, ROOT_ENTRIES};
 use luna_format::tree::{self, ENTRIES_AT, Entry, LEAF_EXTENTS, NODE_ENTRIES, NodeHeader};
 use luna_format::{Block, BlockNo, HEADER_BYTES, Ino};
+use std::collections::BTreeSet;
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 /// If a tree has only one leaf with at most this many extents, the extents move back into the inode.
@@ -29,6 +30,8 @@ const LEAVES_AHEAD: usize = 11;
 const MAX_NEIGHBORS: usize = 24;
 /// Nodes of each tree that a comparison reads together.
 const CHANGED_NODES_AHEAD: usize = 48;
+/// It looks for them below this many further parents.
+const CHANGED_PARENTS_AHEAD: usize = 7;
 
 /// A copy of a leaf for changing. Write it with [`store`].
 pub(super) struct Leaf {
@@ -137,20 +140,35 @@ pub(super) fn end_of_shared_node(tx: &mut Tx<'_>, files: [Ino; 2], logical: u64)
     Ok(None)
 }
 
-/// Two paths end in different nodes. If one is not cached, the driver may read both, and the following siblings that the trees do not share.
+/// Two paths end in different nodes. If one is not cached, the driver may read both, and the following nodes that the trees do not share.
 fn expect_comparison(tx: &mut Tx<'_>, sides: [(Version, &LeafPath); 2]) -> Step<()> {
     if !sides.iter().any(|(version, path)| tx.meta.lacks(&version.node(path.block))) {
         return Ok(());
     }
-    let mut siblings = Vec::new();
-    for (version, path) in sides {
-        let (entries, _) = entries_of(tx, version, &path.path)?;
-        siblings.push(entries.iter().map(|entry| entry.child).collect::<Vec<_>>());
+    let mut rows = Vec::new();
+    let mut next_parents = Vec::new();
+    for (version, LeafPath { path, .. }) in sides {
+        rows.push(entries_of(tx, version, path)?);
+        next_parents.push(match path[..] {
+            [.., (_, position), _] => entries_of(tx, version, &path[..path.len() - 1])?.0.split_off(position + 1),
+            _ => Vec::new(),
+        });
     }
-    for (side, (version, path)) in sides.into_iter().enumerate() {
-        let following = siblings[side].iter().skip_while(|node| **node != path.block);
-        let changed = following.filter(|node| !siblings[1 - side].contains(node));
-        tx.ahead.extend(changed.take(CHANGED_NODES_AHEAD).map(|node| version.node(*node)));
+    // With sparse changes, one parent has too few changed children to keep the LUN busy.
+    let pairs = next_parents[0].iter().zip(&next_parents[1]).take_while(|(old, new)| old.key == new.key);
+    for (old, new) in pairs.filter(|(old, new)| old.child != new.child).take(CHANGED_PARENTS_AHEAD) {
+        let parents = [(sides[0].0, old.child), (sides[1].0, new.child)];
+        if parents.iter().any(|(version, parent)| tx.meta.lacks(&version.node(*parent))) {
+            break;
+        }
+        for ((version, parent), (row, level)) in parents.into_iter().zip(&mut rows) {
+            row.extend_from_slice(node_items(version.ino, tx.read(version.node(parent))?, *level)?);
+        }
+    }
+    for (((version, path), (row, _)), (other_row, _)) in sides.into_iter().zip(&rows).zip(rows.iter().rev()) {
+        let others: BTreeSet<BlockNo> = other_row.iter().map(|entry| entry.child).collect();
+        let following = row.iter().map(|entry| entry.child).skip_while(|node| *node != path.block);
+        tx.ahead.extend(following.filter(|node| !others.contains(node)).take(CHANGED_NODES_AHEAD).map(|node| version.node(node)));
     }
     Ok(())
 }
