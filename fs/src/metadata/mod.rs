@@ -18,6 +18,7 @@ pub mod extent;
 pub(crate) mod group_hints;
 mod group_index;
 pub mod inode;
+pub(crate) mod list_state;
 pub mod lock_names;
 pub(crate) mod name_hints;
 pub(crate) mod orphan;

@@ -190,6 +190,41 @@ fn fsck_reads_a_leaf_once_however_many_snapshots_share_it() -> Result {
 }
 
 #[test]
+fn a_diff_of_sparse_changes_reads_the_leaves_of_several_parents_together() -> Result {
+    let volume = mounted(64, 32, &[400_000, 60, 0], false)?;
+    volume.meter.set_latency(Duration::from_millis(20));
+    volume.meter.reset();
+    volume.cluster.luna(&["diff".into(), volume.snapshot(0), volume.snapshot(1)])?.ok("diff")?;
+    let traffic = volume.meter.traffic();
+    volume.meter.set_latency(Duration::ZERO);
+    ensure!(traffic.round_trips < 27, "for 60 changes: {traffic:?}");
+    volume.cluster.umount(0)?;
+    volume.cluster.discard();
+    Ok(())
+}
+
+#[test]
+fn the_daemon_sums_up_a_chain_of_snapshots_like_the_client() -> Result {
+    let volume = mounted(4, 1, &[0, 2000, 50, 2000], false)?;
+    let dir = volume.cluster.hosts[0].dir.display().to_string();
+    let disks = || Ok::<_, anyhow::Error>(volume.cluster.luna(&["disks", &dir])?.ok("disks")?.out);
+    let mut reply = [0; 256];
+    let len = rustix::fs::getxattr(&volume.image, "user.luna.space:0:self:chain:quick", &mut reply)?;
+    let chain: serde_json::Value = serde_json::from_slice(&reply[..len])?;
+    let each: serde_json::Value = serde_json::from_str(&volume.cluster.luna(&["disks", "--json", &dir])?.ok("disks")?.out)?;
+    let bytes = chain["freed_blocks"].as_u64().context("no total")? * luna_format::BLOCK_U64;
+    ensure!(each["disks"][0]["snapshots_reclaimable"] == bytes, "{chain} differs from {each}");
+    let table = disks()?;
+    ensure!(table.contains(&format!(" 3: {:.1} MiB", bytes as f64 / f64::from(1 << 20))), "{table}");
+    // The names no longer match the chain.
+    std::fs::rename(volume.snapshot(1), volume.cluster.path(0, "renamed"))?;
+    std::fs::File::create_new(volume.snapshot(1))?.set_len(GIB)?;
+    let table = disks()?;
+    ensure!(table.contains(" 2: ") && table.contains("image.raw@1"), "{table}");
+    volume.cluster.finish()
+}
+
+#[test]
 fn space_reports_read_a_long_deadlist_at_most_once() -> Result {
     // Each deadlist has about 100 blocks.
     let volume = mounted(8, 2, &[0, 25_000, 25_000, 25_000], false)?;

@@ -11,6 +11,7 @@ use luna_client::size::human;
 use luna_client::snapshots::names::possible_images;
 use luna_client::{daemon, mounts};
 use luna_format::attribute::Fragmentation;
+use luna_format::cluster::COMPACTION_LEVEL;
 use serde::Serialize;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -118,7 +119,7 @@ fn read_layout(file: &Path, is_quiet: bool) -> Result<Layout> {
     let Fragmentation { extents, stored_extents, data_bytes, read_requests, .. } = report.found;
     if report.found.has_oversized_tree() && !report.is_snapshot && !is_quiet {
         eprintln!(
-            "luna: {} stores {stored_extents} extents; 'luna defrag' can merge them, but those in snapshots need feature level 8",
+            "luna: {} stores {stored_extents} extents; 'luna defrag' can merge them, but those in snapshots need feature level {COMPACTION_LEVEL}",
             escaped(file)
         );
     }

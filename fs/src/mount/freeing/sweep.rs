@@ -4,21 +4,22 @@
 //! - A sweep gives up the image's lock before it waits for a metadata pause or a freeze to end, or longer than [`MAX_LOCK_WAIT`] for
 //!   another host. Otherwise a reader on a third host would queue behind it, and the guest behind that reader.
 //! - A cursor is used only while nothing else can have removed blocks from the deadlist: this host has kept the image's lock in some mode,
-//!   and the [`ListIdentity`] is unchanged. Otherwise it could lead to freed blocks.
+//!   and the [`ListState`] is unchanged. Otherwise it could lead to freed blocks.
 
 use super::batch::{Cursor, Progress};
 use super::progress::{Sweep, TurnEnd};
 use crate::error::{FsError, Step, Stop};
 use crate::file::open_inode::OpenInode;
 use crate::metadata::inode;
+use crate::metadata::list_state::ListState;
 use crate::metadata::sweep_order::{MAX_BLOCKS_PER_BATCH, MAX_BLOCKS_PER_SORT};
 use crate::metadata::transaction::{LockModes, Tx};
 use crate::metadata::version::SweepPosition;
 use crate::mount::Fs;
 use crate::volume::{Needs, RunResult, Volume, Wait};
 use luna_dlm::{Hold, Mode, Name};
+use luna_format::Ino;
 use luna_format::inode::{FLAG_REAPING, FLAG_SWEEP, Inode};
-use luna_format::{BlockNo, Ino};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -28,24 +29,6 @@ use std::time::Duration;
 const MAX_LOCK_WAIT: Duration = Duration::from_millis(200);
 /// A batch takes at most this fraction of the metadata cache.
 const CACHE_SHARE_DIVISOR: usize = 4;
-
-/// Changes with every snapshot, rollback and hand-over of a version, and with its deletion.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct ListIdentity {
-    generation: u64,
-    birth: u32,
-    own_from: u32,
-    is_dying: bool,
-    /// Other threads that free a deleted image shorten its list from here.
-    first_block: BlockNo,
-}
-
-impl ListIdentity {
-    fn of(fields: &Inode) -> Self {
-        let Inode { generation, birth, own_from, .. } = *fields;
-        Self { generation, birth, own_from, is_dying: fields.flags & FLAG_REAPING != 0, first_block: fields.dropped_first }
-    }
-}
 
 impl Sweep {
     /// Sweeps under one hold of the image's lock. `is_deleted`: the version itself is being freed.
@@ -114,7 +97,7 @@ impl Sweep {
         if !is_due {
             return Ok(Err(TurnEnd::Done));
         }
-        if self.fields.is_some_and(|before| ListIdentity::of(&before) != ListIdentity::of(&fields)) {
+        if self.fields.is_some_and(|before| ListState::of(&before) != ListState::of(&fields)) {
             return Ok(Err(TurnEnd::Unfinished));
         }
         Ok(Ok((cursor.step(tx, ino, &fields)?, inode::get(tx, ino)?)))

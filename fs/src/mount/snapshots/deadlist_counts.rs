@@ -2,31 +2,14 @@
 //!
 //! Invariant: while its [`ListState`] stays the same and no sweep is due, a deadlist changes only in its last block, on any host.
 
+use crate::metadata::list_state::ListState;
 use crate::metadata::version::SweepCount;
-use luna_format::inode::{FLAG_REAPING, FLAG_SNAPSHOT, FLAG_SWEEP, Inode};
+use luna_format::inode::{FLAG_SNAPSHOT, Inode};
 use luna_format::{BlockNo, Ino};
 use std::collections::BTreeMap;
 
 /// A scan needs up to two counts for each snapshot. They take about 200 bytes each.
 const MAX_RECENT_COUNTS: usize = 1 << 16;
-
-/// Changes when a snapshot is made or deleted. Then the blocks of the list may have another use.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) struct ListState {
-    generation: u64,
-    birth: u32,
-    own_from: u32,
-    origin: Ino,
-    dropped_first: BlockNo,
-    flags: u32,
-}
-
-impl ListState {
-    pub(super) fn of(fields: &Inode) -> Self {
-        let Inode { generation, birth, own_from, origin, dropped_first, flags, .. } = *fields;
-        Self { generation, birth, own_from, origin, dropped_first, flags: flags & (FLAG_SNAPSHOT | FLAG_SWEEP | FLAG_REAPING) }
-    }
-}
 
 #[derive(Clone, Copy)]
 pub(super) struct PartialCount {

@@ -6,13 +6,15 @@
 //! Invariant: for files at rest, no result is too high. It is exact, except that `quick` can leave out the blocks that store a deadlist.
 
 use super::Snapshots;
-use super::deadlist_counts::{ListState, PartialCount};
+use super::deadlist_counts::PartialCount;
 use crate::error::{FsError, Stop};
 use crate::metadata::inode;
+use crate::metadata::list_state::ListState;
 use crate::metadata::version::{self, SweepCount};
 use crate::mount::Fs;
 use luna_format::attribute::{self, SPACE, SPACE_NOW, SPACE_QUICK};
 use luna_format::dropped::Entry;
+use luna_format::image::MIN_IMAGE_BYTES;
 use luna_format::inode::{FLAG_REAPING, FLAG_SWEEP, Inode};
 use luna_format::{BLOCK_U64, BlockNo, Ino};
 use std::sync::Arc;
@@ -23,6 +25,8 @@ pub(super) const INVALID_NAME: FsError = FsError::Invalid("the name of an attrib
 const MAX_SWEEP_WAIT: Duration = Duration::from_secs(30);
 /// Even a quick count reads a deadlist that lists at most this many blocks.
 const MAX_DROPPED_BLOCKS_TO_READ: u64 = 2048;
+/// Limits the size of a reply and the time for it.
+const MAX_CHAIN_LENGTH: usize = 200;
 
 /// The name without `:now` or `:quick`; `None` if it has neither.
 pub(super) fn waiting_form(name: &str) -> Option<&str> {
@@ -120,10 +124,13 @@ impl<'a> Counter<'a> {
         })
     }
 
-    /// The question is `shape`, or the `own_from` for which a sweep is counted. `luna_client::disks` reads the JSON.
+    /// The question is `shape`, `chain`, or the `own_from` for which a sweep is counted. `luna_client::disks` reads the JSON.
     fn describe_relative(&self, file: Ino, request: &str) -> Result<String, FsError> {
         let [ancestors, step, question] = request.split(':').collect::<Vec<_>>()[..] else { return Err(INVALID_NAME) };
         let ino = self.relative(file, ancestors.parse().map_err(|_| INVALID_NAME)?, step)?;
+        if question == "chain" {
+            return self.describe_chain(ino);
+        }
         if question == "shape" {
             let version = self.fields_of(ino)?;
             let Inode { origin, children, successor, own_from, .. } = version;
@@ -139,6 +146,32 @@ impl<'a> Counter<'a> {
         let inherited = offered.saturating_sub(dropped.inherited + dropped.owned);
         let owned = version.blocks.saturating_sub(inherited) + dropped.list + 1;
         Ok(format!(r#"{{"owned":{owned},"swept":{}}}"#, dropped.owned + dropped.unused))
+    }
+
+    /// The nearest ancestors that have a name, the size of an image and no other child, and the blocks that deleting all of them frees.
+    fn describe_chain(&self, image: Ino) -> Result<String, FsError> {
+        let mut heirs = Vec::new();
+        let mut ino = image;
+        let mut oldest = self.version(image)?;
+        let mut freed = 0;
+        while oldest.origin != 0 && heirs.len() < MAX_CHAIN_LENGTH {
+            let origin = self.version(oldest.origin)?;
+            if origin.children != 1 || origin.successor != ino || origin.nlink == 0 || origin.size < MIN_IMAGE_BYTES {
+                break;
+            }
+            freed += 1 + u64::from(origin.xattr_block != 0);
+            heirs.push((ino, oldest));
+            ino = oldest.origin;
+            oldest = origin;
+        }
+        // Without an origin, the chain owns the blocks of every generation.
+        let own_from = if oldest.origin == 0 { 0 } else { oldest.own_from };
+        for (heir, fields) in &heirs {
+            let dropped = self.count_dropped(*heir, fields, own_from)?;
+            freed += dropped.owned + dropped.unused;
+        }
+        let snapshots: Vec<Ino> = heirs.iter().map(|(_, fields)| fields.origin).collect();
+        Ok(format!(r#"{{"snapshots":{snapshots:?},"freed_blocks":{freed}}}"#))
     }
 
     /// The exclusive and the shared blocks. `docs/internals/snapshots.md` has the rules for each deletion.

@@ -19,9 +19,12 @@ use crate::earlier_daemons::DaemonTooOld;
 use crate::images::{Entry, Policy};
 use crate::mounts;
 use crate::snapshots::attribute::UnknownAttribute;
+use crate::snapshots::names::possible_images;
 use anyhow::Result;
 use luna_control::{Status, disks::OpenDisk};
+use reclaimable::reclaimable_in_chain;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsString;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
@@ -40,8 +43,12 @@ pub fn disks_in_use(mount: &mounts::Mount, traffic: &[OpenDisk]) -> Vec<Disk> {
 /// The images that the policy admits, and those that are deleted but still open. Only `counts_each_snapshot` gives them a
 /// `snapshots_exclusive`, which takes far longer than the other figures.
 pub fn all_disks(mount: &mounts::Mount, traffic: &[OpenDisk], policy: Policy, counts_each_snapshot: bool) -> Result<Vec<Disk>> {
-    let (mut files, named) = scan(&mount.dir, policy)?;
     let spaces = SpaceReader::quick();
+    let mut entries = policy.walk(&mount.dir).collect::<Result<Vec<Entry>>>()?;
+    let (mut chained, mut named) =
+        if counts_each_snapshot { Default::default() } else { take_chains(&spaces, &mount.dir, policy, &mut entries) };
+    let (mut files, others) = examine(&mount.dir, policy, entries)?;
+    named.extend(others);
     let mut groups = take_snapshots(&mut files);
     count_exclusive(
         &spaces,
@@ -57,7 +64,39 @@ pub fn all_disks(mount: &mounts::Mount, traffic: &[OpenDisk], policy: Policy, co
             _ => freed_together(&spaces, &paths, std::slice::from_ref(image), disk.snapshots_exclusive),
         };
     });
+    files.append(&mut chained);
     Ok(files.into_values().chain(deleted_disks(mount, traffic, policy, named)?).collect())
+}
+
+/// Removes the images whose snapshots the daemon can sum up in one reply, together with those snapshots. Returns the images, and the inode
+/// numbers of all removed files. Examining each snapshot would take five requests, and a large volume has more of them than cached locks.
+fn take_chains(spaces: &SpaceReader, root: &Path, policy: Policy, entries: &mut Vec<Entry>) -> (Files, BTreeSet<u64>) {
+    let mut groups = BTreeMap::<OsString, Vec<Entry>>::new();
+    for entry in entries.drain(..) {
+        let image = possible_images(&entry.path).last().unwrap_or_else(|| entry.path.clone());
+        groups.entry(image.into()).or_default().push(entry);
+    }
+    let mut images = Files::new();
+    let mut named = BTreeSet::new();
+    for (disk, group) in concurrent::map(groups.into_values(), |group| (describe_chain(spaces, root, policy, &group), group)) {
+        if let Some(disk) = disk {
+            named.extend(group.iter().map(|entry| entry.inode));
+            images.insert(root.join(&disk.file), *disk);
+        } else {
+            entries.extend(group);
+        }
+    }
+    (images, named)
+}
+
+/// `group` is sorted by name, so the image comes first. A single snapshot is left to the count of its exclusive space.
+fn describe_chain(spaces: &SpaceReader, root: &Path, policy: Policy, group: &[Entry]) -> Option<Box<Disk>> {
+    let (image, snapshots) = group.split_first().filter(|(image, snapshots)| snapshots.len() > 1 && !image.is_named_like_snapshot())?;
+    let mut disk = describe(root, policy, image).ok()?.filter(|disk| !disk.is_snapshot)?;
+    disk.snapshots = snapshots.len() as u64;
+    disk.snapshots_reclaimable = Some(reclaimable_in_chain(spaces, &image.path, snapshots.iter().map(|entry| entry.inode).collect())?);
+    disk.exclusive = spaces.read(&image.path).ok()?.map(|space| space.exclusive);
+    Some(disk)
 }
 
 /// The images of [`all_disks`] without the totals of their snapshots, and [`all_snapshots`], from one scan.
@@ -109,7 +148,10 @@ type Files = BTreeMap<PathBuf, Disk>;
 
 /// The files that the policy admits, without their exclusive space, and the inode numbers of all files.
 fn scan(root: &Path, policy: Policy) -> Result<(Files, BTreeSet<u64>)> {
-    let entries = policy.walk(root).collect::<Result<Vec<Entry>>>()?;
+    examine(root, policy, policy.walk(root).collect::<Result<_>>()?)
+}
+
+fn examine(root: &Path, policy: Policy, entries: Vec<Entry>) -> Result<(Files, BTreeSet<u64>)> {
     // A file may be deleted at any time.
     let examine = |entry: Entry| entry.metadata().is_ok().then(|| (entry.inode, describe(root, policy, &entry)));
     let mut found = BTreeMap::new();
@@ -131,7 +173,6 @@ fn describe(root: &Path, policy: Policy, entry: &Entry) -> Result<Option<Box<Dis
         inode: entry.inode,
         size: metadata.len(),
         used: metadata.blocks() * 512,
-        snapshots_exclusive: Some(0),
         ctime_ms: metadata.ctime().saturating_mul(1000).saturating_add(metadata.ctime_nsec() / 1_000_000),
         // The daemon of an early release cannot tell.
         is_snapshot: entry.is_snapshot().unwrap_or_else(|_| entry.is_named_like_snapshot()),

@@ -86,6 +86,21 @@ pub fn origin_of(spaces: &SpaceReader, file: &Path, generations: u32, inode: u64
     Ok((shape.inode == inode && shape.origin != 0).then_some(shape.origin))
 }
 
+/// The ancestors of an image, as far as they are ordinary snapshots without clones.
+#[derive(Deserialize)]
+struct Chain {
+    snapshots: Vec<u64>,
+    freed_blocks: u64,
+}
+
+/// [`reclaimable_bytes`] with one request. `None` unless these inodes are exactly the [`Chain`] of the image, and the daemon can count it.
+pub(super) fn reclaimable_in_chain(spaces: &SpaceReader, image: &Path, mut inodes: Vec<u64>) -> Option<u64> {
+    let mut chain: Chain = Route { spaces, file: image, ancestors: 0, last_step: "self" }.ask("chain").ok()?;
+    chain.snapshots.sort_unstable();
+    inodes.sort_unstable();
+    (chain.snapshots == inodes).then_some(chain.freed_blocks * BLOCK_U64)
+}
+
 /// The versions of one volume, by inode number.
 type Versions<'a> = BTreeMap<u64, Version<'a>>;
 
