@@ -17,6 +17,8 @@ use crate::{cpu, product};
 const VOLUME_BYTES_PER_IMAGE_BYTE: u64 = 8;
 const DAILY_REWRITE_PERCENT: u64 = 2;
 const READS: u64 = 10_000;
+/// Each miss loads many leaves, so one random read for this many extents caches nearly all of them.
+const EXTENTS_PER_WARMING_READ: u64 = 400;
 const LARGE_WRITES: u64 = 1000;
 const LARGE_WRITE_BYTES: u64 = 256 << 10;
 /// The number of pages in which the two newest snapshots differ.
@@ -73,6 +75,10 @@ fn measure_size(gib: u64, latency: Duration) -> Result<()> {
     row(&volume, "`luna disks --snapshots`", 1, || luna(&["disks", "--snapshots"], &[dir]))?;
     remount()?;
     row(&volume, "copy-on-write of 256 KiB", LARGE_WRITES, || write_ranges(&direct(&volume.image)?, LARGE_WRITE_BYTES, LARGE_WRITES, 2))?;
+    let image = direct(&volume.image)?;
+    read_pages(&image, READS.max(volume.extents / EXTENTS_PER_WARMING_READ), 3)?;
+    row(&volume, "the same with cached extents", LARGE_WRITES, || write_ranges(&image, LARGE_WRITE_BYTES, LARGE_WRITES, 4))?;
+    drop(image);
     remount()?;
     row(&volume, "deleting the oldest snapshot, per page", daily_pages, || {
         std::fs::remove_file(volume.snapshot(0))?;
