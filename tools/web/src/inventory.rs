@@ -98,13 +98,18 @@ impl Inventory {
         let namesakes = snapshots.values().filter_map(|snapshot| Some((snapshot.inode, *by_path.get(snapshot.image.as_ref()?)?)));
         for (owner, group) in self.snapshots_by_owner(namesakes.collect()) {
             let files: Vec<_> = group.iter().map(|inode| root.join(&snapshots[inode].file)).collect();
-            let one_by_one = group.iter().map(|inode| snapshots[inode].exclusive).sum();
+            let one_by_one: Option<u64> = group.iter().map(|inode| snapshots[inode].exclusive).sum();
             let image = self.images.entry(owner).or_insert_with(|| {
                 let disks::Snapshot { ref file, size, used, exclusive, .. } = snapshots[&owner];
                 Image { inode: owner, file: escaped(file), is_snapshot: true, size, used, exclusive, ..Image::default() }
             });
             image.snapshots = group.len() as u64;
-            image.snapshots_reclaimable = disks::freed_together(spaces, &files, paths.get(&owner).cloned().as_slice(), one_by_one);
+            // Each request about a live image takes its lock from the guest, and a chain needs only one.
+            let path = paths.get(&owner).cloned();
+            image.snapshots_reclaimable = match path.as_ref().and_then(|path| disks::reclaimable_in_chain(spaces, path, group)) {
+                Some(together) => Some(together.max(one_by_one.unwrap_or(0))),
+                None => disks::freed_together(spaces, &files, path.as_slice(), one_by_one),
+            };
         }
     }
 

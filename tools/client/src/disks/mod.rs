@@ -10,7 +10,7 @@ mod snapshots;
 mod space;
 
 pub use disk::{Disk, Opener};
-pub use reclaimable::{origin_of, reclaimable_bytes};
+pub use reclaimable::{origin_of, reclaimable_bytes, reclaimable_in_chain};
 pub use snapshots::Snapshot;
 pub use space::{STILL_FREEING, SpaceReader, human_or_unknown};
 
@@ -22,7 +22,6 @@ use crate::snapshots::attribute::UnknownAttribute;
 use crate::snapshots::names::possible_images;
 use anyhow::Result;
 use luna_control::{Status, disks::OpenDisk};
-use reclaimable::reclaimable_in_chain;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::os::unix::fs::MetadataExt;

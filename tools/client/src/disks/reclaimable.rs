@@ -93,8 +93,8 @@ struct Chain {
     freed_blocks: u64,
 }
 
-/// [`reclaimable_bytes`] with one request. `None` unless these inodes are exactly the [`Chain`] of the image, and the daemon can count it.
-pub(super) fn reclaimable_in_chain(spaces: &SpaceReader, image: &Path, mut inodes: Vec<u64>) -> Option<u64> {
+/// [`reclaimable_bytes`] with one request. `None` unless these inodes are exactly the chain of the image, and the daemon can count it.
+pub fn reclaimable_in_chain(spaces: &SpaceReader, image: &Path, mut inodes: Vec<u64>) -> Option<u64> {
     let mut chain: Chain = Route { spaces, file: image, ancestors: 0, last_step: "self" }.ask("chain").ok()?;
     chain.snapshots.sort_unstable();
     inodes.sort_unstable();
