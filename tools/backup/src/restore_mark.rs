@@ -6,7 +6,7 @@ use super::manifest::Manifest;
 use super::set::sync_directory;
 use anyhow::{Context, Result};
 use luna_client::escape::escaped;
-use luna_client::images::vm::RESTORE_MARK;
+use luna_client::images::restore_marks::RESTORE_MARK;
 use luna_client::snapshots::names::dir_of;
 use luna_client::temporary::{Unfinished, hidden_name};
 use std::fs;

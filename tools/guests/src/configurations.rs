@@ -10,7 +10,7 @@ use crate::libvirt::{View, definition_file};
 use crate::platforms::Platforms;
 use anyhow::{Context, Result, ensure};
 use luna_client::escape::escaped;
-use luna_client::images::vm::RESTORE_MARK;
+use luna_client::images::restore_marks::RESTORE_MARK;
 use luna_client::mounts;
 use luna_client::snapshots::attribute::{hosts_that_write, volume_of};
 use luna_client::temporary::{Unfinished, hidden_name};

@@ -11,6 +11,7 @@ mod backing;
 mod entry;
 mod policy;
 mod references;
+pub mod restore_marks;
 pub mod vm;
 
 pub use backing::backing_file;

@@ -19,9 +19,6 @@ use std::fs::File;
 use std::os::unix::fs::FileTypeExt;
 use std::path::{Component, Path, PathBuf};
 
-/// Lies in the directory of a VM until its restore has finished. No job copies such a VM, because it may lack disks.
-pub const RESTORE_MARK: &str = ".luna-restore";
-
 /// Identifies a file on its volume. It survives a rename and a rollback, but a new file with the same name has another one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct FileId {
@@ -74,6 +71,10 @@ pub struct VmFiles {
     pub files: Vec<VmFile>,
     /// A sentence for each file that is needed, but cannot be protected.
     pub missing: Vec<String>,
+    /// What its platform calls the VM, such as its ID and its name.
+    pub names: Vec<String>,
+    /// The symbolic links on the volume through which the VM reaches its files, each with its content.
+    pub links: BTreeMap<PathBuf, PathBuf>,
 }
 
 impl VmFiles {
@@ -169,8 +170,7 @@ impl VmFiles {
 }
 
 fn require_finished_restore(listing: &Listing) -> Result<()> {
-    let Some(mark) = listing.files.iter().find(|entry| entry.path.ends_with(RESTORE_MARK)) else { return Ok(()) };
-    bail!("its restore has not finished; if that was interrupted, run it again, or give it up by deleting {}", escaped(&mark.path))
+    super::restore_marks::require_finished(listing, |_| true)
 }
 
 /// Looks up nothing outside the volume of `directory`, where a share could hang.
