@@ -123,11 +123,27 @@ fn run_page(layer: &Path, way: &str, other: &str) -> Result {
     let clone = machines.all[1].path("/srv/vms/vm2.raw");
     let start = records(&clone)?;
     wait_until("records of the clone", Duration::from_secs(60), || has(&clone, start.last + 3))?;
+    hosts.page.run("Protect the VMs")?;
+    hot_plugged_disks_are_noticed(&machines)?;
     hosts.page.finish()?;
     for machine in &machines.all {
         machine.sh("for vm in $(virsh list --name); do virsh destroy $vm; done; virsh pool-destroy vms")?.ok("switching off")?;
     }
     machines.finish("/srv/vms")
+}
+
+/// Only the live XML has such a disk, and only one host knows the domain.
+fn hot_plugged_disks_are_noticed(machines: &Machines) -> Result {
+    let script = "truncate -s 1M /srv/vms/vm3.raw /tmp/local.raw
+sed 's/vm1/vm3/g; s/q35/pc/' vm1.xml >vm3.xml
+virsh define vm3.xml
+virsh start --paused vm3
+virsh attach-disk vm3 /tmp/local.raw vdb
+luna protect /srv/vms --run || true";
+    machines.all[0].sh(script)?.ok("hot-plugging a disk")?;
+    let report = machines.all[1].sh("luna protect /srv/vms")?;
+    ensure!(report.out.contains("the disk vdb of guest vm3 (/tmp/local.raw) is not on this volume"), "{report:?}");
+    Ok(())
 }
 
 /// QEMU is killed on one host. The guest must start on the other one at once, with all its records.

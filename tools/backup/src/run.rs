@@ -39,7 +39,7 @@ pub const DEFAULT_CHAIN_FILES: usize = 7;
 pub struct Backup<'a> {
     /// That of the VM's volume.
     pub store: &'a JobStore,
-    /// The VM's directory or its images, as [`JobStore::holding`] returns them. The first one names the VM.
+    /// The VM's source or its images, as [`JobStore::holding`] returns them. The first one names the VM.
     pub paths: Vec<PathBuf>,
     /// Where it goes.
     pub repository: &'a Repository,
@@ -136,6 +136,8 @@ impl Backup<'_> {
             .and_then(|filling| self.run().inspect(|finished| record.succeed(Coverage { filling, ..finished.coverage() }, now_ms())));
         if let Err(error) = &result {
             record.fail(one_line(error), now_ms());
+        } else {
+            super::sources::complete_record(self.store, &self.paths, &mut record);
         }
         if let Err(error) = self.store.save(&record) {
             progress::warn(format!("{}; 'luna status' does not know of this run", one_line(&error)));
@@ -197,7 +199,7 @@ impl Backup<'_> {
             keep_days: set.backups.last().map(|newest| newest.keep_days).max(self.keep_days).unwrap_or(DEFAULT_KEEP_DAYS),
             files: Vec::new(),
             directories: Default::default(),
-            missing: self.paths.iter().filter(|path| path.is_dir()).flat_map(|directory| luna_guests::disks_elsewhere(directory)).collect(),
+            missing: Vec::new(),
         })
     }
 

@@ -5,9 +5,10 @@
 //! - They count toward the quotas of their images, and are given up before guests run out of space.
 
 use super::set::names_in;
+use super::sources;
 use anyhow::{Context, Result, bail, ensure};
 use luna_client::escape::escaped;
-use luna_client::images::vm::{FileId, VmFiles};
+use luna_client::images::vm::{FileId, Role, VmFiles};
 use luna_client::quota::charge_like;
 use luna_client::snapshots::attribute::{explain, is_snapshot};
 use luna_client::snapshots::create::MAX_IMAGES;
@@ -27,13 +28,18 @@ pub(crate) fn path_of(directory: &Path, backup: &str, index: usize) -> PathBuf {
 pub(crate) fn take(directory: &Path, backup: &str, paths: &[PathBuf]) -> Result<VmFiles> {
     fs::create_dir_all(directory).with_context(|| format!("cannot create {}", escaped(directory)))?;
     for _ in 0..MAX_ATTEMPTS {
-        let vm = VmFiles::find(paths)?;
+        let vm = sources::files(paths)?;
         let count = vm.files.len();
-        ensure!(vm.disks().next().is_some(), "{}", vm.missing.first().map_or("it has no disk image", String::as_str));
-        ensure!(count <= MAX_IMAGES, "it has {count} files, and one backup can have {MAX_IMAGES}; give each VM a directory of its own");
+        // The definition is worth a backup even if all disks have `backup=0`.
+        let has_disk = vm.files.iter().any(|file| file.role != Role::Other) || !vm.without_backup.is_empty();
+        ensure!(has_disk, "{}", vm.missing.first().map_or("it has no disk image", String::as_str));
+        ensure!(
+            count <= MAX_IMAGES,
+            "it has {count} files, and one backup can have {MAX_IMAGES}; exclude some, or move those of other VMs away"
+        );
         let taken = take_once(directory, backup, &vm);
         // An overlay that was added meanwhile may have writes that precede those in the other snapshots.
-        if VmFiles::find(paths)? == vm {
+        if sources::files(paths)? == vm {
             return taken.map(|()| vm);
         }
         delete(directory, |other| other == backup)?;

@@ -5,7 +5,7 @@
 //! | this host | [`mounts`], [`mount_copies`], [`hidden_files`], [`fstab`], [`processes`], [`open_files`] |
 //! | the daemon of a mount | [`daemon`], [`lun_check`], [`earlier_daemons`] |
 //! | files on a volume | [`images`], [`disks`], [`snapshots`], [`fragmentation`], [`quota`], [`qos`], [`temporary`], [`file_flags`] |
-//! | recurring jobs | [`jobs`] |
+//! | VMs and their recurring jobs | [`vms`], [`jobs`] |
 //! | volumes without a mount | [`luns`], [`events`] |
 //! | long operations | [`progress`], [`signals`], [`limited`], [`concurrent`], [`background_scan`] |
 //! | text | [`size`], [`duration`], [`local_time`], [`escape`], [`paste`], [`failure`], [`manual`], [`settings`] |
@@ -47,6 +47,7 @@ pub mod signals;
 pub mod size;
 pub mod snapshots;
 pub mod temporary;
+pub mod vms;
 
 // The daemon also quotes names, in the advice that it logs.
 pub use luna_node::paste;

@@ -69,7 +69,9 @@ pub fn write(file: &Path, request: QuotaRequest) -> rustix::io::Result<()> {
 
 /// Whether the volume or the quota at one of these paths has no room for the snapshots that backups and replication build on.
 pub fn is_too_full_for_bases(paths: impl IntoIterator<Item = impl AsRef<Path>>) -> bool {
-    let mut spaces = paths.into_iter().filter_map(|path| rustix::fs::statvfs(path.as_ref()).ok());
+    // The source of a VM that shares its directory does not exist.
+    let space_at = |path: &Path| path.ancestors().take(2).find_map(|existing| rustix::fs::statvfs(existing).ok());
+    let mut spaces = paths.into_iter().filter_map(|path| space_at(path.as_ref()));
     spaces.any(|found| !luna_format::pressure::Space { total_blocks: found.f_blocks, free_blocks: found.f_bavail }.allows_replication())
 }
 

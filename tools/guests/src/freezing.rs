@@ -1,16 +1,18 @@
-//! Finds the guests that write to a directory, and has a watchdog freeze each of them.
+//! Finds the guests that write to the disks of a VM, and has a watchdog freeze each of them.
 //!
 //! Invariant: guests are frozen in sorted order, so that concurrent jobs cannot wait for each other.
 
 use crate::guest::{Guest, GuestId};
 use crate::host::{Host, entries};
 use crate::libvirt::View;
-use crate::platforms::Platforms;
+use crate::platforms::{self, Volume};
 use crate::watchdog::{COMMAND, LOCK_DIRECTORY, Order, Reply};
 use anyhow::{Context, Result, anyhow, bail, ensure};
+use luna_client::daemon;
 use luna_client::escape::escaped;
-use luna_client::images::{Kind, Policy};
-use luna_client::{daemon, mounts};
+use luna_client::images::vm::{Role, VmFiles};
+use luna_client::jobs::{JobKind, JobStore};
+use luna_client::vms::Inventory;
 use std::fs::File;
 use std::io::{BufRead, BufReader};
 use std::net::Shutdown;
@@ -84,12 +86,16 @@ impl Watchdog {
 
 impl Host {
     /// See [`freeze`](fn@crate::freeze).
-    pub fn freeze(&self, directory: &Path) -> Result<Frozen> {
+    pub fn freeze(&self, source: &Path) -> Result<Frozen> {
+        let (store, source) = JobStore::holding(source)?;
+        let vm = Inventory::of(&store)?.vm(&source, JobKind::Snapshot)?;
+        let volume = Volume::new(&store.root)?;
         let mut errors = Vec::new();
-        let mut guests = Platforms::new(self, &[directory.to_owned()]).guests(View::Live, &mut errors);
-        guests.retain(|guest| guest.disks_in(directory).any(|disk| disk.is_writable));
+        let mut guests = platforms::guests(self, View::Live, None, &mut errors);
+        let is_copied = |image: PathBuf| vm.files.iter().any(|file| file.path == store.root.join(&image));
+        guests.retain(|guest| guest.disks.iter().filter(|disk| disk.is_writable).filter_map(|disk| volume.image(disk)).any(is_copied));
         // A guest that cannot be read matters only if it may be one of the writers.
-        require_no_other_writer(directory, &guests).map_err(|error| match errors.pop() {
+        require_no_other_writer(&volume, &vm, &guests).map_err(|error| match errors.pop() {
             Some(cause) => cause.context(error),
             None => error,
         })?;
@@ -120,31 +126,22 @@ impl Host {
     }
 }
 
-/// Fails if a disk in the directory is open for writing on another host, or here by something else than `guests`.
-fn require_no_other_writer(directory: &Path, guests: &[Guest]) -> Result<()> {
-    let mount = mounts::above(directory)?.with_context(|| format!("{} is not on a Luna mount", escaped(directory)))?;
-    let status = daemon::status(&mount.dir)?;
-    let files = Policy::Schedule.list(directory).with_context(|| format!("cannot read {}", escaped(directory)))?.files;
-    for open in daemon::disks(&mount.dir)?.disks.iter().filter(|open| open.writers > 0) {
-        let Some(file) = files.iter().find(|file| file.inode == open.inode) else { continue };
+/// Fails if a file of the VM is open for writing on another host, or here by something else than `guests`.
+fn require_no_other_writer(volume: &Volume, vm: &VmFiles, guests: &[Guest]) -> Result<()> {
+    let status = daemon::status(&volume.root)?;
+    // A disk can keep its data in other files, like a VMDK.
+    let layers = guests.iter().flat_map(|guest| &guest.disks).flat_map(|disk| volume.layers(disk));
+    let frozen: Vec<PathBuf> = layers.map(|layer| volume.root.join(layer.path)).collect();
+    for open in daemon::disks(&volume.root)?.disks.iter().filter(|open| open.writers > 0) {
+        let mut names = vm.files.iter().filter(|file| file.role != Role::Other && file.id.inode == open.inode).peekable();
+        let Some(image) = names.peek().map(|file| escaped(&file.path)) else { continue };
         // The last report of a failed host remains for some seconds.
         let Some(member) = status.member(open.slot) else { continue };
-        if !matches!(file.kind(), Ok(Kind::Image | Kind::SmallImage)) {
-            continue;
-        }
-        let image = escaped(&file.path);
         ensure!(Some(open.slot) == status.slot, "cannot freeze the writer of {image}: it runs on {}", member.name);
-        let mut disks = guests.iter().flat_map(|guest| guest.disks_in(directory)).filter_map(|disk| disk.path.as_deref());
         ensure!(
-            disks.any(|disk| is_part_of(&file.path, disk)),
+            names.any(|file| frozen.contains(&file.path)),
             "cannot freeze the writer of {image}: it is not a VM of Proxmox VE or libvirt"
         );
     }
     Ok(())
-}
-
-/// A disk can have a second name, or keep its data in other files, like a VMDK.
-fn is_part_of(file: &Path, disk: &Path) -> bool {
-    let parts = || luna_client::images::vm::VmFiles::find(&[disk.canonicalize()?]);
-    file == disk || parts().is_ok_and(|parts| parts.files.iter().any(|part| part.path == file))
 }

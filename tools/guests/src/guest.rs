@@ -1,5 +1,7 @@
 //! What a configuration says about a guest, whatever its platform.
 
+use luna_client::images::Format;
+use luna_client::vms::description::Layer;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -40,7 +42,7 @@ impl fmt::Display for GuestId {
     }
 }
 
-/// A disk of a guest. CD-ROMs and cloud-init drives are none.
+/// A disk of a guest. CD-ROMs, cloud-init drives and unused volumes are none.
 pub(crate) struct Disk {
     /// Such as `scsi0` or `vda`.
     pub(crate) label: String,
@@ -48,25 +50,34 @@ pub(crate) struct Disk {
     pub(crate) source: String,
     /// Only the file name if this host does not know the storage, and `None` if the storage has no files.
     pub(crate) path: Option<PathBuf>,
-    /// A restored guest would miss it.
-    pub(crate) is_needed: bool,
+    pub(crate) format: Format,
+    /// The backing files that the definition names, with their absolute paths.
+    pub(crate) backing: Vec<Layer>,
+    pub(crate) skips_backup: bool,
     pub(crate) is_writable: bool,
 }
 
-impl Disk {
-    pub(crate) fn directory(&self) -> Option<&Path> {
-        self.path.as_ref()?.parent()
-    }
+/// Where libvirt keeps what the firmware of a domain has stored.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum State {
+    Nvram(PathBuf),
+    TpmFile(PathBuf),
+    TpmDirectory(PathBuf),
 }
 
 pub(crate) struct Guest {
     pub(crate) id: GuestId,
+    /// The name of a Proxmox VE guest, which need not be unique.
+    pub(crate) title: Option<String>,
     pub(crate) configuration: Vec<u8>,
     pub(crate) disks: Vec<Disk>,
     /// Stays the same when a libvirt domain is renamed.
     pub(crate) uuid: Option<String>,
-    /// The file with the UEFI variables of a libvirt domain.
-    pub(crate) nvram: Option<PathBuf>,
+    /// The firmware, kernel and similar files that it only reads.
+    pub(crate) boot_files: Vec<PathBuf>,
+    pub(crate) states: Vec<State>,
+    /// What a restore needs besides the files.
+    pub(crate) notes: Vec<String>,
     /// Why its agent must not be asked for a freeze.
     pub(crate) freeze_obstacle: Option<&'static str>,
     /// On this host.
@@ -75,14 +86,25 @@ pub(crate) struct Guest {
 
 impl Guest {
     pub(crate) fn new(id: GuestId, configuration: &[u8], disks: Vec<Disk>) -> Self {
-        Self { id, configuration: configuration.to_vec(), disks, uuid: None, nvram: None, freeze_obstacle: None, is_running: false }
+        Self {
+            id,
+            title: None,
+            configuration: configuration.to_vec(),
+            disks,
+            uuid: None,
+            boot_files: Vec::new(),
+            states: Vec::new(),
+            notes: Vec::new(),
+            freeze_obstacle: None,
+            is_running: false,
+        }
     }
 
-    pub(crate) fn disks_in(&self, directory: &Path) -> impl Iterator<Item = &Disk> {
-        self.disks.iter().filter(move |disk| disk.directory() == Some(directory))
-    }
-
-    pub(crate) fn is_same(&self, other: &Self) -> bool {
-        self.id == other.id || self.uuid.is_some() && self.uuid == other.uuid
+    pub(crate) fn names(&self) -> Vec<String> {
+        let first = match &self.id {
+            GuestId::Proxmox(id) => id.to_string(),
+            GuestId::Libvirt(name) => name.clone(),
+        };
+        [first].into_iter().chain(self.title.clone()).chain(self.uuid.clone()).collect()
     }
 }

@@ -8,7 +8,7 @@ use std::io::{self, Read, Seek};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 /// For a request that makes neither libvirt nor the guest do any work.
 pub(crate) const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -103,9 +103,13 @@ pub(crate) fn read_file(path: &Path) -> io::Result<Option<Vec<u8>>> {
 /// The sorted entries of a directory. One that does not exist has none.
 pub(crate) fn entries(directory: &Path) -> io::Result<Vec<PathBuf>> {
     let mut paths = match directory.read_dir() {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+        Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => Vec::new(),
         other => other?.map(|entry| Ok(entry?.path())).collect::<io::Result<_>>()?,
     };
     paths.sort();
     Ok(paths)
+}
+
+pub(crate) fn modified(path: &Path) -> Option<SystemTime> {
+    path.symlink_metadata().and_then(|metadata| metadata.modified()).ok()
 }

@@ -1,36 +1,44 @@
-//! The guests of Proxmox VE and libvirt whose disks are in a directory: saves their configurations there, and freezes their file systems.
+//! The guests of Proxmox VE and libvirt: saves their definitions on a volume, and freezes their file systems.
 //!
-//! Invariant: a saved configuration is only reported on. What is copied and frozen follows from the platform's own files, because others
-//! than root may be able to write to the directory of a VM.
+//! Invariant: a saved definition is only reported on. What is described, copied from the host and frozen follows from the platform's own
+//! files, because others than root may be able to write to the directory of a VM.
 #![forbid(unsafe_code)]
 
 mod agent;
 mod configurations;
+mod drafts;
+mod firmware;
 mod freezing;
 mod guest;
 mod host;
 mod libvirt;
+mod placement;
 mod platforms;
 mod proxmox;
+mod saving;
 pub mod watchdog;
 
+pub use drafts::Request;
 pub use freezing::Frozen;
 pub use host::Host;
-use std::path::{Path, PathBuf};
-
-/// Saves the configuration of each guest of this host into those of the canonical `directories` that have its disks.
-pub fn save_configurations(directories: &[PathBuf]) -> Vec<anyhow::Error> {
-    Host::default().save_configurations(directories)
-}
+use luna_client::images::vm::{Role, VmFiles};
+pub use placement::Interest;
+use std::path::Path;
 
 /// A sentence for each disk that a configuration saved in `directory` needs, but that is not in it.
 pub fn disks_elsewhere(directory: &Path) -> Vec<String> {
     Host::default().disks_elsewhere(directory)
 }
 
-/// Freezes the guests that run from the canonical `directory`. Fails, and leaves none frozen, if one of its writers cannot be frozen.
-pub fn freeze(directory: &Path) -> anyhow::Result<Frozen> {
-    Host::default().freeze(directory)
+/// Like [`disks_elsewhere`], for a VM. A definition that Luna has described is judged by that description instead.
+pub fn undescribed_disks(vm: &VmFiles) -> Vec<String> {
+    let files = vm.files.iter().filter(|file| vm.definition.is_none() && file.role == Role::Other);
+    Host::default().disks_missing_beside(&files.map(|file| file.path.clone()).collect::<Vec<_>>())
+}
+
+/// Freezes the guests that run from the disks of the VM `source`. Fails, and leaves none frozen, if one of its writers cannot be frozen.
+pub fn freeze(source: &Path) -> anyhow::Result<Frozen> {
+    Host::default().freeze(source)
 }
 
 /// Thaws the guests whose watchdogs were killed together with their jobs. It reads only one small directory if there are none, so a

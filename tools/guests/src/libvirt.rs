@@ -1,8 +1,10 @@
 //! The domains of libvirt. Their XML is read from libvirt's own files where possible, which saves a virsh process for each one.
 
-use crate::guest::{Disk, Guest, GuestId};
+use crate::guest::{Disk, Guest, GuestId, State};
 use crate::host::{Host, entries};
 use anyhow::{Context, Result, ensure};
+use luna_client::images::{Format, is_medium};
+use luna_client::vms::description::Layer;
 use roxmltree::{Document, Node};
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -10,6 +12,10 @@ use std::time::{Duration, Instant};
 
 const DEFINITIONS: &str = "etc/libvirt/qemu";
 const STATES: &str = "run/libvirt/qemu";
+/// Only the first has transient pools.
+const POOLS: [&str; 2] = ["run/libvirt/storage", "etc/libvirt/storage"];
+const TPM_STATES: &str = "var/lib/libvirt/swtpm";
+const BOOT_FILES: [&str; 4] = ["loader", "kernel", "initrd", "dtb"];
 /// Luna's hook makes `/dev/luna/PATH` the block device of the image `/PATH`.
 const DEVICE_LINKS: &str = "/dev/luna";
 const MAX_LISTING_TIME: Duration = Duration::from_secs(30);
@@ -17,7 +23,7 @@ const MAX_LISTING_TIME: Duration = Duration::from_secs(30);
 /// Which XML of which domains is wanted.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum View {
-    /// All domains, as they would start.
+    /// All domains, as they would start, and with the further disks that they have now.
     Defined,
     /// The running ones, with the disks that they have now.
     Live,
@@ -28,25 +34,62 @@ fn child<'a, 'input>(node: Node<'a, 'input>, name: &str) -> Option<Node<'a, 'inp
 }
 
 fn pool_directory(host: &Host, pool: &str) -> Option<PathBuf> {
-    let text = fs::read_to_string(host.root.join("etc/libvirt/storage").join(Path::new(&format!("{pool}.xml")).file_name()?)).ok()?;
-    Some(child(child(Document::parse(&text).ok()?.root_element(), "target")?, "path")?.text()?.into())
+    let file_name = (!pool.contains('/')).then(|| format!("{pool}.xml"))?;
+    let text = POOLS.iter().find_map(|directory| fs::read_to_string(host.root.join(directory).join(&file_name)).ok())?;
+    let document = Document::parse(&text).ok()?;
+    Some(child(document.descendants().find(|node| node.has_tag_name("target"))?, "path")?.text()?.into())
+}
+
+fn path_of(host: &Host, source: Node<'_, '_>) -> Option<PathBuf> {
+    match source.attribute("file").or(source.attribute("dev")).map(Path::new) {
+        Some(path) => Some(Path::new("/").join(path.strip_prefix(DEVICE_LINKS).unwrap_or(path))),
+        None => Some(pool_directory(host, source.attribute("pool")?).unwrap_or_default().join(source.attribute("volume")?)),
+    }
+}
+
+/// libvirt does not probe: without a type, the image is raw.
+fn format_in(node: Node<'_, '_>, element: &str) -> Format {
+    child(node, element).and_then(|element| element.attribute("type")).map_or(Format::Raw, Format::named)
 }
 
 fn parse_disk(host: &Host, disk: Node<'_, '_>) -> Option<Disk> {
     let source = child(disk, "source").filter(|_| !matches!(disk.attribute("device"), Some("cdrom" | "floppy")))?;
-    let file = source.attribute("file").or(source.attribute("dev"));
-    let volume = source.attribute("volume");
-    let path = match file.map(Path::new) {
-        Some(path) => Some(Path::new("/").join(path.strip_prefix(DEVICE_LINKS).unwrap_or(path))),
-        None => source.attribute("pool").zip(volume).map(|(pool, volume)| pool_directory(host, pool).unwrap_or_default().join(volume)),
-    };
-    Some(Disk {
+    let name = ["file", "dev", "volume", "name"].into_iter().find_map(|key| source.attribute(key)).or(disk.attribute("type"))?;
+    let stores = std::iter::successors(child(disk, "backingStore"), |store| child(*store, "backingStore"));
+    let layer = |store| Some(Layer { path: path_of(host, child(store, "source")?)?, format: format_in(store, "format") });
+    let is_writable = child(disk, "readonly").is_none();
+    (is_writable || !is_medium(name.as_ref())).then(|| Disk {
         label: child(disk, "target").and_then(|target| target.attribute("dev")).unwrap_or("?").to_owned(),
-        source: file.or(volume).or(source.attribute("name")).or(disk.attribute("type"))?.to_owned(),
-        is_needed: path.as_ref().and_then(|path| path.extension()).is_none_or(|extension| extension != "iso"),
-        is_writable: child(disk, "readonly").is_none(),
-        path,
+        source: name.to_owned(),
+        path: path_of(host, source),
+        format: format_in(disk, "driver"),
+        backing: stores.filter_map(layer).collect(),
+        skips_backup: false,
+        is_writable,
     })
+}
+
+fn add_firmware(guest: &mut Guest, os: Node<'_, '_>) {
+    guest.boot_files.extend(BOOT_FILES.iter().filter_map(|name| Some(PathBuf::from(child(os, name)?.text()?))));
+    let Some(nvram) = child(os, "nvram") else { return };
+    match child(nvram, "source").map(|source| source.attribute("file")) {
+        Some(None) => guest.notes.push("its UEFI variables are not in a file, so they are not saved".into()),
+        source => guest.states.extend(source.flatten().or(nvram.text()).map(|path| State::Nvram(path.into()))),
+    }
+}
+
+fn add_tpm(host: &Host, guest: &mut Guest, backend: Node<'_, '_>) {
+    if backend.attribute("type") != Some("emulator") {
+        guest.notes.push("libvirt does not emulate its TPM, so the state of that is not saved".into());
+        return;
+    }
+    let source = child(backend, "source").and_then(|source| source.attribute("type").zip(source.attribute("path")));
+    let version = if backend.attribute("version") == Some("1.2") { "tpm1.2" } else { "tpm2" };
+    guest.states.extend(match source {
+        Some(("file", path)) => Some(State::TpmFile(path.into())),
+        Some((_, path)) => Some(State::TpmDirectory(path.into())),
+        None => guest.uuid.as_ref().map(|uuid| State::TpmDirectory(host.root.join(TPM_STATES).join(uuid).join(version))),
+    });
 }
 
 /// `None` if this is not the XML of the domain `name`.
@@ -56,16 +99,38 @@ pub(crate) fn parse(host: &Host, name: &str, text: &str) -> Option<Guest> {
     let domain = child(status, "domain")?;
     child(domain, "name").filter(|node| node.text() == Some(name) && !name.contains('/'))?;
     let devices = child(domain, "devices").into_iter().flat_map(|devices| devices.children());
-    let disks = devices.filter(|device| device.has_tag_name("disk")).filter_map(|disk| parse_disk(host, disk)).collect();
-    let nvram = child(domain, "os").and_then(|os| child(os, "nvram"));
+    let disks = devices.clone().filter(|device| device.has_tag_name("disk")).filter_map(|disk| parse_disk(host, disk)).collect();
     let is_migrating = child(status, "job").is_some_and(|job| job.attribute("async") == Some("migration out"));
-    Some(Guest {
+    let mut guest = Guest {
         // The watchdog could not thaw it on the other host.
         freeze_obstacle: is_migrating.then_some("it is being migrated"),
         uuid: child(domain, "uuid").and_then(|uuid| uuid.text()).map(str::to_owned),
-        nvram: nvram.and_then(|nvram| child(nvram, "source").map_or(nvram.text(), |source| source.attribute("file"))).map(PathBuf::from),
         ..Guest::new(GuestId::Libvirt(name.to_owned()), format!("{}\n", &text[domain.range()]).as_bytes(), disks)
-    })
+    };
+    if let Some(os) = child(domain, "os") {
+        add_firmware(&mut guest, os);
+    }
+    for backend in devices.filter(|device| device.has_tag_name("tpm")).filter_map(|tpm| child(tpm, "backend")) {
+        add_tpm(host, &mut guest, backend);
+    }
+    if domain.descendants().any(|node| node.has_tag_name("encryption")) {
+        guest.notes.push("a disk or its TPM is encrypted with a secret of libvirt, which is not saved".into());
+    }
+    Some(guest)
+}
+
+/// A running domain needs both what it has now and what it would start with.
+fn merge(defined: &mut Guest, live: Guest) {
+    let inactive = std::mem::replace(&mut defined.disks, live.disks);
+    for disk in inactive {
+        if defined.disks.iter().all(|live| live.path != disk.path || disk.path.is_none() && live.source != disk.source) {
+            defined.disks.push(disk);
+        }
+    }
+    // With automatic selection of the firmware, only the live XML may have the path of the variables.
+    if !live.states.is_empty() {
+        defined.states = live.states;
+    }
 }
 
 pub(crate) fn definition_file(host: &Host, id: &GuestId) -> PathBuf {
@@ -88,16 +153,21 @@ fn read(host: &Host, name: &str, view: View, deadline: Instant) -> Result<Guest>
 }
 
 /// A host that has only the client of libvirt, or not even that, has no domains.
-pub(crate) fn guests(host: &Host, view: View) -> Result<Vec<Result<Guest>>> {
+pub(crate) fn guests(host: &Host, view: View, is_wanted: &dyn Fn(&GuestId) -> bool) -> Result<Vec<Result<Guest>>> {
     let has_domains = |name| entries(&host.root.join(name)).is_ok_and(|paths| paths.iter().any(|path| GuestId::of_file(path).is_some()));
     let running = match names(host, View::Live) {
         Err(_) if !has_domains(DEFINITIONS) && !has_domains(STATES) => return Ok(Vec::new()),
         other => other.context("cannot list the domains of libvirt")?,
     };
-    let all = if view == View::Live { running.clone() } else { names(host, view)? };
+    let mut all = if view == View::Live { running.clone() } else { names(host, view)? };
+    all.retain(|name| is_wanted(&GuestId::Libvirt(name.clone())));
     let deadline = Instant::now() + MAX_LISTING_TIME;
     Ok(luna_client::concurrent::map(&all, |name| {
-        let guest = read(host, name, view, deadline).with_context(|| format!("cannot read the libvirt domain {name}"))?;
-        Ok(Guest { is_running: running.contains(name), ..guest })
+        let read = |view| read(host, name, view, deadline).with_context(|| format!("cannot read the libvirt domain {name}"));
+        let mut guest = Guest { is_running: running.contains(name), ..read(view)? };
+        if guest.is_running && view == View::Defined {
+            merge(&mut guest, read(View::Live)?);
+        }
+        Ok(guest)
     }))
 }

@@ -1,68 +1,71 @@
-//! Finds the guests of both platforms, and the saved ones of a directory, with the canonical paths of their disks.
+//! Finds the guests of both platforms, and their disks on a volume.
 
-use crate::guest::{Guest, GuestId};
-use crate::host::{Host, entries, read_file};
+use crate::guest::{Disk, Guest, GuestId};
+use crate::host::Host;
 use crate::libvirt::{self, View};
-use crate::proxmox::{self, Storages};
-use luna_client::mounts::{self, Mount};
+use crate::proxmox;
+use anyhow::Result;
+use luna_client::daemon;
+use luna_client::mounts::Mount;
+use luna_client::vms::description::Layer;
+use luna_client::vms::{Inventory, Place, Resolved, Resolver};
 use std::path::{Path, PathBuf};
 
-/// The types of file systems whose server may hang begin with one of these.
-const REMOTE_TYPES: [&str; 5] = ["nfs", "cifs", "smb", "ceph", "fuse"];
-
-pub(crate) struct Platforms<'a> {
-    host: &'a Host,
-    storages: Storages,
-    /// Paths on these are not looked up, so that the outage of another storage does not stop the work on this volume.
-    avoided_mounts: Vec<PathBuf>,
-}
-
-impl<'a> Platforms<'a> {
-    pub(crate) fn new(host: &'a Host, directories: &[PathBuf]) -> Self {
-        let is_avoided = |mount: &Mount| {
-            REMOTE_TYPES.iter().any(|name| mount.kind.starts_with(name)) && !directories.iter().any(|own| own.starts_with(&mount.dir))
-        };
-        let avoided_mounts = mounts::table().unwrap_or_default().into_iter().filter(is_avoided).map(|mount| mount.dir).collect();
-        Self { host, storages: Storages::read(host), avoided_mounts }
+/// The guests that this host knows, sorted, or `only` one of them. What cannot be read is added to `errors`.
+pub(crate) fn guests(host: &Host, view: View, only: Option<&GuestId>, errors: &mut Vec<anyhow::Error>) -> Vec<Guest> {
+    let is_wanted = |id: &GuestId| only.is_none_or(|only| only == id);
+    let mut guests = Vec::new();
+    if !matches!(only, Some(GuestId::Libvirt(_))) {
+        guests = proxmox::guests(host, &is_wanted).map_err(|error| errors.push(error)).unwrap_or_default();
     }
-
-    /// Resolves only the directory, because looking up an image takes a lock from the host that writes it.
-    fn canonical(&self, path: &Path) -> Option<PathBuf> {
-        let is_safe = path.is_absolute() && !self.avoided_mounts.iter().any(|mount| path.starts_with(mount));
-        Some(path.parent().filter(|_| is_safe)?.canonicalize().ok()?.join(path.file_name()?))
-    }
-
-    fn resolve(&self, mut guest: Guest) -> Guest {
-        for path in guest.disks.iter_mut().filter_map(|disk| disk.path.as_mut()).chain(&mut guest.nvram) {
-            if let Some(canonical) = self.canonical(path) {
-                *path = canonical;
-            }
-        }
-        guest
-    }
-
-    /// The guests of this host, sorted. What cannot be read is added to `errors`.
-    pub(crate) fn guests(&self, view: View, errors: &mut Vec<anyhow::Error>) -> Vec<Guest> {
-        let mut guests = proxmox::guests(self.host, &self.storages).map_err(|error| errors.push(error)).unwrap_or_default();
-        for domain in libvirt::guests(self.host, view).unwrap_or_else(|error| vec![Err(error)]) {
+    if !matches!(only, Some(GuestId::Proxmox(_))) {
+        for domain in libvirt::guests(host, view, &is_wanted).unwrap_or_else(|error| vec![Err(error)]) {
             guests.extend(domain.map_err(|error| errors.push(error)));
         }
-        guests.retain(|guest| guest.is_running || view == View::Defined);
-        guests.sort_by(|left, right| left.id.cmp(&right.id));
-        guests.into_iter().map(|guest| self.resolve(guest)).collect()
+    }
+    guests.retain(|guest| guest.is_running || view == View::Defined);
+    guests.sort_by(|left, right| left.id.cmp(&right.id));
+    guests
+}
+
+/// Translates the paths of this host into paths relative to the root of a volume.
+pub(crate) struct Volume {
+    pub(crate) root: PathBuf,
+    pub(crate) resolver: Resolver,
+}
+
+impl Volume {
+    pub(crate) fn new(root: &Path) -> Result<Self> {
+        // A daemon answers even while its LUN is unreachable.
+        let uuid_of = |directory: &Path| daemon::prompt_status(directory).ok().map(|status| status.volume.id.clone());
+        let is_alias = |mount: &Mount| {
+            mount.is_luna() && !mount.is_standalone() && uuid_of(&mount.dir).is_some_and(|uuid| Some(uuid) == uuid_of(root))
+        };
+        Ok(Self { root: root.to_owned(), resolver: Resolver::for_definitions(root, is_alias)? })
     }
 
-    /// The files in a directory that have both the name and the content of a configuration.
-    pub(crate) fn saved_in(&self, directory: &Path) -> Vec<Guest> {
-        let read = |path: &PathBuf| {
-            let id = GuestId::of_file(path)?;
-            // Another host may replace the file between its lookup and its opening.
-            let bytes = read_file(path).or_else(|_| read_file(path)).ok()??;
-            match &id {
-                GuestId::Proxmox(_) => proxmox::parse(id, &bytes, &self.storages),
-                GuestId::Libvirt(name) => libvirt::parse(self.host, name, str::from_utf8(&bytes).ok()?),
-            }
-        };
-        entries(directory).unwrap_or_default().iter().filter_map(read).map(|guest| self.resolve(guest)).collect()
+    pub(crate) fn relative(&self, path: &Path) -> PathBuf {
+        path.strip_prefix(&self.root).unwrap_or(path).to_owned()
+    }
+
+    /// `None` if the path does not lead to the volume.
+    pub(crate) fn locate(&self, path: &Path) -> Option<PathBuf> {
+        let resolved = self.resolver.resolve(path);
+        (resolved.place == Place::Volume).then(|| self.relative(&resolved.path))
+    }
+
+    pub(crate) fn resolve(&self, disk: &Disk) -> Option<Resolved> {
+        disk.path.as_deref().filter(|path| path.is_absolute()).map(|path| self.resolver.resolve(path))
+    }
+
+    pub(crate) fn image(&self, disk: &Disk) -> Option<PathBuf> {
+        self.locate(disk.path.as_deref().filter(|path| path.is_absolute())?)
+    }
+
+    /// This reads the headers, which takes locks from the host that runs the guest.
+    pub(crate) fn layers(&self, disk: &Disk) -> Vec<Layer> {
+        let Some(path) = disk.path.clone().filter(|_| self.image(disk).is_some()) else { return Vec::new() };
+        let named = [&[Layer { path, format: disk.format }], &disk.backing[..]].concat();
+        Inventory::layers(&self.root, &self.resolver, &named)
     }
 }

@@ -1,20 +1,22 @@
-//! The configuration files of Proxmox VE. Each guest belongs to one node, and only that node lists it.
+//! The configuration files of Proxmox VE. Each guest belongs to one node, but every node can read all of them.
 
 use crate::guest::{Disk, Guest, GuestId};
 use crate::host::{Host, entries, read_file};
 use anyhow::{Context, Result};
 use luna_client::escape::escaped;
+use luna_client::images::Format;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 /// Without their numbers.
-const DISK_KEYS: [&str; 9] = ["ide", "sata", "scsi", "virtio", "efidisk", "tpmstate", "rootfs", "mp", "unused"];
+const DISK_KEYS: [&str; 8] = ["ide", "sata", "scsi", "virtio", "efidisk", "tpmstate", "rootfs", "mp"];
 /// These identify the configuration of a guest that has no disk.
 const GUEST_KEYS: [&str; 5] = ["memory", "cores", "ostype", "smbios1", "vmgenid"];
 /// The names that different releases have for the agent's option that permits a freeze.
 const FREEZE_OPTIONS: [&str; 3] = ["freeze-fs-on-backup", "freeze-fs", "guest-fsfreeze"];
 
 /// The image directory of each storage, if it has one.
+#[derive(Default)]
 pub(crate) struct Storages(BTreeMap<String, Option<PathBuf>>);
 
 impl Storages {
@@ -68,8 +70,10 @@ fn parse_disk(key: &str, list: &str, storages: &Storages) -> Option<Disk> {
         label: key.to_owned(),
         source: volume.to_owned(),
         path: storages.path_of(volume),
-        is_needed: bus != "unused" && !is_off(list, "backup"),
-        is_writable: bus != "unused" && option(list, "ro") != Some("1"),
+        format: option(list, "format").map(Format::named).or_else(|| Format::of_name(volume.as_ref())).unwrap_or_default(),
+        backing: Vec::new(),
+        skips_backup: is_off(list, "backup"),
+        is_writable: option(list, "ro") != Some("1"),
     })
 }
 
@@ -88,7 +92,8 @@ pub(crate) fn parse(id: GuestId, bytes: &[u8], storages: &Storages) -> Option<Gu
         None
     };
     let is_guest = !disks.is_empty() || GUEST_KEYS.iter().any(|key| settings.contains_key(key));
-    is_guest.then(|| Guest { freeze_obstacle, ..Guest::new(id, bytes, disks) })
+    let title = settings.get("name").or(settings.get("hostname")).map(|name| (*name).to_owned());
+    is_guest.then(|| Guest { title, freeze_obstacle, ..Guest::new(id, bytes, disks) })
 }
 
 pub(crate) fn agent_socket(host: &Host, id: u32) -> PathBuf {
@@ -104,16 +109,24 @@ pub(crate) fn is_running(host: &Host, id: u32) -> bool {
     }
 }
 
-/// The VMs and containers of this node.
-pub(crate) fn guests(host: &Host, storages: &Storages) -> Result<Vec<Guest>> {
-    let mut guests = Vec::new();
-    for directory in ["etc/pve/qemu-server", "etc/pve/lxc"].map(|name| host.root.join(name)) {
-        for path in entries(&directory).with_context(|| format!("cannot read {}", escaped(&directory)))? {
-            let Some(id @ GuestId::Proxmox(number)) = GuestId::of_file(&path) else { continue };
+/// The VMs and containers of all nodes that `is_wanted` accepts.
+pub(crate) fn guests(host: &Host, is_wanted: &dyn Fn(&GuestId) -> bool) -> Result<Vec<Guest>> {
+    let list = |directory: &Path| entries(directory).with_context(|| format!("cannot read {}", escaped(directory)));
+    let storages = Storages::read(host);
+    let own_node = host.root.join("etc/pve");
+    let nodes = list(&own_node.join("nodes"))?;
+    let mut guests = BTreeMap::new();
+    for directory in [&own_node].into_iter().chain(&nodes).flat_map(|node| [node.join("qemu-server"), node.join("lxc")]) {
+        for path in list(&directory)? {
+            let id = GuestId::of_file(&path).filter(|id| is_wanted(id) && !guests.contains_key(id));
+            let Some(id @ GuestId::Proxmox(number)) = id else { continue };
             let bytes = read_file(&path).with_context(|| format!("cannot read {}", escaped(&path)))?;
-            let guest = bytes.and_then(|bytes| parse(id, &bytes, storages));
-            guests.extend(guest.map(|guest| Guest { is_running: is_running(host, number), ..guest }));
+            if let Some(guest) = bytes.and_then(|bytes| parse(id.clone(), &bytes, &storages)) {
+                // The target of a migration has a process too, but does not own the guest yet.
+                let is_running = directory.parent() == Some(&own_node) && is_running(host, number);
+                guests.insert(id, Guest { is_running, ..guest });
+            }
         }
     }
-    Ok(guests)
+    Ok(guests.into_values().collect())
 }

@@ -1,16 +1,19 @@
 //! What an administrator can change: policies, exclusions, and what is remembered of VMs and disks that are gone.
 //!
-//! Invariant: no change deletes a backup or a recovery point, and only lower counts delete snapshots.
+//! Invariant: no change deletes a backup or a recovery point, and only `--shorten` deletes snapshots.
 
+use super::definitions::Saving;
+use super::inheritance::{self, counts};
 use super::policy::{BackupPolicy, Policies, Policy, ReplicationPolicy, Scope, schedule};
 use super::survey::Survey;
 use anyhow::{Context, Result, bail, ensure};
 use luna_backup::repository::Repository;
 use luna_client::escape::escaped;
 use luna_client::failure::one_line;
-use luna_client::jobs::{Job, JobKind, JobStore, Record};
+use luna_client::jobs::{JobKind, JobStore, Record};
 use luna_client::progress::Progress;
 use luna_client::snapshots::attribute::volume_of;
+use luna_client::vms::{Catalog, Inventory};
 use luna_client::{paste, progress};
 use luna_replication::send::Target;
 use luna_schedule::Schedule;
@@ -21,6 +24,7 @@ const DEFAULT_BACKUP_MINUTE: u16 = 60;
 const DEFAULT_REPLICATION_SECONDS: u64 = 15 * 60;
 /// Holds the replica directories if the target's path is not on this volume.
 const DEFAULT_REPLICA_PARENT: &str = "replica";
+const NAMING_ADVICE: &str = "specify a VM as 'luna protect' lists it, or a directory above";
 
 /// Turns a job on or off.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -31,11 +35,24 @@ pub enum Switch<T> {
     Off,
 }
 
+/// For which copies the guests are frozen.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Freezing {
+    /// All copies are crash-consistent.
+    Never,
+    /// Once a day.
+    ForBackups,
+    /// Also for each snapshot and recovery point.
+    Always,
+}
+
 /// Changes to a policy. What is `None` stays as it is.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Settings {
     /// The snapshots to keep.
     pub snapshots: Option<Switch<luna_schedule::Policy>>,
+    /// Whether those counts may be lower than the present ones.
+    pub shortens: bool,
     /// The repository.
     pub backup: Option<Switch<PathBuf>>,
     /// See [`BackupPolicy::start_minute`].
@@ -51,7 +68,7 @@ pub struct Settings {
     /// See [`ReplicationPolicy::via`].
     pub via: Option<Switch<String>>,
     /// See [`Policy::freeze`].
-    pub freeze: Option<bool>,
+    pub freeze: Option<Freezing>,
     /// See [`Policies::transfers`].
     pub transfers: Option<u8>,
 }
@@ -63,6 +80,50 @@ impl<T> Switch<T> {
 }
 
 impl Settings {
+    /// The options that no longer follow the policy above.
+    fn options(&self) -> impl Iterator<Item = String> {
+        let options = [
+            (inheritance::SNAPSHOTS, self.shortens || self.snapshots == Some(Switch::Off)),
+            (inheritance::FREEZE, self.freeze.is_some()),
+            (inheritance::BACKUP, self.backup.is_some()),
+            (inheritance::BACKUP_AT, self.backup_minute.is_some()),
+            (inheritance::BACKUP_KEEP, self.backup_keep_days.is_some()),
+            (inheritance::COMPRESS, self.compress.is_some()),
+            (inheritance::REPLICATE, self.replication.is_some() || self.via.is_some()),
+            (inheritance::EVERY, self.interval.is_some()),
+        ];
+        let periods = self.snapshots.iter().filter_map(Switch::value).flat_map(|counts| counts.periods());
+        options.into_iter().filter(|(_, is_given)| *is_given).map(|(option, _)| option).chain(periods).map(str::to_owned)
+    }
+
+    fn apply_to_snapshots(&self, policy: &mut Policy) {
+        match self.snapshots {
+            Some(Switch::On(given)) => {
+                let kept = counts(policy).filter(|_| !self.shortens).map_or(given, |present| present.union(given));
+                if kept != given {
+                    progress::warn(format!(
+                        "the policy keeps {kept}, because lower counts delete snapshots; add --shorten to keep only {given}"
+                    ));
+                }
+                policy.snapshots = Some(kept.to_string());
+            }
+            Some(Switch::Off) => policy.snapshots = None,
+            None => {}
+        }
+    }
+
+    fn apply_to_freezing(&self, policy: &mut Policy) {
+        let Some(freezing) = self.freeze else { return };
+        policy.freeze = freezing == Freezing::Always;
+        policy.freeze_backups = freezing == Freezing::ForBackups;
+        if freezing != Freezing::Never {
+            progress::notice(format!(
+                "a Windows guest takes each freeze for a full backup, which can break the chains of its own backups; to prevent that, see {}",
+                luna_client::manual::page("guests.md")
+            ));
+        }
+    }
+
     fn apply_to_backup(&self, store: &JobStore, backup: &mut Option<BackupPolicy>) -> Result<()> {
         match &self.backup {
             Some(Switch::On(path)) => {
@@ -91,7 +152,7 @@ impl Settings {
                 let same_path = Path::new(&parsed.first().context("no target is specified")?.directory).strip_prefix(&store.root);
                 let directory = same_path.map_or_else(|_| DEFAULT_REPLICA_PARENT.to_owned(), |path| path.to_string_lossy().into_owned());
                 if replication.is_none() {
-                    require_no_vms_in(&store.absolute(&directory))?;
+                    require_no_vms_in(store, &store.absolute(&directory))?;
                 }
                 let new = ReplicationPolicy {
                     directory,
@@ -118,9 +179,9 @@ impl Settings {
 }
 
 /// Replica directories are named after their VMs, and are deleted with `rm -r`, so none may ever be the directory of a VM.
-fn require_no_vms_in(replica_parent: &Path) -> Result<()> {
+fn require_no_vms_in(store: &JobStore, replica_parent: &Path) -> Result<()> {
     let is_candidate = |directory: &Path| directory.parent() == Some(replica_parent) && !directory.join("set.json").exists();
-    let has_vms = luna_client::images::vm::search(replica_parent, &is_candidate).keys().any(|directory| is_candidate(directory));
+    let has_vms = Inventory::of(store)?.search(replica_parent, &is_candidate).keys().any(|directory| is_candidate(directory));
     ensure!(
         !has_vms,
         "{} holds VMs, so it cannot hold replica directories; give --replicate a directory of its own",
@@ -136,7 +197,9 @@ fn update(store: &JobStore, directory: &Path, change: impl FnOnce(&mut Policies,
     let _lock = store.try_lock("policies")?.context("another command is changing the policies; try again")?;
     let before = Policies::read(store)?;
     let mut after = before.clone();
+    inheritance::settle(&mut after);
     change(&mut after, relative)?;
+    inheritance::propagate(&mut after);
     after.write(store)?;
     for record in store.records()?.iter().filter(|record| after.owner_of(&record.job).is_none()) {
         let job = &record.job;
@@ -171,17 +234,18 @@ fn advise_on_replica(store: &JobStore, policy: &Policy, record: &Record) {
     }
 }
 
-/// Creates or changes the policy of a directory. A new one starts as a copy of the policy above it. Paths are as [`JobStore::holding`] returns them.
+/// Creates or changes the policy of a directory or a VM. Paths are as [`JobStore::holding`] returns them.
 pub fn set(store: &JobStore, directory: &Path, settings: &Settings) -> Result<()> {
-    ensure!(directory.is_dir(), "{} is not a directory; specify the directory of a VM, or one above", escaped(directory));
-    let mut old_counts = None;
+    ensure!(Inventory::of(store)?.is_vm(directory), "{} is not a directory or a VM; {NAMING_ADVICE}", escaped(directory));
+    let before = Policies::read(store)?;
     update(store, directory, |all, relative| {
         all.excluded.remove(&relative);
         let mut policy = if let Scope::Covered(policy) = all.scope(&relative) { policy.clone() } else { Policy::default() };
         policy.volume = volume_of(&store.root)?;
-        old_counts.clone_from(&policy.snapshots);
-        policy.snapshots = settings.snapshots.as_ref().map_or(policy.snapshots, |keep| keep.value().map(ToString::to_string));
-        policy.freeze = settings.freeze.unwrap_or(policy.freeze);
+        policy.own_options.take_if(|_| policy.directory != relative);
+        policy.own_options.get_or_insert_default().extend(settings.options());
+        settings.apply_to_snapshots(&mut policy);
+        settings.apply_to_freezing(&mut policy);
         settings.apply_to_replication(store, &relative, &mut policy.replication)?;
         settings.apply_to_backup(store, &mut policy.backup)?;
         if JobKind::ALL.iter().all(|kind| policy.job(&relative, *kind).is_none()) {
@@ -193,31 +257,47 @@ pub fn set(store: &JobStore, directory: &Path, settings: &Settings) -> Result<()
         all.policies.sort_by(|one, other| one.directory.cmp(&other.directory));
         Ok(())
     })?;
-    match settings.snapshots {
-        Some(Switch::On(counts)) if old_counts.is_some() => store_counts(store, directory, counts),
-        _ => Ok(()),
-    }
+    Saving::of_policies(store, &Survey::of_policies(store, directory)?.inventory.catalog).finish();
+    if settings.shortens { store_counts(store, directory, &before) } else { Ok(()) }
 }
 
 /// The snapshots carry their own retention, which the service never shortens. A VM that comes under another policy thus keeps its history.
-fn store_counts(store: &JobStore, directory: &Path, counts: luna_schedule::Policy) -> Result<()> {
+fn store_counts(store: &JobStore, directory: &Path, before: &Policies) -> Result<()> {
     let survey = Survey::of_policies(store, directory)?;
-    let is_own = |job: &&Job| survey.policies.owner_of(job).is_some_and(|policy| store.absolute(&policy.directory) == directory);
-    let jobs: Vec<_> =
-        survey.records.keys().filter(is_own).filter(|job| job.kind == JobKind::Snapshot && !survey.is_removed(job)).collect();
-    luna_schedule::keep_backing_files_of(&survey.vms.keys().cloned().collect::<Vec<_>>());
-    let progress = Progress::begin("updating", jobs.len() as u64);
-    for job in jobs {
-        let report = Schedule { shortens: true, ..schedule(counts) }.run_directory(&store.absolute(&job.source));
-        report.errors.iter().for_each(|error| progress::warn(one_line(error)));
+    let sources: Vec<PathBuf> = survey.vms.keys().cloned().collect();
+    luna_schedule::keep_backing_files_of(&survey.inventory, &sources);
+    let progress = Progress::begin("updating", sources.len() as u64);
+    for source in &sources {
         progress.advance(1);
+        let Scope::Covered(policy) = survey.policies.scope(&store.relative(source)) else { continue };
+        let is_unchanged = |old: &Policy| old.directory == policy.directory && old.snapshots == policy.snapshots;
+        let is_concerned = store.absolute(&policy.directory) == directory || !before.policies.iter().any(is_unchanged);
+        let Some(counts) = counts(policy).filter(|_| is_concerned) else { continue };
+        let shorten = |vm| Schedule { shortens: true, ..schedule(counts) }.run_vm(&vm).errors;
+        let errors = survey.inventory.vm(source, JobKind::Snapshot).map_or_else(|error| vec![error], shorten);
+        errors.iter().for_each(|error| progress::warn(one_line(error)));
     }
     Ok(())
 }
 
-/// Takes a tree out of the policy above it.
-pub fn exclude(store: &JobStore, directory: &Path) -> Result<()> {
-    ensure!(directory.is_dir(), "{} is not a directory; specify the directory of a VM, or one above", escaped(directory));
+/// Leaves a disk out of all copies of a VM, by its label in the definition. [`remove`] takes it as that label below the source.
+pub fn exclude_disk(store: &JobStore, source: &Path, label: &str) -> Result<()> {
+    let catalog = Catalog::read(store)?;
+    let undefined =
+        || format!("no definition is known for {}; specify a VM as 'luna protect' lists it, or an image without --disk", escaped(source));
+    let labels: Vec<&str> = catalog.descriptions().get(source).with_context(undefined)?.disks.iter().map(|disk| &*disk.label).collect();
+    ensure!(labels.contains(&label), "{} has no disk {}; its disks are {}", escaped(source), escaped(label), escaped(labels.join(", ")));
+    add_exclusion(store, &source.join(label))
+}
+
+/// Takes a tree, a VM or an image out of the policy above it.
+pub fn exclude(store: &JobStore, path: &Path) -> Result<()> {
+    let is_known = path.is_file() || Inventory::of(store)?.is_vm(path);
+    ensure!(is_known, "{} is not a directory, a VM or an image; {NAMING_ADVICE}", escaped(path));
+    add_exclusion(store, path)
+}
+
+fn add_exclusion(store: &JobStore, directory: &Path) -> Result<()> {
     update(store, directory, |all, relative| {
         let has_policy = all.policies.iter().any(|policy| policy.directory == relative);
         ensure!(

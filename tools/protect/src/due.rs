@@ -2,6 +2,7 @@
 
 use super::policy::Policy;
 use jiff::{Timestamp, tz::TimeZone};
+use luna_client::images::vm::VmFiles;
 use luna_client::jobs::{Disk, JobKind, Record};
 use luna_client::local_time::is_in_future;
 
@@ -24,6 +25,11 @@ pub(crate) enum Need {
 /// The disks that the newest copy does not have under their present names.
 pub(crate) fn uncovered<'a>(record: &Record, disks: &'a [Disk]) -> impl Iterator<Item = &'a Disk> {
     disks.iter().filter(|disk| record.newest.as_ref().is_none_or(|newest| !newest.disks.contains(disk)))
+}
+
+/// Whether the definition of a VM calls for other files than the newest copy has, as when it has just been saved for the first time.
+pub(crate) fn is_redefined(record: &Record, vm: &VmFiles) -> bool {
+    record.newest.as_ref().is_some_and(|newest| newest.outline != vm.outline)
 }
 
 /// Whether the service should still wait after a failure.

@@ -9,9 +9,9 @@
 use super::due::uncovered;
 use anyhow::Result;
 use luna_client::daemon;
-use luna_client::images::vm::VmFiles;
 use luna_client::jobs::{Disk, Filling, JobStore, Record, Writer};
 use luna_client::local_time::now_ms;
+use luna_client::vms::Inventory;
 use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
@@ -53,12 +53,14 @@ pub(crate) fn has_advanced(record: &Record, now: &Filling) -> bool {
     recorded(record).any(|writer| !now.first_writers.contains(writer)) || recorded_empty(record).any(|path| !now.empty_disks.contains(path))
 }
 
-/// What to record for a copy of these images or directories that is about to be made.
+/// What to record for a copy of this VM or these images that is about to be made.
 pub fn before_copy(store: &JobStore, record: &Record, paths: &[PathBuf]) -> Result<Filling> {
-    let disks = store.disks(&VmFiles::find(paths)?);
+    let kind = record.job.kind;
+    let find_disks = || Inventory::of(store)?.vm_or_listed(paths, kind).map(|vm| store.disks(&vm, kind));
+    let disks = find_disks()?;
     let mut filling = Writers::filling(store, record, &disks)?;
     // That may have waited for a report. A disk that has appeared meanwhile has an unknown writer, so it must count as new again.
-    let appeared = store.disks(&VmFiles::find(paths)?).into_iter().filter(|disk| !disks.contains(disk));
+    let appeared = find_disks()?.into_iter().filter(|disk| !disks.contains(disk));
     filling.empty_disks.extend(appeared.map(|disk| disk.path));
     Ok(filling)
 }

@@ -1,6 +1,6 @@
 //! Protects all VMs in a directory tree by one policy, the engine of `luna protect`.
 //!
-//! A VM is a directory with disk images. Its [`policy`] gives it up to three *jobs*: snapshots, backups and replication. The [`service`] of any
+//! [`luna_client::vms`] says what a VM is. Its [`policy`] gives it up to three *jobs*: snapshots, backups and replication. The [`service`] of any
 //! host starts a [`worker`] process for a job that is due. The worker calls the engine of that job and records the result on the volume. The
 //! [`report`] compares those records with the disks that the VM has now.
 //!
@@ -8,14 +8,18 @@
 #![forbid(unsafe_code)]
 
 pub mod change;
+pub mod definitions;
 mod due;
 pub mod filling;
+mod inheritance;
 mod pace;
 pub mod policy;
 mod presence;
 mod queue;
+pub mod regrouping;
 pub mod report;
 pub mod service;
 mod stall;
 mod survey;
+mod unclaimed;
 pub mod worker;

@@ -3,11 +3,11 @@
 use anyhow::{Result, ensure};
 use luna_client::escape::escaped;
 use luna_client::jobs::{Job, JobKind, JobStore};
+use luna_client::vms::POLICIES_FILE;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::path::Path;
 
-const FILE: &str = "policies.json";
 const FORMAT: u32 = 1;
 /// The snapshots are named `IMAGE@protect.TIME`.
 const SCHEDULE: &str = "protect";
@@ -30,7 +30,7 @@ pub struct Policies {
     format: u32,
     /// The nearest one above a VM applies.
     pub policies: Vec<Policy>,
-    /// Trees that the policies above them do not cover.
+    /// The trees, VMs and disks that the policies above them do not cover. A disk is its file, or its label below the source of its VM.
     pub excluded: BTreeSet<String>,
     /// How many backups may run at a time on all hosts together, and likewise how many replications.
     pub transfers: u8,
@@ -51,6 +51,11 @@ pub struct Policy {
     pub replication: Option<ReplicationPolicy>,
     /// Whether guests are frozen through their agents.
     pub freeze: bool,
+    /// Whether they are frozen for backups, even without [`Self::freeze`].
+    #[serde(default)]
+    pub freeze_backups: bool,
+    /// The options that do not follow the policy above. Earlier releases have not recorded them.
+    pub own_options: Option<BTreeSet<String>>,
 }
 
 /// Where and when backups are made.
@@ -93,13 +98,13 @@ impl Policies {
     /// Those of this volume, which may have none.
     pub fn read(store: &JobStore) -> Result<Self> {
         let none = || Self { format: FORMAT, policies: Vec::new(), excluded: BTreeSet::new(), transfers: DEFAULT_TRANSFERS };
-        let all: Self = store.read(FILE)?.unwrap_or_else(none);
-        ensure!(all.format == FORMAT, "{} was written by a newer release; upgrade luna on this host", escaped(store.path(FILE)));
+        let all: Self = store.read(POLICIES_FILE)?.unwrap_or_else(none);
+        ensure!(all.format == FORMAT, "{} was written by a newer release; upgrade luna on this host", escaped(store.path(POLICIES_FILE)));
         Ok(all)
     }
 
     pub(crate) fn write(&self, store: &JobStore) -> Result<()> {
-        store.write(FILE, self)
+        store.write(POLICIES_FILE, self)
     }
 
     pub(crate) fn scope(&self, directory: &str) -> Scope<'_> {
@@ -112,6 +117,12 @@ impl Policies {
             }
         }
         Scope::Unmanaged
+    }
+
+    /// The jobs that a VM gets.
+    pub(crate) fn job_kinds(&self, vm: &str) -> Vec<JobKind> {
+        let Scope::Covered(policy) = self.scope(vm) else { return Vec::new() };
+        JobKind::ALL.into_iter().filter(|kind| policy.job(vm, *kind).is_some()).collect()
     }
 
     /// The policy that runs this job, if any.

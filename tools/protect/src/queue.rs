@@ -16,7 +16,7 @@ const MAX_SNAPSHOT_WORKERS: u8 = 2;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Task {
     pub kind: JobKind,
-    pub directory: PathBuf,
+    pub source: PathBuf,
     pub is_first_copy: bool,
 }
 
@@ -38,9 +38,9 @@ impl Queue {
 
     /// Replaces the tasks that have not started. The first ones start first.
     pub(crate) fn refill(&mut self, mut tasks: Vec<Task>, transfers: u8) {
-        tasks.retain(|task| self.running.iter().all(|(running, _)| running.kind != task.kind || running.directory != task.directory));
+        tasks.retain(|task| self.running.iter().all(|(running, _)| running.kind != task.kind || running.source != task.source));
         self.failed_backups.retain(|_, time| (time.elapsed().as_millis() as i64) < BACKUP_RETRY_MS);
-        tasks.retain(|task| task.kind != JobKind::Backup || !self.failed_backups.contains_key(&task.directory));
+        tasks.retain(|task| task.kind != JobKind::Backup || !self.failed_backups.contains_key(&task.source));
         self.waiting = tasks;
         self.transfers = transfers;
     }
@@ -54,8 +54,8 @@ impl Queue {
         self.running.retain_mut(|(task, child)| {
             let Some(status) = child.try_wait().transpose() else { return true };
             if !status.is_ok_and(|status| status.success()) {
-                self.failures.insert(task.directory.clone());
-                self.failed_backups.extend((task.kind == JobKind::Backup).then(|| (task.directory.clone(), Instant::now())));
+                self.failures.insert(task.source.clone());
+                self.failed_backups.extend((task.kind == JobKind::Backup).then(|| (task.source.clone(), Instant::now())));
             }
             false
         });
@@ -67,7 +67,7 @@ impl Queue {
                 Urgency::Now => Some("--now"),
             };
             let mut command = own_command(worker::COMMAND);
-            command.arg(task.kind.name()).arg(&task.directory).args(flag).current_dir("/").stdin(Stdio::null()).stdout(Stdio::null());
+            command.arg(task.kind.name()).arg(&task.source).args(flag).current_dir("/").stdin(Stdio::null()).stdout(Stdio::null());
             self.running.push((task, command.spawn().context("cannot start a worker process")?));
         }
         Ok(())

@@ -4,6 +4,7 @@ use super::due::uncovered;
 use super::policy::{Policy, Scope};
 use super::presence::Presence;
 use super::survey::Survey;
+use super::unclaimed;
 use anyhow::Result;
 use luna_client::failure::one_line;
 use luna_client::images::vm::VmFiles;
@@ -73,8 +74,13 @@ pub struct JobReport {
 /// One VM.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct VmReport {
-    /// Its directory, relative to the root of the volume.
+    /// Its directory, or its name in a directory that it shares, relative to the root of the volume.
     pub vm: String,
+    /// What its platform calls it.
+    #[serde(default)]
+    pub names: Vec<String>,
+    /// Its saved definition. Without one, it consists of the files of its directory.
+    pub definition: Option<String>,
     /// The verdict.
     pub state: State,
     /// Those of its policy.
@@ -98,6 +104,9 @@ pub struct Report {
     pub other_jobs: Vec<JobReport>,
     /// What could not be examined.
     pub errors: Vec<String>,
+    /// What needs no action, and concerns no single VM.
+    #[serde(default)]
+    pub notes: Vec<String>,
 }
 
 fn judge_job(record: &Record, now_ms: i64) -> JobReport {
@@ -106,8 +115,13 @@ fn judge_job(record: &Record, now_ms: i64) -> JobReport {
 }
 
 impl VmReport {
+    /// Whether a policy has looked for its definition, and found none.
+    pub fn lacks_definition(&self) -> bool {
+        self.definition.is_none() && matches!(self.state, State::Unprotected | State::Pending | State::Protected)
+    }
+
     fn new(vm: String, state: State) -> Self {
-        Self { vm, state, jobs: Vec::new(), reasons: Vec::new(), notes: Vec::new() }
+        Self { vm, names: Vec::new(), definition: None, state, jobs: Vec::new(), reasons: Vec::new(), notes: Vec::new() }
     }
 
     fn add_reason(&mut self, state: State, reason: String) {
@@ -117,26 +131,43 @@ impl VmReport {
         }
     }
 
+    /// The policy of the VM applies to all its disks. One that lies under another policy must not lose copies by that unnoticed.
+    fn compare_policies_of_disks(&mut self, survey: &Survey<'_>, files: &VmFiles) {
+        let own_kinds = survey.policies.job_kinds(&self.vm);
+        for disk in files.disks().map(|disk| survey.store.relative(&disk.path)) {
+            if let Scope::Covered(other) = survey.policies.scope(&disk)
+                && !Path::new(&self.vm).starts_with(&other.directory)
+                && let Some(kind) = survey.policies.job_kinds(&disk).into_iter().find(|kind| !own_kinds.contains(kind))
+            {
+                let reason = format!("the policy above its disk {disk} asks for a {}; add that to the policy of the VM", kind.product());
+                self.add_reason(State::Unprotected, reason);
+            }
+        }
+    }
+
     fn judge(&mut self, survey: &Survey<'_>, policy: &Policy, files: &VmFiles, now_ms: i64) {
-        let disks = survey.store.disks(files);
+        self.notes.clone_from(&files.notes);
         let mut awaited = Vec::new();
         for kind in JobKind::ALL {
             let Some(job) = policy.job(&self.vm, kind) else { continue };
             let record = survey.records.get(&job).cloned().unwrap_or_else(|| Record::new(job, now_ms));
+            let disks = survey.store.disks(files, kind);
             let report = judge_job(&record, now_ms);
             report.problems.iter().for_each(|problem| self.add_reason(State::Unprotected, problem.clone()));
             self.jobs.push(report);
             self.notes.extend(record.newest.iter().flat_map(|newest| newest.notes.iter().cloned()));
             let has_lost_disk = record.newest.as_ref().is_some_and(|newest| newest.disks.len() > disks.len());
             awaited.extend(
-                (has_lost_disk || survey.is_outdated(&record) || uncovered(&record, &disks).next().is_some()).then_some(kind.product()),
+                (has_lost_disk || survey.is_outdated(&record, files) || uncovered(&record, &disks).next().is_some())
+                    .then_some(kind.product()),
             );
         }
+        self.compare_policies_of_disks(survey, files);
         self.notes.sort();
         self.notes.dedup();
         files.missing.iter().for_each(|missing| self.add_reason(State::Unprotected, missing.clone()));
         if self.state == State::Protected && !awaited.is_empty() {
-            self.add_reason(State::Pending, format!("its disks are new or have changed, so a {} is due", awaited.join(" and ")));
+            self.add_reason(State::Pending, format!("its files are new or have changed, so a {} is due", awaited.join(" and ")));
         }
     }
 }
@@ -165,9 +196,15 @@ impl Report {
         let volume = if report.policies.is_empty() { String::new() } else { volume_of(&store.root)? };
         for (path, files) in &survey.vms {
             let mut vm = VmReport::new(store.relative(path), State::Protected);
+            if let Some(description) = survey.inventory.catalog.descriptions().get(path) {
+                vm.names.clone_from(&description.names);
+                vm.definition = Some(store.relative(&description.definition));
+            }
             match (policies.scope(&vm.vm), files) {
                 (Scope::Excluded, _) => vm.state = State::Excluded,
                 (Scope::Unmanaged, _) => vm.state = State::Unmanaged,
+                _ if policies.job_kinds(&vm.vm).is_empty() => vm.state = State::Unmanaged,
+                (_, Ok(files)) if files.is_all_excluded() => vm.state = State::Excluded,
                 (_, Err(error)) => vm.add_reason(State::Unprotected, one_line(error)),
                 _ if store.absolute(&vm.vm) != *path => vm.add_reason(State::Unprotected, "its path is not UTF-8; rename it".into()),
                 (Scope::Covered(policy), _) if policy.volume != volume => vm.add_reason(State::Unprotected, OTHER_VOLUME.into()),
@@ -182,8 +219,9 @@ impl Report {
             }
             report.vms.push(vm);
         }
+        report.add_unclaimed(survey, directory)?;
         let mut removed = BTreeMap::new();
-        for (job, record) in &survey.records {
+        for (job, record) in survey.records.iter().filter(|(job, _)| !survey.is_regrouped(job)) {
             if survey.is_removed(job) {
                 let vm = removed.entry(&job.source).or_insert_with(|| VmReport::new(job.source.clone(), State::Removed));
                 vm.add_reason(State::Removed, "its disks were deleted or moved away; if on purpose, use 'luna protect --forget'".into());
@@ -196,6 +234,22 @@ impl Report {
         report.vms.sort_by_key(|vm| vm.state);
         report.other_jobs.sort_by_key(|job| job.problems.is_empty());
         Ok(report)
+    }
+
+    fn add_unclaimed(&mut self, survey: &Survey<'_>, directory: &Path) -> Result<()> {
+        if self.policies.is_empty() {
+            return Ok(());
+        }
+        for file in unclaimed::find(survey, directory)? {
+            let source = file.vm.map(|source| survey.store.relative(&source));
+            match self.vms.iter_mut().find(|vm| Some(&vm.vm) == source.as_ref()) {
+                Some(vm) if file.is_harmless => vm.notes.push(file.sentence),
+                Some(vm) => vm.add_reason(State::Unprotected, file.sentence),
+                None if file.is_harmless => self.notes.push(file.sentence),
+                None => self.errors.push(file.sentence),
+            }
+        }
+        Ok(())
     }
 
     /// Whether there is neither a policy nor a job.

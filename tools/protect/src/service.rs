@@ -5,11 +5,13 @@
 //! - The service keeps no file open between its scans, so it prevents no unmount while it is idle.
 //! - Each mount has its own thread, so an unreachable LUN stops no other volume.
 
+use super::definitions::{Saving, SavingPace};
 use super::due;
 use super::pace::Pace;
 use super::policy::Scope;
 use super::presence::{Presence, RENEWAL_MS};
 use super::queue::{Queue, Task};
+use super::regrouping::forget_regrouped;
 use super::survey::Survey;
 use super::worker::{Urgency, interval_seconds, must_yield_space};
 use anyhow::{Context, Result, ensure};
@@ -31,7 +33,6 @@ const MAX_SCAN_INTERVAL: Duration = Duration::from_secs(30);
 const MOUNT_POLL_INTERVAL: Duration = Duration::from_secs(5);
 const LATE_HOST_POLL_INTERVAL: Duration = Duration::from_secs(1);
 const WORKER_POLL_INTERVAL: Duration = Duration::from_millis(20);
-const CONFIGURATION_INTERVAL: Duration = Duration::from_secs(300);
 
 /// Runs the jobs in and below a directory on this host, and waits for them. Returns for how many VMs a job has failed.
 pub fn run_once(store: &JobStore, directory: &Path, urgency: Urgency) -> Result<usize> {
@@ -41,11 +42,12 @@ pub fn run_once(store: &JobStore, directory: &Path, urgency: Urgency) -> Result<
         "{} has no policy; set one with --snapshots, --backup or --replicate",
         escaped(directory)
     );
-    save_configurations(&survey);
+    Saving::of_policies(store, &survey.inventory.catalog).finish();
+    let survey = Survey::of_policies(store, directory)?;
     release_removed(&survey)?;
     let mut queue = Queue::new(urgency);
     let wanted = tasks(&survey, |_, record, is_due| is_due || urgency == Urgency::Now || record.job.kind == JobKind::Backup);
-    keep_backing_files(&wanted);
+    keep_backing_files(&survey, &wanted);
     queue.refill(wanted, survey.policies.transfers);
     let total = queue.unfinished() as u64;
     let progress = Progress::begin("protecting", total);
@@ -54,6 +56,7 @@ pub fn run_once(store: &JobStore, directory: &Path, urgency: Urgency) -> Result<
         progress.set_position(total - queue.unfinished() as u64);
         std::thread::sleep(WORKER_POLL_INTERVAL);
     }
+    release_regrouped(&survey);
     if queue.failures.is_empty() {
         return Ok(0);
     }
@@ -82,13 +85,12 @@ struct Service {
     queue: Queue,
     pace: Pace,
     announced_ms: i64,
-    /// When the configurations were last saved, and the VMs at that time.
-    configured: Option<(Instant, Vec<PathBuf>)>,
+    definitions: SavingPace,
 }
 
 impl Service {
     fn new(store: JobStore) -> Self {
-        Self { store, queue: Queue::new(Urgency::Routine), pace: Pace::default(), announced_ms: 0, configured: None }
+        Self { store, queue: Queue::new(Urgency::Routine), pace: Pace::default(), announced_ms: 0, definitions: SavingPace::default() }
     }
 
     fn run(mut self) {
@@ -121,7 +123,7 @@ impl Service {
         if status.members.iter().any(|member| member.late && member.beat_age_ms < Some(status.timing.failover)) {
             return Ok(LATE_HOST_POLL_INTERVAL);
         }
-        let survey = Survey::of_policies(store, &store.root)?;
+        let mut survey = Survey::of_policies(store, &store.root)?;
         if survey.policies.policies.is_empty() {
             return Ok(MOUNT_POLL_INTERVAL);
         }
@@ -138,11 +140,10 @@ impl Service {
                 .and(presence.announce(store))
                 .unwrap_or_else(|error| progress::warn(one_line(&error)));
         }
-        if self.configured.as_ref().is_none_or(|(time, vms)| time.elapsed() >= CONFIGURATION_INTERVAL || !vms.iter().eq(survey.vms.keys()))
-        {
-            save_configurations(&survey);
-            self.configured = Some((Instant::now(), survey.vms.keys().cloned().collect()));
+        if self.definitions.save_if_due(&survey) {
+            survey = Survey::of_policies(store, &store.root)?;
         }
+        release_regrouped(&survey);
         let serving: BTreeSet<u16> = Presence::all(store, now_ms)?.iter().map(|presence| presence.slot).collect();
         let open_disks = daemon::disks(&store.root)?.disks;
         let written = open_disks.iter().filter(|disk| disk.writers > 0 && serving.contains(&disk.slot));
@@ -157,7 +158,7 @@ impl Service {
                 && (is_own || needs_help())
         };
         let wanted = tasks(&survey, is_wanted);
-        keep_backing_files(&wanted);
+        keep_backing_files(&survey, &wanted);
         self.queue.refill(wanted, survey.policies.transfers);
         let intervals = survey.policies.policies.iter().filter_map(|policy| interval_seconds(policy, JobKind::Replication));
         Ok(intervals.map(|seconds| Duration::from_secs(seconds) / 4).fold(MAX_SCAN_INTERVAL, Duration::min))
@@ -169,24 +170,27 @@ fn tasks(survey: &Survey<'_>, is_wanted: impl Fn(&VmFiles, &Record, bool) -> boo
     let store = survey.store;
     let zone = TimeZone::system();
     let mut tasks = Vec::new();
-    for (directory, files) in survey.vms.iter().filter(|(directory, _)| !survey.is_standby(directory)) {
-        let vm = store.relative(directory);
+    for (source, files) in survey.vms.iter().filter(|(source, _)| !survey.is_standby(source)) {
+        let vm = store.relative(source);
         let (Scope::Covered(policy), Ok(files)) = (survey.policies.scope(&vm), files) else { continue };
-        let disks = store.disks(files);
-        for job in JobKind::ALL.into_iter().filter_map(|kind| policy.job(&vm, kind)).filter(|_| store.absolute(&vm) == *directory) {
+        if files.is_all_excluded() {
+            continue;
+        }
+        for job in JobKind::ALL.into_iter().filter_map(|kind| policy.job(&vm, kind)).filter(|_| store.absolute(&vm) == *source) {
             let kind = job.kind;
+            let disks = store.disks(files, kind);
             let new = || register(store, Record { interval_seconds: interval_seconds(policy, kind), ..Record::new(job.clone(), now_ms()) });
             let record = survey.records.get(&job).cloned().unwrap_or_else(new);
             if is_wanted(
                 files,
                 &record,
                 must_yield_space(store, &record)
-                    || survey.is_outdated(&record)
+                    || survey.is_outdated(&record, files)
                     || due::need(policy, &record, &disks, now_ms(), &zone).is_some(),
             ) {
                 // Within a minute the order is random, so that the hosts do not all begin with the same job.
                 let rank = (record.attempt_ms.map(|time_ms| time_ms / 60_000), fastrand::u32(..));
-                tasks.push((rank, Task { kind, directory: directory.clone(), is_first_copy: record.newest.is_none() }));
+                tasks.push((rank, Task { kind, source: source.clone(), is_first_copy: record.newest.is_none() }));
             }
         }
     }
@@ -195,10 +199,10 @@ fn tasks(survey: &Survey<'_>, is_wanted: impl Fn(&VmFiles, &Record, bool) -> boo
 }
 
 /// A worker sees only its own VM, so it could prune a snapshot on which a VM later in the queue builds.
-fn keep_backing_files(tasks: &[Task]) {
+fn keep_backing_files(survey: &Survey<'_>, tasks: &[Task]) {
     if tasks.iter().any(|task| task.kind == JobKind::Snapshot) {
-        let directories: BTreeSet<PathBuf> = tasks.iter().map(|task| task.directory.clone()).collect();
-        luna_schedule::keep_backing_files_of(&Vec::from_iter(directories));
+        let sources: BTreeSet<PathBuf> = tasks.iter().map(|task| task.source.clone()).collect();
+        luna_schedule::keep_backing_files_of(&survey.inventory, &Vec::from_iter(sources));
     }
 }
 
@@ -212,9 +216,10 @@ fn register(store: &JobStore, record: Record) -> Record {
     record
 }
 
-fn save_configurations(survey: &Survey<'_>) {
-    let directories: Vec<PathBuf> = survey.vms.keys().cloned().collect();
-    luna_guests::save_configurations(&directories).iter().for_each(|error| progress::warn(one_line(error)));
+fn release_regrouped(survey: &Survey<'_>) {
+    if survey.records.keys().any(|job| survey.is_regrouped(job)) {
+        forget_regrouped(survey.store).unwrap_or_else(|error| progress::warn(one_line(&error)));
+    }
 }
 
 /// The base of a backup would keep all data of a VM that was destroyed.

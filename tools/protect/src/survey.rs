@@ -2,11 +2,13 @@
 
 use super::filling::Writers;
 use super::policy::{Policies, Scope};
+use super::{due, regrouping};
 use anyhow::Result;
 use luna_client::concurrent;
 use luna_client::failure::one_line;
-use luna_client::images::vm::{self, VmFiles};
+use luna_client::images::vm::VmFiles;
 use luna_client::jobs::{Job, JobKind, JobStore, Record};
+use luna_client::vms::{Inventory, Vms};
 use luna_replication::report::{Report, Role};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -14,7 +16,8 @@ use std::path::{Path, PathBuf};
 pub(crate) struct Survey<'a> {
     pub store: &'a JobStore,
     pub policies: Policies,
-    pub vms: BTreeMap<PathBuf, Result<VmFiles>>,
+    pub inventory: Inventory,
+    pub vms: Vms,
     pub records: BTreeMap<Job, Record>,
     writers: Writers,
     /// A sentence for each record that cannot be read, and for each policy without a directory.
@@ -42,6 +45,7 @@ impl<'a> Survey<'a> {
         let mut survey = Self {
             store,
             policies: Policies::read(store)?,
+            inventory: Inventory::of(store)?,
             vms: BTreeMap::new(),
             records: BTreeMap::new(),
             writers: Writers::default(),
@@ -63,7 +67,7 @@ impl<'a> Survey<'a> {
             survey.search(directory);
         }
         for root in roots {
-            if root.try_exists()? {
+            if root.try_exists()? || survey.inventory.is_vm(&root) {
                 survey.search(&root);
             } else {
                 let path = luna_client::paste::path(&root);
@@ -93,14 +97,14 @@ impl<'a> Survey<'a> {
         let sources: BTreeSet<&str> = self.records.values().filter(has_such_disk).map(|record| record.job.source.as_str()).collect();
         for directory in sources.into_iter().map(|source| self.store.absolute(source)) {
             if let Some(files) = self.vms.get_mut(&directory) {
-                *files = VmFiles::find(&[directory]);
+                *files = self.inventory.vm(&directory, JobKind::Snapshot);
             }
         }
     }
 
     /// Whether the newest copy of a job must be repeated, even if it is recent and has all disks.
-    pub(crate) fn is_outdated(&self, record: &Record) -> bool {
-        self.writers.have_finished(self.store, record) || self.store.has_lost_dependency(record)
+    pub(crate) fn is_outdated(&self, record: &Record, vm: &VmFiles) -> bool {
+        due::is_redefined(record, vm) || self.writers.have_finished(self.store, record) || self.store.has_lost_dependency(record)
     }
 
     fn is_covered(&self, directory: &Path) -> bool {
@@ -113,10 +117,7 @@ impl<'a> Survey<'a> {
             let relative = self.store.relative(directory);
             !self.policies.excluded.contains(&relative) && self.policies.policies.iter().all(|policy| policy.directory != relative)
         };
-        if !root.is_file() {
-            let found = vm::search(root, &enters);
-            self.vms.extend(found);
-        }
+        self.vms.extend(self.inventory.search(root, &enters));
     }
 
     /// Whether the VM has failed over to the other site. Its replication then fails, so only in that case is its set read.
@@ -135,6 +136,18 @@ impl<'a> Survey<'a> {
     pub(crate) fn is_removed(&self, job: &Job) -> bool {
         let source = self.store.absolute(&job.source);
         let is_unknown = || source.ancestors().any(|above| self.vms.get(above).is_some_and(Result::is_err));
-        self.policies.owner_of(job).is_some() && !self.vms.contains_key(&source) && !is_unknown() && !source.is_file()
+        self.policies.owner_of(job).is_some()
+            && !self.vms.contains_key(&source)
+            && !is_unknown()
+            && !source.is_file()
+            && !self.is_regrouped(job)
+    }
+
+    /// Whether the disks of this job have all become part of other VMs.
+    pub(crate) fn is_regrouped(&self, job: &Job) -> bool {
+        let record = self.records.get(job).filter(|_| !self.vms.contains_key(&self.store.absolute(&job.source)));
+        record.is_some_and(|record| {
+            regrouping::is_job_of_vm(&self.policies, record) && regrouping::successors(self.store, &self.inventory, record).is_some()
+        })
     }
 }

@@ -2,6 +2,7 @@
 //!
 //! Invariant: a worker decides under the lock of its job. Any number of hosts may therefore start one for the same job.
 
+use super::definitions;
 use super::due::{self, Need};
 use super::filling::{self, Writers, has_advanced};
 use super::policy::{Policies, Policy, ReplicationPolicy, Scope, schedule};
@@ -19,6 +20,7 @@ use luna_client::progress;
 use luna_client::quota::is_too_full_for_bases;
 use luna_client::snapshots::attribute::volume_of;
 use luna_client::snapshots::quiesce;
+use luna_client::vms::{Catalog, Inventory};
 use luna_replication::send::{Event, SendOptions, Target};
 use luna_schedule::{Outcome, Schedule};
 use std::any::Any;
@@ -48,17 +50,17 @@ pub enum Urgency {
 struct Worker<'a> {
     store: &'a JobStore,
     policy: &'a Policy,
-    directory: &'a Path,
+    source: &'a Path,
     policies: &'a Policies,
 }
 
-/// Runs a job of the VM in `directory` if it is due, and records the result. Returns whether it has made a copy.
-pub fn run(kind: JobKind, directory: &Path, urgency: Urgency) -> Result<bool> {
+/// Runs a job of the VM `source` if it is due, and records the result. Returns whether it has made a copy.
+pub fn run(kind: JobKind, source: &Path, urgency: Urgency) -> Result<bool> {
     // The signal also removes temporary files. Without its service, nothing would limit this process.
     rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::TERM))?;
-    let (store, directory) = JobStore::holding(directory)?;
+    let (store, source) = JobStore::holding(source)?;
     let policies = Policies::read(&store)?;
-    let vm = store.relative(&directory);
+    let vm = store.relative(&source);
     let Scope::Covered(policy) = policies.scope(&vm) else { return Ok(false) };
     let Some(job) = policy.job(&vm, kind) else { return Ok(false) };
     ensure!(policy.volume == volume_of(&store.root)?, OTHER_VOLUME);
@@ -71,7 +73,7 @@ pub fn run(kind: JobKind, directory: &Path, urgency: Urgency) -> Result<bool> {
         stall::watch(store.clone(), record.clone())?;
     }
     let before = record.clone();
-    let result = Worker { store: &store, policy, directory: &directory, policies: &policies }.run_if_due(&mut record, urgency);
+    let result = Worker { store: &store, policy, source: &source, policies: &policies }.run_if_due(&mut record, urgency);
     if let Err(error) = &result {
         record.fail(one_line(error), now_ms());
         // The other hosts need not wait before they try.
@@ -116,17 +118,19 @@ pub(crate) fn max_transfers(transfers: u8, is_first_copy: bool) -> u8 {
 }
 
 impl Worker<'_> {
-    fn files(&self) -> Result<VmFiles> {
-        VmFiles::find(&[self.directory.to_owned()])
+    fn files(&self, kind: JobKind) -> Result<VmFiles> {
+        Inventory::of(self.store)?.vm(self.source, kind)
     }
 
     fn run_if_due(&self, record: &mut Record, urgency: Urgency) -> Result<bool> {
         let kind = record.job.kind;
         record.interval_seconds = interval_seconds(self.policy, kind);
-        let need = due::need(self.policy, record, &self.store.disks(&self.files()?), now_ms(), &TimeZone::system());
+        let files = self.files(kind)?;
+        let need = due::need(self.policy, record, &self.store.disks(&files, kind), now_ms(), &TimeZone::system());
         let must_yield = must_yield_space(self.store, record);
-        let is_outdated =
-            Writers::for_records(self.store, [&*record])?.have_finished(self.store, record) || self.store.has_lost_dependency(record);
+        let is_outdated = Writers::for_records(self.store, [&*record])?.have_finished(self.store, record)
+            || self.store.has_lost_dependency(record)
+            || due::is_redefined(record, &files);
         if urgency != Urgency::Now && !must_yield && !is_outdated && need != Some(Need::Run) {
             if kind != JobKind::Backup || need.is_none() && urgency == Urgency::Routine {
                 return Ok(false);
@@ -136,7 +140,7 @@ impl Worker<'_> {
                 record.attempt_ms = Some(now_ms());
                 record.error = None;
                 if let Some(newest) = record.newest.as_mut().filter(|newest| newest.missing.is_empty()) {
-                    newest.missing = luna_guests::disks_elsewhere(self.directory);
+                    newest.missing = luna_guests::undescribed_disks(&files);
                 }
                 return Ok(false);
             };
@@ -149,27 +153,29 @@ impl Worker<'_> {
             .map(|slot| format!("{}-slot-{slot}", kind.name()))
             .collect();
         let _slot = (kind != JobKind::Snapshot && !must_yield).then(|| wait_for_any(self.store, &slots)).transpose()?;
-        // The service saves the configurations too, but only the record of a job shows a failure in the report.
-        let saves_configuration = kind == JobKind::Backup || self.policy.backup.is_none();
-        let unsaved = if saves_configuration { luna_guests::save_configurations(&[self.directory.to_owned()]) } else { Vec::new() };
-        let filling = filling::before_copy(self.store, record, &[self.directory.to_owned()])?;
+        // A disk may have been attached since the service has saved the definition.
+        let unsaved = definitions::save_one(self.store, self.source)?;
+        let filling = filling::before_copy(self.store, record, &[self.source.to_owned()])?;
         let is_forced = urgency == Urgency::Now || has_advanced(record, &filling);
         let mut coverage = Coverage { filling, ..self.copy_frozen(record, is_forced)? };
         coverage.notes.extend(unsaved.iter().map(one_line));
-        coverage.notes.iter().for_each(progress::warn);
+        let is_new = |note: &&String| record.newest.as_ref().is_none_or(|newest| !newest.notes.contains(note));
+        coverage.notes.iter().filter(is_new).for_each(progress::warn);
         record.succeed(coverage, now_ms());
+        record.departed.retain(|disk| self.store.is_lost(disk));
         Ok(true)
     }
 
     /// A guest that cannot be frozen still gets its crash-consistent copy.
     fn copy_frozen(&self, record: &Record, is_forced: bool) -> Result<Coverage> {
-        if !self.policy.freeze {
+        let freezes = self.policy.freeze || self.policy.freeze_backups && record.job.kind == JobKind::Backup;
+        if !freezes {
             return self.copy(record, is_forced);
         }
         let notes = Rc::new(RefCell::new(Vec::new()));
-        let directory = self.directory.to_owned();
+        let source = self.source.to_owned();
         let shared_notes = Rc::clone(&notes);
-        let freeze = move || Box::new(Freeze::begin(&directory, Rc::clone(&shared_notes))) as Box<dyn Any>;
+        let freeze = move || Box::new(Freeze::begin(&source, Rc::clone(&shared_notes))) as Box<dyn Any>;
         let mut coverage = quiesce::with_freeze(Rc::new(freeze), || self.copy(record, is_forced))?;
         coverage.notes.append(&mut notes.borrow_mut());
         Ok(coverage)
@@ -178,37 +184,50 @@ impl Worker<'_> {
     /// `is_forced`: take snapshots even if the current period has some.
     fn copy(&self, record: &Record, is_forced: bool) -> Result<Coverage> {
         // A disk that appears after this is not claimed, and makes the job due again.
-        let files = self.files()?;
+        let files = self.files(record.job.kind)?;
         let backing_files = files.files.iter().filter(|file| file.role == Role::Dependency);
         let expiring: Vec<_> = backing_files.filter_map(|file| luna_schedule::keep_backing_file(&file.path).err()).collect();
         let mut coverage = Coverage {
-            disks: self.store.disks(&files),
+            disks: self.store.disks(&files, record.job.kind),
             dependencies: self.store.dependencies(&files),
-            missing: files.missing,
+            missing: files.missing.clone(),
             ..Coverage::default()
         };
-        coverage.missing.extend(luna_guests::disks_elsewhere(self.directory));
+        coverage.missing.extend(luna_guests::undescribed_disks(&files));
         match (record.job.kind, &self.policy.snapshots, &self.policy.replication) {
             (JobKind::Snapshot, Some(keep), _) => {
-                self.take_snapshots(record, &Schedule { is_forced, ..schedule(keep.parse()?) }, &mut coverage)?;
-                let has_snapshots =
-                    |path: &String| matches!(self.policies.scope(path), Scope::Covered(policy) if policy.snapshots.is_some());
-                let uncovered = files.files.iter().map(|file| self.store.relative(&file.path)).filter(|path| !has_snapshots(path));
-                coverage.missing.extend(uncovered.map(|path| format!("it needs {path}, of which no policy takes snapshots")));
+                self.take_snapshots(record, &files, &Schedule { is_forced, ..schedule(keep.parse()?) }, &mut coverage)?;
+                coverage.missing.extend(self.dependencies_without_snapshots(&files)?);
             }
             (JobKind::Replication, _, Some(replication)) => self.replicate(replication, &mut coverage)?,
             _ => coverage = self.with_backup(|backup| backup.run())?.coverage(),
         }
         coverage.missing.extend(expiring.iter().map(one_line));
+        coverage.notes.extend(files.notes);
+        coverage.outline = files.outline;
         Ok(coverage)
     }
 
-    fn take_snapshots(&self, record: &Record, schedule: &Schedule<'_>, coverage: &mut Coverage) -> Result<()> {
-        let mut report = schedule.run_directory(self.directory);
+    fn dependencies_without_snapshots(&self, vm: &VmFiles) -> Result<Vec<String>> {
+        let catalog = Catalog::read(self.store)?;
+        let has_snapshots = |path: &Path| {
+            self.policies.job_kinds(&self.store.relative(catalog.owner_of(path).unwrap_or(path))).contains(&JobKind::Snapshot)
+        };
+        let uncovered = vm.files.iter().filter(|file| file.role == Role::Dependency && !has_snapshots(&file.path));
+        Ok(uncovered.map(|file| format!("it needs {}, of which no policy takes snapshots", self.store.relative(&file.path))).collect())
+    }
+
+    fn take_snapshots(&self, record: &Record, vm: &VmFiles, schedule: &Schedule<'_>, coverage: &mut Coverage) -> Result<()> {
+        if vm.disks().next().is_none() && !coverage.dependencies.is_empty() {
+            // Its disks are snapshots themselves, or get theirs with the VM that shares them.
+            coverage.time_ms = now_ms();
+            return Ok(());
+        }
+        let mut report = schedule.run_vm(vm);
         // A run that has left no record may have caught a new disk half filled. A job that keeps failing must not pile up snapshots, though.
         let was_not_due = report.errors.is_empty() && report.with(Outcome::Created).next().is_none();
         if was_not_due && due::uncovered(record, &coverage.disks).next().is_some() {
-            report = Schedule { is_forced: true, ..*schedule }.run_directory(self.directory);
+            report = Schedule { is_forced: true, ..*schedule }.run_vm(vm);
         }
         if let Some(first) = report.with(Outcome::Orphaned).next().map(|path| self.store.relative(path)) {
             let count = report.with(Outcome::Orphaned).count();
@@ -223,7 +242,7 @@ impl Worker<'_> {
         let policy = self.policy.backup.as_ref().context("the policy has no backups")?;
         work(&Backup {
             store: self.store,
-            paths: vec![self.directory.to_owned()],
+            paths: vec![self.source.to_owned()],
             repository: &Repository::at(policy.repository.as_ref())?,
             keep_days: policy.keep_days,
             chain_files: DEFAULT_CHAIN_FILES,
@@ -232,10 +251,10 @@ impl Worker<'_> {
     }
 
     fn replicate(&self, replication: &ReplicationPolicy, coverage: &mut Coverage) -> Result<()> {
-        let vm = self.store.relative(self.directory);
+        let vm = self.store.relative(self.source);
         let own_replica = self.store.absolute(&self.policy.replica_below(&replication.directory, &vm));
         let options = SendOptions {
-            images: vec![self.directory.to_owned()],
+            images: vec![self.source.to_owned()],
             targets: replication
                 .targets
                 .iter()
@@ -266,9 +285,9 @@ struct Freeze {
 }
 
 impl Freeze {
-    fn begin(directory: &Path, notes: Rc<RefCell<Vec<String>>>) -> Self {
+    fn begin(source: &Path, notes: Rc<RefCell<Vec<String>>>) -> Self {
         let mut freeze = Self { frozen: None, notes };
-        freeze.frozen = luna_guests::freeze(directory).inspect_err(|error| freeze.note("the copy is only crash-consistent", error)).ok();
+        freeze.frozen = luna_guests::freeze(source).inspect_err(|error| freeze.note("the copy is only crash-consistent", error)).ok();
         freeze
     }
 

@@ -7,11 +7,14 @@ use crate::rules::manifest::{Gaps, Image, MAX_IMAGES, Manifest, check_path};
 use crate::rules::primary::{Member, SetState};
 use anyhow::{Context, Result, bail, ensure};
 use luna_client::escape::escaped;
-use luna_client::images::vm::{Role, VmFiles};
-use luna_client::images::{Kind, Policy};
+use luna_client::images::vm::{FileId, Role, VmFile, VmFiles};
+use luna_client::images::{Kind, Policy, is_medium};
+use luna_client::jobs::{JobKind, JobStore};
 use luna_client::mounts;
+use luna_client::snapshots::attribute::is_snapshot;
 use luna_client::snapshots::names::dir_of;
 use luna_client::snapshots::source::Source;
+use luna_client::vms::Inventory;
 use rustix::fs::{AtFlags, CWD, FileType, StatxFlags};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -19,6 +22,34 @@ use std::path::{Path, PathBuf};
 /// These keep a manifest within its size limit.
 const MAX_MISSING: usize = 8;
 const MAX_SENTENCE_CHARACTERS: usize = 500;
+
+/// How the arguments are read.
+#[derive(Clone, Debug, Default)]
+pub(crate) enum Subject {
+    /// As images, and directories of which all files are sent.
+    #[default]
+    Files,
+    /// As the source of one VM.
+    Vm { store: JobStore, source: PathBuf },
+}
+
+impl Subject {
+    pub(crate) fn vm(source: &Path) -> Result<Self> {
+        JobStore::holding(source).map(|(store, source)| Self::Vm { store, source })
+    }
+
+    /// A round by hand, such as the final one, must select the same files as the policy that replicates the VM.
+    pub(crate) fn of_arguments(arguments: &[PathBuf]) -> Self {
+        let [argument] = arguments else { return Self::Files };
+        let Ok((store, source)) = JobStore::holding(argument) else { return Self::Files };
+        let has_policy = || {
+            let records = store.records().unwrap_or_default();
+            records.iter().any(|record| record.job.kind == JobKind::Replication && store.absolute(&record.job.source) == source)
+        };
+        let is_vm = if source.is_dir() { has_policy() } else { Inventory::of(&store).is_ok_and(|inventory| inventory.is_vm(&source)) };
+        if is_vm { Self::Vm { store, source } } else { Self::Files }
+    }
+}
 
 /// What the arguments name.
 #[derive(Clone, Default)]
@@ -35,6 +66,9 @@ pub(crate) struct Selection {
     /// The arguments that are directories, relative to the root of the volume.
     directories: Vec<PathBuf>,
     arguments: Vec<PathBuf>,
+    subject: Subject,
+    /// See [`VmFiles::notes`].
+    notes: Vec<String>,
     /// Whatever these directories contain is the same VM, even if all of its files were replaced.
     pub follows_directories: bool,
 }
@@ -59,12 +93,13 @@ impl Selection {
     /// What is left out, although no disk is known to need it.
     pub(crate) fn warnings(&self) -> Vec<String> {
         let special = self.skipped.iter().map(|path| format!("{} is not a regular file, so it is not replicated", escaped(path)));
-        special.chain(self.misnamed.iter().map(|path| misnamed(path))).collect()
+        special.chain(self.misnamed.iter().map(|path| misnamed(path))).chain(self.notes.iter().cloned()).collect()
     }
 
     /// What the arguments name now, if that has changed.
     pub(crate) fn changed(&self, replica_directory: &Path) -> Result<Option<Self>> {
-        Ok(Some(Self::find(&self.arguments, replica_directory)?).filter(|now| now.images != self.images || now.gaps != self.gaps))
+        Ok(Some(Self::find(&self.arguments, &self.subject, replica_directory)?)
+            .filter(|now| now.images != self.images || now.gaps != self.gaps))
     }
 
     fn has_path(&self, path: &str) -> bool {
@@ -75,11 +110,18 @@ impl Selection {
         disk.id.is_some() && self.images.iter().any(|image| image.entry.id == disk.id)
     }
 
+    /// Whether a disk that has left the set was only excluded, or is now part of another VM.
+    fn is_left_out(&self, disk: &Member) -> bool {
+        let Subject::Vm { store, .. } = &self.subject else { return false };
+        let path = store.absolute(&disk.path);
+        is_medium(&path) || !path.is_symlink() && FileId::of(&path).is_ok_and(|id| disk.id.is_none_or(|former| former == id))
+    }
+
     /// Updates the departed disks of a set that now consists of this selection.
     pub(crate) fn note_departures(&self, state: &mut SetState) {
         for disk in &state.disks {
             let is_auxiliary = self.auxiliary.iter().any(|path| path == Path::new(&disk.path));
-            if !self.has_file(disk) && !is_auxiliary && !state.departed.contains(&disk.path) {
+            if !self.has_file(disk) && !is_auxiliary && !self.is_left_out(disk) && !state.departed.contains(&disk.path) {
                 state.departed.push(disk.path.clone());
             }
         }
@@ -112,21 +154,13 @@ impl Selection {
     }
 
     /// `replica_directory` need not exist yet.
-    pub(crate) fn find(arguments: &[PathBuf], replica_directory: &Path) -> Result<Self> {
-        let mut selection = Self { arguments: arguments.to_vec(), ..Self::default() };
-        let mut real_paths = Vec::new();
+    pub(crate) fn find(arguments: &[PathBuf], subject: &Subject, replica_directory: &Path) -> Result<Self> {
+        let mut selection = Self { arguments: arguments.to_vec(), subject: subject.clone(), ..Self::default() };
         let mut files = Vec::new();
-        for argument in arguments {
-            let real = argument.canonicalize().with_context(|| format!("cannot read {}", escaped(argument)))?;
-            real_paths.push(real.clone());
-            // Fresh attributes of an image would take its lock from the VM's host.
-            let kind = rustix::fs::statx(CWD, &real, AtFlags::STATX_DONT_SYNC, StatxFlags::TYPE)?.stx_mode;
-            match FileType::from_raw_mode(kind.into()) {
-                FileType::Directory => selection.list(&real, &mut files).with_context(|| format!("cannot list {}", escaped(argument)))?,
-                FileType::RegularFile => files.push(real),
-                _ => bail!("{} is not a disk image; for an attached image, specify its file instead of its device", escaped(argument)),
-            }
-        }
+        let vm = match subject {
+            Subject::Vm { store, source } => selection.list_vm(store, source, &mut files)?,
+            Subject::Files => selection.list_arguments(arguments, &mut files)?,
+        };
         files.sort();
         files.dedup();
         let count = files.len();
@@ -146,18 +180,59 @@ impl Selection {
             );
             selection.add(file, &existing, replica_directory)?;
         }
-        let mut vm = VmFiles::find(&real_paths)?;
-        vm.missing.extend(real_paths.iter().filter(|path| path.is_dir()).flat_map(|directory| luna_guests::disks_elsewhere(directory)));
         selection.compare_with(vm)?;
         Ok(selection)
+    }
+
+    fn list_vm(&mut self, store: &JobStore, source: &Path, files: &mut Vec<PathBuf>) -> Result<VmFiles> {
+        let mut vm = Inventory::of(store)?.vm(source, JobKind::Replication)?;
+        vm.missing.extend(luna_guests::undescribed_disks(&vm));
+        self.directories.push(store.relative(source).into());
+        let is_own = |file: &&VmFile| {
+            file.role != Role::Dependency || vm.directories.contains(dir_of(&file.path)) && is_snapshot(&file.path).unwrap_or(false)
+        };
+        let sendable = vm.files.iter().filter(is_own).filter(|file| check_path(&store.relative(&file.path)).is_ok());
+        files.extend(sendable.map(|file| file.path.clone()));
+        // The report of the policy shows them.
+        vm.notes.clear();
+        Ok(vm)
+    }
+
+    fn list_arguments(&mut self, arguments: &[PathBuf], files: &mut Vec<PathBuf>) -> Result<VmFiles> {
+        let mut real_paths = Vec::new();
+        for argument in arguments {
+            let real = argument.canonicalize().with_context(|| format!("cannot read {}", escaped(argument)))?;
+            real_paths.push(real.clone());
+            // Fresh attributes of an image would take its lock from the VM's host.
+            let kind = rustix::fs::statx(CWD, &real, AtFlags::STATX_DONT_SYNC, StatxFlags::TYPE)?.stx_mode;
+            match FileType::from_raw_mode(kind.into()) {
+                FileType::Directory => self.list(&real, files).with_context(|| format!("cannot list {}", escaped(argument)))?,
+                FileType::RegularFile => files.push(real),
+                _ => bail!("{} is not a disk image; for an attached image, specify its file instead of its device", escaped(argument)),
+            }
+        }
+        for path in &real_paths {
+            mounts::above(path)?.with_context(|| format!("cannot replicate {}: it is not on a Luna mount", escaped(path)))?;
+        }
+        let mut vm = Inventory::holding(real_paths.first().context("no image is specified")?)?.listed(&real_paths)?;
+        vm.missing.extend(real_paths.iter().filter(|path| path.is_dir()).flat_map(|directory| luna_guests::disks_elsewhere(directory)));
+        Ok(vm)
     }
 
     /// Notes the identities of the images, and what else the VM needs.
     fn compare_with(&mut self, vm: VmFiles) -> Result<()> {
         let mut missing = vm.missing;
+        self.notes = vm.notes;
+        for (link, content) in &vm.links {
+            match path_from_root(link)?.to_str().filter(|path| check_path(path).is_ok()).zip(content.to_str()) {
+                Some((path, content)) if self.gaps.links.len() < MAX_IMAGES => _ = self.gaps.links.insert(path.into(), content.into()),
+                _ => missing.push(format!("the symbolic link {} cannot be replicated", escaped(link))),
+            }
+        }
         for file in vm.files {
             if let Some(image) = self.images.iter_mut().find(|image| image.file == file.path) {
                 image.entry.id = Some(file.id);
+                image.entry.disk = matches!(self.subject, Subject::Vm { .. }).then_some(file.role != Role::Other);
                 continue;
             }
             let shown = escaped(&file.path);
@@ -206,18 +281,23 @@ impl Selection {
         let path = relative.to_str().with_context(|| format!("{}: its path is not UTF-8; rename it", context()))?;
         check_path(path).with_context(context)?;
         let name = path.rsplit('/').next().unwrap_or(path).to_owned();
-        if let Some(other) = self.images.iter().find(|other| other.entry.name == name) {
-            bail!("{}: {} has the same name; rename one, or send them as two sets", context(), escaped(&other.file));
-        }
         let (_, _, mode) = source.rights()?;
         let directory_mode = Some(dir_of(&file).metadata()?.mode() & 0o777);
-        self.images.push(Selected { entry: Image { name, path: path.to_owned(), size: 0, mode, directory_mode, id: None }, file });
+        let mut entry = Image { name, path: path.to_owned(), size: 0, mode, directory_mode, id: None, disk: None };
+        if let Some(other) = self.images.iter().find(|other| other.entry.name == entry.name) {
+            let is_vm = matches!(self.subject, Subject::Vm { .. });
+            ensure!(is_vm, "{}: {} has the same name; rename one, or send them as two sets", context(), escaped(&other.file));
+            entry.name = entry.qualified_name();
+        }
+        self.images.push(Selected { entry, file });
         Ok(())
     }
 }
 
 fn misnamed(path: &Path) -> String {
-    format!("{} has an '@' in its name, so it is not replicated; rename it", escaped(path))
+    let has_at_sign = luna_client::snapshots::names::image_of(path).is_some();
+    let flaw = if has_at_sign { "an '@' in its name" } else { "a name that is hidden, too long or not printable" };
+    format!("{} has {flaw}, so it is not replicated; rename it", escaped(path))
 }
 
 fn path_from_root(path: &Path) -> Result<PathBuf> {

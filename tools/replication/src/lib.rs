@@ -24,6 +24,7 @@ pub mod prune;
 pub mod receive;
 mod recent;
 mod register;
+pub mod regrouping;
 pub mod report;
 pub mod restore;
 mod round;

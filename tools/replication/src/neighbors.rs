@@ -25,7 +25,7 @@ pub(crate) struct Neighbor {
 
 impl Neighbor {
     /// A set that cannot be read is of no use to others, and reports that itself.
-    fn open(directory: &Path) -> Option<Self> {
+    pub(crate) fn open(directory: &Path) -> Option<Self> {
         let store = Store::open(directory).ok()?;
         let state = read_state(&store, &[]).ok()??;
         let status = current_status(&store, state.role(&store.volume), &store.files().ok()?).ok()?;

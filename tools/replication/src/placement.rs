@@ -24,7 +24,7 @@ pub(crate) struct Placement {
 impl Placement {
     /// Looks for the VM on this host once per interval, even while the service is on standby.
     pub(crate) fn watch(images: &[PathBuf], directory: PathBuf, interval: Duration) -> Result<Self> {
-        let images = images.iter().map(|image| image.canonicalize()).collect::<std::io::Result<Vec<_>>>()?;
+        let images = images.iter().map(|image| image.canonicalize().unwrap_or_else(|_| image.clone())).collect::<Vec<_>>();
         let is_preferred = Arc::new(AtomicBool::new(false));
         let flag = Arc::clone(&is_preferred);
         std::thread::Builder::new().name("placement".into()).spawn(move || {

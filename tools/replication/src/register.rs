@@ -58,6 +58,15 @@ pub(super) fn register(store: &Store) -> Result<()> {
     Ok(())
 }
 
+/// The reverse of [`register`].
+pub(super) fn unregister(store: &Store) -> Result<()> {
+    let link = whole_mount(store)?.join(REGISTER).join(link_name(store));
+    match std::fs::remove_file(&link) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        removed => removed.with_context(|| format!("cannot delete {}", escaped(&link))),
+    }
+}
+
 /// Where the root of the directory's volume is mounted.
 pub(super) fn whole_mount(store: &Store) -> Result<PathBuf> {
     if store.mount.is_whole() {

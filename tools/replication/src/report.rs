@@ -5,7 +5,7 @@ pub use super::register::registered;
 use super::source_space::{MIN_FREE_PERCENT_WITHOUT_WARNING, SourceSpace};
 use super::status::Status;
 use super::store::Store;
-use super::{defects, neighbors, writers};
+use super::{defects, neighbors, regrouping, writers};
 pub use crate::rules::primary::Role;
 use crate::rules::primary::SetState;
 use anyhow::{Context, Result};
@@ -54,6 +54,8 @@ pub struct Concerns {
     pub clock_error_seconds: Option<u64>,
     /// The free space of the replica site, if it is nearly full.
     pub low_free_percent: Option<u64>,
+    /// Other sets have taken over its disks, so nothing of this matters any more.
+    pub is_regrouped: bool,
 }
 
 impl Concerns {
@@ -69,6 +71,10 @@ impl Concerns {
             concerns.defects.extend(newest.into_iter().flat_map(|manifest| defects::at_this_site(store, manifest)));
             concerns.departed.extend(newest.into_iter().flat_map(|manifest| manifest.gaps.departed.clone()));
             concerns.has_writer_at_replica = writers::is_set_written(store, state, newest);
+            // This reads all other sets, so it waits until the set would be reported.
+            let is_overdue = |time_ms| status.interval_seconds.is_some_and(|interval| seconds_since(time_ms) / 2 >= interval);
+            let suspect = newest.filter(|newest| concerns.has_writer_at_replica || is_overdue(newest.time_ms));
+            concerns.is_regrouped = suspect.is_some_and(|newest| regrouping::is_regrouped(store, newest));
             Some(SourceSpace::of_replica(store)?.free_percent())
         };
         concerns.low_free_percent = free_percent.filter(|percent| *percent < MIN_FREE_PERCENT_WITHOUT_WARNING);

@@ -5,7 +5,7 @@ use super::connection::Connection;
 pub use super::connection::Target;
 use super::decision::NeedsDecision;
 use super::departures::note_if_all_are_gone;
-use super::images::{Selection, former_members};
+use super::images::{Selection, Subject, former_members};
 use super::link::DEFAULT_TIMEOUT;
 use super::list::RecoveryPoint;
 use super::placement::Placement;
@@ -42,7 +42,7 @@ const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// What to replicate, where to, and how often.
 #[derive(Clone, Debug)]
 pub struct SendOptions {
-    /// The images of one VM, or directories with them.
+    /// The images of one VM, directories with them, or its [source](luna_client::vms).
     pub images: Vec<PathBuf>,
     /// The hosts of the other site, which are tried in turn.
     pub targets: Vec<Target>,
@@ -126,6 +126,7 @@ struct Sender<'a> {
     target: usize,
     /// See [`Selection::follows_directories`].
     follows_directories: bool,
+    subject: Subject,
     /// The warnings that have been printed.
     warnings: BTreeSet<String>,
 }
@@ -133,6 +134,8 @@ struct Sender<'a> {
 /// Sends a recovery point of the images. With an interval, it keeps sending, and returns only for wrong options or a [`NeedsDecision`].
 pub fn send(settings: &SendOptions, on_event: &dyn Fn(Event<'_>)) -> Result<()> {
     let mut sender = Sender::new(settings, on_event)?;
+    require_lun_of(&settings.images[0], None)?;
+    sender.subject = Subject::of_arguments(&settings.images);
     match settings.interval {
         Some(interval) => sender.serve(interval),
         None => sender.send_once(),
@@ -143,8 +146,9 @@ pub fn send(settings: &SendOptions, on_event: &dyn Fn(Event<'_>)) -> Result<()> 
 /// is tried once, and the snapshots are taken on the calling thread.
 pub fn send_scheduled(settings: &SendOptions, interval: Duration, on_event: &dyn Fn(Event<'_>)) -> Result<()> {
     let settings = SendOptions { interval: Some(interval), ..settings.clone() };
+    let sender = Sender::new(&settings, on_event)?;
     // A policy derives the replica directory from that of the VM, so it cannot be the wrong one.
-    Sender { follows_directories: true, ..Sender::new(&settings, on_event)? }.send_once()
+    Sender { follows_directories: true, subject: Subject::vm(&settings.images[0])?, ..sender }.send_once()
 }
 
 fn jitter(limit: Duration) -> Duration {
@@ -174,12 +178,13 @@ impl<'a> Sender<'a> {
             connection: None,
             target: 0,
             follows_directories: false,
+            subject: Subject::Files,
             warnings: BTreeSet::new(),
         })
     }
 
     fn select(&self) -> Result<Selection> {
-        let mut selection = Selection::find(&self.settings.images, self.directory).inspect_err(|_| {
+        let mut selection = Selection::find(&self.settings.images, &self.subject, self.directory).inspect_err(|_| {
             // Monitoring is not worth hiding the first error for.
             let _ = note_if_all_are_gone(self.directory);
         })?;
@@ -283,7 +288,7 @@ impl<'a> Sender<'a> {
         if !SourceSpace::measure(&store, images)?.space.allows_replication()
             && let Some(_turn) = store.try_lock(SEND_LOCK)?
         {
-            let selection = Selection::find(images, self.directory)?;
+            let selection = Selection::find(images, &self.subject, self.directory)?;
             Round { store: &store, catalog: &mut self.catalog, selection: &selection, options: self.options }.prepare()?;
         }
         Ok(())

@@ -6,9 +6,10 @@ use super::mark;
 use anyhow::{Context, Result};
 use luna_client::escape::escaped;
 use luna_client::file_flags::require_unprotected;
-use luna_client::images::vm::{self, FileId, Role, VmFiles};
+use luna_client::images::vm::FileId;
 use luna_client::jobs::JobStore;
 use luna_client::snapshots::new_file::make_durable;
+use luna_client::vms::Inventory;
 use luna_client::{concurrent, progress};
 use std::cell::OnceCell;
 use std::collections::BTreeSet;
@@ -28,7 +29,7 @@ impl BackingFiles {
     }
 
     pub(super) fn contains(&self, snapshot: &Path) -> Result<bool> {
-        let search = || needed_by(&self.trees.iter().flat_map(|tree| vm::search(tree, &|_| true).into_keys()).collect::<Vec<_>>());
+        let search = || self.trees.iter().flat_map(|tree| needed_below(tree)).collect();
         if self.found.get_or_init(search).contains(snapshot) {
             return Ok(true);
         }
@@ -36,10 +37,15 @@ impl BackingFiles {
     }
 }
 
-/// A directory that cannot be examined is reported by its own job.
-fn needed_by(directories: &[PathBuf]) -> BTreeSet<PathBuf> {
-    let vms = concurrent::map(directories, |directory| VmFiles::find_present(std::slice::from_ref(directory)).unwrap_or_default());
-    vms.into_iter().flat_map(|vm| vm.files).filter(|file| file.role == Role::Dependency).map(|file| file.path).collect()
+fn needed_below(tree: &Path) -> BTreeSet<PathBuf> {
+    let Ok(mut inventory) = Inventory::holding(tree) else { return BTreeSet::new() };
+    let sources = inventory.users_of(tree);
+    needed_by(&inventory, &Vec::from_iter(sources))
+}
+
+/// A VM that cannot be examined is reported by its own job.
+fn needed_by(inventory: &Inventory, sources: &[PathBuf]) -> BTreeSet<PathBuf> {
+    concurrent::map(sources, |source| inventory.dependencies(source).unwrap_or_default()).into_iter().flatten().collect()
 }
 
 /// Says that a snapshot is a backing file, while it is immutable and so cannot lose its mark.
@@ -84,8 +90,8 @@ pub fn keep_backing_file(file: &Path) -> Result<()> {
 }
 
 /// Keeps the backing files of these VMs, before a schedule is run for each of them separately.
-pub fn keep_backing_files_of(directories: &[PathBuf]) {
-    for file in needed_by(directories) {
+pub fn keep_backing_files_of(inventory: &Inventory, sources: &[PathBuf]) {
+    for file in needed_by(inventory, sources) {
         // The run for the VM tries again, and reports the failure.
         let _ = keep_backing_file(&file);
     }

@@ -7,6 +7,7 @@ use luna_client::escape::escaped;
 use luna_client::failure::one_line;
 use luna_client::images::vm::{FileId, Role, VmFile, VmFiles};
 use luna_client::snapshots::attribute::is_snapshot;
+use luna_client::vms;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
@@ -22,6 +23,8 @@ pub(super) struct Findings {
     last_times: Vec<Option<Timestamp>>,
     /// Each image with a file that it refers to. Another group of the run may cover that.
     dependencies: Vec<(PathBuf, VmFile)>,
+    /// Knows the formats of the images. It is read for the first of them.
+    volume: Option<vms::Inventory>,
 }
 
 impl Findings {
@@ -31,6 +34,10 @@ impl Findings {
         self.latest_time = inventory.histories.values().flatten().map(|stamp| stamp.time).chain(self.latest_time).max();
         for (image, history) in &inventory.histories {
             self.last_times.push(history.last().filter(|_| !inventory.is_replaced(image)).map(|stamp| stamp.time));
+            // The job of a VM has examined its files itself.
+            if matches!(group, Group::Vm { .. }) {
+                continue;
+            }
             for file in self.examine(image).into_iter().filter(|file| file.role == Role::Dependency) {
                 if !is_dry_run && let Err(error) = keep_backing_file(&file.path) {
                     self.missing.push(one_line(&error));
@@ -50,7 +57,9 @@ impl Findings {
 
     fn examine(&mut self, path: &PathBuf) -> Vec<VmFile> {
         let unreadable = |error| VmFiles { missing: path.exists().then(|| one_line(&error)).into_iter().collect(), ..VmFiles::default() };
-        let vm = VmFiles::find(std::slice::from_ref(path)).unwrap_or_else(unreadable);
+        let volume = self.volume.take().map_or_else(|| vms::Inventory::holding(path), Ok);
+        let vm = volume.and_then(|volume| self.volume.insert(volume).listed(std::slice::from_ref(path))).unwrap_or_else(unreadable);
+        vm.notes.iter().for_each(luna_client::progress::warn);
         self.missing.extend(vm.missing);
         vm.files
     }

@@ -1,6 +1,7 @@
 //! Finds the images of a schedule and their snapshots.
 //!
-//! A *group* is snapshotted at the same instant and pruned alike: the images that are named on the command line, or those in one directory.
+//! A *group* is snapshotted at the same instant and pruned alike: the images that are named on the command line, those in one directory,
+//! or the disks of one VM.
 //!
 //! Invariant: the search follows no symbolic links, stays on one mount, and skips hidden names.
 
@@ -10,7 +11,7 @@ use anyhow::{Context, Result};
 use luna_client::escape::escaped;
 use luna_client::images::{Entry, Kind, Listing, Policy, vm::FileId};
 use luna_client::snapshots::create::MAX_IMAGES;
-use luna_client::snapshots::names::dir_of;
+use luna_client::snapshots::names::{dir_of, image_of};
 use std::{
     collections::{BTreeMap, BTreeSet},
     ffi::OsStr,
@@ -21,6 +22,11 @@ use std::{
 pub(super) enum Group {
     Images(BTreeSet<PathBuf>),
     Directory(PathBuf),
+    /// In its own `directories`, the snapshots of deleted images count as its orphans.
+    Vm {
+        images: BTreeSet<PathBuf>,
+        directories: BTreeSet<PathBuf>,
+    },
 }
 
 /// The state of a group for one schedule.
@@ -68,7 +74,7 @@ impl Group {
     /// In the order in which they are locked.
     pub(super) fn directories(&self) -> BTreeSet<&Path> {
         match self {
-            Self::Images(images) => images.iter().map(|image| dir_of(image)).collect(),
+            Self::Images(images) | Self::Vm { images, .. } => images.iter().map(|image| dir_of(image)).collect(),
             Self::Directory(dir) => [dir.as_path()].into(),
         }
     }
@@ -80,7 +86,7 @@ impl Group {
         for dir in self.directories() {
             let listing = list(dir)?;
             inventory.has_special_files |= !listing.skipped.is_empty();
-            for entry in &listing.files {
+            for entry in listing.files.iter().filter(|entry| self.may_concern(&entry.path)) {
                 let path = &entry.path;
                 let examined = mark::read(path, schedule).and_then(|scheduled| {
                     if let Some(scheduled) = scheduled {
@@ -99,16 +105,23 @@ impl Group {
             let stamps = terms.keys().copied().collect();
             if let Some(history) = inventory.histories.get_mut(image) {
                 *history = stamps;
-            } else if matches!(self, Self::Directory(_)) && is_gone(image) {
+            } else if !matches!(self, Self::Images(_)) && is_gone(image) {
                 inventory.orphans.insert(image.clone(), stamps);
             }
         }
         Ok(inventory)
     }
 
+    /// Saves reading the marks of all snapshots in a directory that hundreds of VMs share.
+    fn may_concern(&self, file: &Path) -> bool {
+        let Self::Vm { images, directories } = self else { return true };
+        images.contains(file)
+            || image_of(file).is_some_and(|image| images.contains(image) || directories.contains(dir_of(file)) && is_gone(image))
+    }
+
     fn has_image(&self, entry: &Entry) -> Result<bool> {
         match self {
-            Self::Images(images) => Ok(images.contains(&entry.path)),
+            Self::Images(images) | Self::Vm { images, .. } => Ok(images.contains(&entry.path)),
             Self::Directory(_) => Ok(Policy::Schedule.admits(entry)? && matches!(entry.kind()?, Kind::Image | Kind::SmallImage)),
         }
     }

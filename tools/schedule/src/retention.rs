@@ -105,6 +105,20 @@ impl Policy {
         Self { counts: std::array::from_fn(|index| self.counts[index].max(other.counts[index])) }
     }
 
+    /// The names of the periods of which it keeps snapshots, such as `hourly`.
+    pub fn periods(self) -> impl Iterator<Item = &'static str> {
+        PERIODS.into_iter().zip(self.counts).filter(|(_, count)| *count > 0).map(|((name, _), _)| name)
+    }
+
+    /// Takes the counts of the periods whose names `takes` accepts from another policy.
+    #[must_use]
+    pub fn with_counts_of(mut self, other: Self, takes: impl Fn(&'static str) -> bool) -> Self {
+        for (index, _) in PERIODS.iter().enumerate().filter(|(_, (name, _))| takes(name)) {
+            self.counts[index] = other.counts[index];
+        }
+        self
+    }
+
     /// How many snapshots of an image a new one can displace.
     pub(super) fn max_displaced(self) -> usize {
         self.rules().count()

@@ -20,7 +20,7 @@ use jiff::{SignedDuration, Timestamp};
 use luna_client::escape::escaped;
 use luna_client::failure::one_line;
 use luna_client::file_flags::require_unprotected;
-use luna_client::images::vm::FileId;
+use luna_client::images::vm::{FileId, VmFiles};
 use luna_client::lun_check::{Patience, require_lun};
 use luna_client::mounts;
 use luna_client::progress;
@@ -105,13 +105,12 @@ impl Schedule<'_> {
         report
     }
 
-    /// Runs the schedule once for the images directly in `dir`, on the calling thread. It records no job.
-    pub fn run_directory(&self, dir: &Path) -> Report {
+    /// Runs the schedule once for the disks of a VM, on the calling thread. It records no job, and the caller keeps the backing files.
+    pub fn run_vm(&self, vm: &VmFiles) -> Report {
         let mut recorder = Recorder { report: Report::default(), on_outcome: &mut |_, _| {} };
         let mut findings = Findings::default();
-        let mut checked_mounts = BTreeMap::new();
-        let group = resolve(dir, self.patience, &mut checked_mounts).map(Group::Directory);
-        if let Err(error) = group.and_then(|group| self.run_group(&group, &BackingFiles::default(), &mut findings, &mut recorder)) {
+        let group = Group::Vm { images: vm.disks().map(|disk| disk.path.clone()).collect(), directories: vm.directories.clone() };
+        if let Err(error) = self.run_group(&group, &BackingFiles::default(), &mut findings, &mut recorder) {
             recorder.fail(error);
         }
         conclude(recorder.report, vec![&mut findings])

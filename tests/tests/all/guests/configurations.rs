@@ -2,7 +2,8 @@
 
 use super::platform::{VM, VM_CONFIGURATION, domain, host, volume};
 use anyhow::ensure;
-use luna_guests::Host;
+use luna_client::jobs::JobStore;
+use luna_guests::{Host, Interest, Request};
 use luna_tests::Result;
 use std::fs::{self, File};
 use std::os::unix::fs::{MetadataExt, symlink};
@@ -22,7 +23,16 @@ sata0: lvm:vm-100-disk-3
 ";
 
 fn save(host: &Host, directory: &Path) -> Result {
-    host.save_configurations(&[directory.to_owned()]).into_iter().try_for_each(Err)
+    let (store, _) = JobStore::holding(directory)?;
+    let request = Request {
+        store: &store,
+        found: &[],
+        only: None,
+        is_for_copy: false,
+        interest: &|_| Interest::Wanted,
+        is_protected_elsewhere: &|_, _| None,
+    };
+    host.save_definitions(&request).into_iter().try_for_each(Err)
 }
 
 #[test]
@@ -74,7 +84,7 @@ fn a_stale_libvirt_definition_does_not_replace_the_current_one() -> Result {
     ensure!(fs::read_to_string(directory.join("web.xml"))? == xml && stale.disks_elsewhere(&directory).is_empty());
 
     // The host that runs the domain wins even with an older definition.
-    fs::write(current.root.join("run/libvirt/qemu/web.xml"), "")?;
+    fs::write(current.root.join("run/libvirt/qemu/web.xml"), format!("<domstatus>{xml}</domstatus>"))?;
     fs::write(stale.root.join(DEFINITION), domain("web", &directory, ""))?;
     save_on_both()?;
     ensure!(fs::read_to_string(directory.join("web.xml"))? == xml);

@@ -135,7 +135,7 @@ fn the_files_that_a_disk_needs_are_included_or_named() -> Result {
     symlink(lab.path("images/9000/disk.raw"), lab.path("images/100/link.raw"))?;
     lab.qemu_img("create -f qcow2 -F raw -b ../9000/disk.raw VOLUME/images/100/maybe-raw.img")?;
     let results = lab.json(RUN)?;
-    ensure!(results[0]["missing"].as_array().map(Vec::len) == Some(3) && results[1]["error"].is_null(), "{results}");
+    ensure!(results[0]["missing"].as_array().map(Vec::len) == Some(2) && results[1]["error"].is_null(), "{results}");
     lab.fails("backup restore SHARE --into VOLUME/test", "outside.raw")?;
     ensure!(lab.ok("status VOLUME")?.out.contains("link.raw"));
     lab.finish()

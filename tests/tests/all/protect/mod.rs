@@ -1,8 +1,11 @@
 //! `luna backup` and `luna protect` on real mounts. `qemu-img` judges what they restore, and `faketime` makes the days pass.
 
 mod backups;
+mod definitions;
 pub(crate) mod lab;
+mod layouts;
 mod ninety_days;
+mod platform;
 mod policies;
 mod restores;
 mod service;

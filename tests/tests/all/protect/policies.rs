@@ -99,7 +99,7 @@ fn a_stopped_snapshot_timer_is_reported() -> Result {
 }
 
 #[test]
-fn only_lower_counts_shorten_the_history_of_snapshots() -> Result {
+fn only_shorten_cuts_the_history_of_snapshots() -> Result {
     let lab = Lab::new("protect-counts", 1)?;
     lab.new_vm(100)?;
     let snapshots = || lab.path("images/100").read_dir().map(|entries| entries.count() - 1);
@@ -110,8 +110,28 @@ fn only_lower_counts_shorten_the_history_of_snapshots() -> Result {
         lab.ok(line)?;
     }
     ensure!(snapshots()? == 3, "{} snapshots", snapshots()?);
-    lab.ok("protect VOLUME/images --snapshots daily=2")?;
+    lab.ok("protect VOLUME/images --snapshots daily=3")?;
+    ensure!(lab.ok("protect VOLUME/images --snapshots daily=2 --run")?.err.contains("add --shorten") && snapshots()? == 3);
+    lab.ok("protect VOLUME/images --snapshots daily=2 --shorten")?;
     ensure!(snapshots()? == 2, "{} snapshots", snapshots()?);
+    lab.finish()
+}
+
+#[test]
+fn a_lower_policy_inherits_what_it_has_not_set() -> Result {
+    let lab = Lab::new("protect-inherit", 1)?;
+    lab.new_vm(100)?;
+    lab.ok("protect VOLUME/images --snapshots hourly=2,daily=14")?;
+    for (line, counts, has_backup) in [
+        ("/100 --snapshots hourly=4", "hourly=4,daily=14", false),
+        (" --snapshots hourly=8,daily=30 --backup SHARE", "hourly=4,daily=30", true),
+        ("/100 --snapshots hourly=1 --shorten --backup off", "hourly=1", false),
+        (" --snapshots weekly=4 --backup SHARE", "hourly=1", false),
+    ] {
+        lab.ok(&format!("protect VOLUME/images{line}"))?;
+        let policy = lab.json("protect VOLUME/images/100")?["policies"][0].take();
+        ensure!(policy["snapshots"] == counts && policy["backup"].is_object() == has_backup, "{line}: {policy}");
+    }
     lab.finish()
 }
 

@@ -249,7 +249,7 @@ fn a_policy_looks_at_all_overlays_before_it_prunes() -> Result {
     let lab = Lab::new("protect-new-overlay", 1)?;
     let disk = lab.new_vm(100)?;
     lab.ok("protect VOLUME/images --snapshots daily=2 --run")?;
-    for line in ["protect VOLUME/images --snapshots daily=1", RUN] {
+    for line in ["protect VOLUME/images --snapshots daily=1 --shorten", RUN] {
         let overlay = overlay_on_snapshot(&lab)?;
         lab.day.update(|day| day + 1);
         lab.ok(line)?;

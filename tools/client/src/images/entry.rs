@@ -4,13 +4,39 @@ use crate::escape::escaped;
 use crate::snapshots::attribute::is_snapshot;
 use anyhow::{Context, Result};
 use luna_format::image::{MIN_IMAGE_BYTES, Temporary};
-use std::cell::OnceCell;
 use std::fs::Metadata;
 use std::os::unix::fs::MetadataExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
 
 /// A file with one of these extensions is an image whatever its size, because a VM also needs its EFI variables, TPM state and overlays.
 pub const IMAGE_EXTENSIONS: [&str; 5] = ["raw", "img", "qcow2", "vmdk", "fd"];
+
+fn has_extension(path: &Path, extensions: &[&str]) -> bool {
+    path.extension().is_some_and(|extension| extensions.iter().any(|known| extension.eq_ignore_ascii_case(known)))
+}
+
+/// See [`IMAGE_EXTENSIONS`].
+pub fn has_image_extension(path: &Path) -> bool {
+    has_extension(path, &IMAGE_EXTENSIONS)
+}
+
+/// Whether a file is an installation medium or an archive. However large it is, it does not make its directory a VM.
+pub fn is_medium(path: &Path) -> bool {
+    has_extension(path, &["iso", "ova"])
+        || path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"vzdump-"))
+        || path.parent().is_some_and(|directory| directory.ends_with("template/iso") || directory.ends_with("template/cache"))
+}
+
+/// Whether a file has the name of an [`Auxiliary`] volume.
+pub fn is_auxiliary(path: &Path) -> bool {
+    Auxiliary::of(path).is_some()
+}
+
+/// Whether a file has the name of one that a Luna command is filling.
+pub fn is_temporary(path: &Path) -> bool {
+    path.file_name().is_some_and(|name| Temporary::of(name.as_encoded_bytes()).is_some())
+}
 
 /// What a file is to a VM.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,7 +67,8 @@ pub enum Auxiliary {
 }
 
 impl Auxiliary {
-    fn of(stem: &str) -> Option<Self> {
+    fn of(path: &Path) -> Option<Self> {
+        let stem = path.file_stem().filter(|_| has_image_extension(path))?.to_str()?;
         let (id, purpose) = stem.strip_prefix("vm-")?.split_once('-')?;
         id.parse::<u32>().ok()?;
         match purpose.split_once('-') {
@@ -60,12 +87,12 @@ pub struct Entry {
     /// All hard links of a file have the same number.
     pub inode: u64,
     directory_device: u64,
-    metadata: OnceCell<Metadata>,
+    metadata: OnceLock<Metadata>,
 }
 
 impl Entry {
     pub(super) fn new(path: PathBuf, inode: u64, directory_device: u64) -> Self {
-        Self { path, inode, directory_device, metadata: OnceCell::new() }
+        Self { path, inode, directory_device, metadata: OnceLock::new() }
     }
 
     /// Its attributes, which are read once.
@@ -93,16 +120,15 @@ impl Entry {
     }
 
     fn classify(&self, is_snapshot: bool) -> Result<Kind> {
-        let auxiliary = || Auxiliary::of(self.path.file_stem()?.to_str()?).filter(|_| self.has_image_extension());
         Ok(if let Some(temporary) = Temporary::of(self.name()) {
             Kind::Temporary(temporary)
         } else if is_snapshot {
             Kind::Snapshot
-        } else if let Some(auxiliary) = auxiliary() {
+        } else if let Some(auxiliary) = Auxiliary::of(&self.path) {
             Kind::Auxiliary(auxiliary)
         } else if self.is_on_volume_with(MIN_IMAGE_BYTES)? {
             Kind::Image
-        } else if self.has_image_extension() {
+        } else if has_image_extension(&self.path) {
             Kind::SmallImage
         } else {
             Kind::Other
@@ -112,10 +138,6 @@ impl Entry {
     /// Whether it has at least this size, and no file of another file system is mounted over it.
     pub(super) fn is_on_volume_with(&self, min_bytes: u64) -> Result<bool> {
         self.metadata().map(|metadata| metadata.len() >= min_bytes && metadata.dev() == self.directory_device)
-    }
-
-    pub(super) fn has_image_extension(&self) -> bool {
-        self.path.extension().is_some_and(|extension| IMAGE_EXTENSIONS.iter().any(|known| extension.eq_ignore_ascii_case(known)))
     }
 
     fn name(&self) -> &[u8] {

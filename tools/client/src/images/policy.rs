@@ -1,6 +1,6 @@
 //! The search for images, and the rule of each feature for what it includes.
 
-use super::entry::Entry;
+use super::entry::{Entry, has_image_extension};
 use crate::escape::escaped;
 use anyhow::{Context, Result};
 use luna_format::image::MIN_IMAGE_BYTES;
@@ -40,13 +40,13 @@ impl Policy {
         match self {
             _ if self.ignores(&file.path) => Ok(false),
             Self::AllFiles => file.is_on_volume_with(0),
-            Self::Schedule if file.has_image_extension() => Ok(true),
+            Self::Schedule if has_image_extension(&file.path) => Ok(true),
             Self::LargeFiles | Self::Schedule => file.is_on_volume_with(MIN_IMAGE_BYTES),
             Self::Replication => Ok(true),
         }
     }
 
-    pub(super) fn ignores(self, path: &Path) -> bool {
+    pub(crate) fn ignores(self, path: &Path) -> bool {
         matches!(self, Self::Schedule | Self::Replication) && path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"."))
     }
 

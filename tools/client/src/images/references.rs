@@ -4,6 +4,7 @@ use super::backing::backing_name;
 use crate::escape::escaped;
 use crate::snapshots::chunks::{Chunk, open_direct};
 use anyhow::{Context, Result};
+use serde::{Deserialize, Serialize};
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
@@ -13,47 +14,112 @@ const QCOW2_HEAD_BYTES: u64 = 4096;
 /// Holds a VMDK descriptor with thousands of extents.
 const VMDK_HEAD_BYTES: u64 = 1 << 20;
 const EXTENSION_DATA_FILE: u32 = u32::from_be_bytes(*b"DATA");
+const EXTENSION_BACKING_FORMAT: u32 = 0xe279_2aca;
+const QCOW2_VERSION_2_HEADER_BYTES: u32 = 72;
+
+/// How QEMU opens an image. It is never derived from the content, because the first bytes of a raw image belong to the guest.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Format {
+    /// It may have a backing file and an external data file.
+    Qcow2,
+    /// It may have a parent and extents.
+    Vmdk,
+    /// Also stands for the formats whose headers Luna does not read.
+    #[default]
+    #[serde(other)]
+    Raw,
+}
+
+impl Format {
+    /// The format that QEMU calls by this name.
+    pub fn named(name: &str) -> Self {
+        match name {
+            "qcow2" | "qcow" => Self::Qcow2,
+            "vmdk" => Self::Vmdk,
+            _ => Self::Raw,
+        }
+    }
+
+    /// The format that the extension of an image states, if it states one.
+    pub fn of_name(image: &Path) -> Option<Self> {
+        let name = image.file_name()?.to_string_lossy().to_ascii_lowercase();
+        let (stem, extension) = name.rsplit_once('.')?;
+        let is_numbered = |suffix: &str| matches!(suffix.as_bytes(), [b'f', b'0'..=b'9', b'0'..=b'9', b'0'..=b'9']);
+        let is_flat_extent = stem.rsplit_once('-').is_some_and(|(_, suffix)| suffix == "flat" || is_numbered(suffix));
+        match extension {
+            "vmdk" if is_flat_extent => Some(Self::Raw),
+            "raw" | "qcow2" | "vmdk" => Some(Self::named(extension)),
+            _ => None,
+        }
+    }
+}
+
+/// A file that a header names.
+pub(crate) struct Reference {
+    /// As it stands there.
+    pub(crate) name: PathBuf,
+    /// `None` if the header does not say.
+    pub(crate) format: Option<Format>,
+    is_written: bool,
+}
+
+impl Reference {
+    fn data_file(name: &[u8]) -> Self {
+        Self { name: OsStr::from_bytes(name).into(), format: Some(Format::Raw), is_written: true }
+    }
+}
 
 /// The names in the header of `image`, as they stand there. They are read from `content`, which is the image or a snapshot of it.
 ///
-/// An image that is named as raw has none, because its first bytes belong to the guest.
+/// An image whose name states no format has none.
 pub fn references(image: &Path, content: &Path) -> Result<Vec<PathBuf>> {
-    names_in_header(image, content, true)
+    let references = references_as(content, Format::of_name(image).unwrap_or_default())?;
+    Ok(references.into_iter().map(|reference| reference.name).collect())
 }
 
 /// Those of the [`references`] to which a guest writes: its external data file, or its extents.
 pub fn data_files(image: &Path) -> Result<Vec<PathBuf>> {
-    names_in_header(image, image, false)
+    let references = references_as(image, Format::of_name(image).unwrap_or_default())?;
+    Ok(references.into_iter().filter(|reference| reference.is_written).map(|reference| reference.name).collect())
 }
 
-fn names_in_header(image: &Path, content: &Path, includes_backing: bool) -> Result<Vec<PathBuf>> {
-    let has_extension = |wanted: &str| image.extension().is_some_and(|extension| extension.eq_ignore_ascii_case(wanted));
-    if has_extension("raw") || image.as_os_str().as_bytes().ends_with(b"-flat.vmdk") {
-        return Ok(Vec::new());
-    }
-    let read = || -> Result<Vec<PathBuf>> {
-        let file = open_direct(content)?;
-        let length = file.metadata()?.len().min(if has_extension("vmdk") { VMDK_HEAD_BYTES } else { QCOW2_HEAD_BYTES });
+/// What the header of an image of this format names.
+pub(crate) fn references_as(image: &Path, format: Format) -> Result<Vec<Reference>> {
+    let head_bytes = match format {
+        Format::Raw => return Ok(Vec::new()),
+        Format::Qcow2 => QCOW2_HEAD_BYTES,
+        Format::Vmdk => VMDK_HEAD_BYTES,
+    };
+    let read = || -> Result<Vec<Reference>> {
+        let file = open_direct(image)?;
+        let length = file.metadata()?.len().min(head_bytes);
         if length == 0 {
             return Ok(Vec::new());
         }
         let head = Chunk::read(&file, 0, length)?;
-        let mut names = vmdk_descriptor(head.bytes()).map_or_else(Vec::new, |descriptor| vmdk_files(descriptor, includes_backing));
-        names.extend(backing_name(&file)?.filter(|_| includes_backing));
-        names.extend(qcow2_data_file(head.bytes()));
-        Ok(names)
+        if format == Format::Vmdk {
+            return Ok(vmdk_descriptor(head.bytes()).map_or_else(Vec::new, vmdk_files));
+        }
+        let format = qcow2_extension(head.bytes(), EXTENSION_BACKING_FORMAT).map(|name| Format::named(&String::from_utf8_lossy(name)));
+        let backing = backing_name(&file)?.map(|name| Reference { name, format, is_written: false });
+        Ok(backing.into_iter().chain(qcow2_extension(head.bytes(), EXTENSION_DATA_FILE).map(Reference::data_file)).collect())
     };
     read().with_context(|| format!("cannot read the header of {}", escaped(image)))
 }
 
-fn qcow2_data_file(head: &[u8]) -> Option<PathBuf> {
+fn qcow2_extension(head: &[u8], wanted: u32) -> Option<&[u8]> {
     let number = |offset: usize| Some(u32::from_be_bytes(*head.get(offset..)?.first_chunk()?));
-    let mut offset = head.starts_with(b"QFI\xfb\0\0\0\x03").then(|| number(100))?? as usize;
+    let mut offset = match head.strip_prefix(b"QFI\xfb\0\0\0")?.first()? {
+        2 => QCOW2_VERSION_2_HEADER_BYTES,
+        3 => number(100)?,
+        _ => return None,
+    } as usize;
     loop {
         let length = number(offset + 4)? as usize;
         match number(offset)? {
             0 => return None,
-            EXTENSION_DATA_FILE => return Some(OsStr::from_bytes(head.get(offset + 8..)?.get(..length)?).into()),
+            kind if kind == wanted => return head.get(offset + 8..)?.get(..length),
             _ => offset += 8 + length.next_multiple_of(8),
         }
     }
@@ -71,14 +137,16 @@ fn vmdk_descriptor(head: &[u8]) -> Option<Descriptor<'_>> {
     text.starts_with(b"# Disk DescriptorFile").then_some(Descriptor { text, is_embedded })
 }
 
-fn vmdk_files(descriptor: Descriptor<'_>, includes_parent: bool) -> Vec<PathBuf> {
-    let is_extent = |line: &[u8]| !descriptor.is_embedded && (line.starts_with(b"RW ") || line.starts_with(b"RDONLY "));
-    let lines = descriptor
-        .text
-        .split(|byte| *byte == b'\n')
-        .filter(|line| is_extent(line) || includes_parent && line.starts_with(b"parentFileNameHint"));
-    let names = lines.filter_map(|line| line.split(|byte| *byte == b'"').nth(1)).filter(|name| !name.is_empty());
-    names.map(|name| OsStr::from_bytes(name).into()).collect()
+fn vmdk_files(descriptor: Descriptor<'_>) -> Vec<Reference> {
+    let parse = |line: &[u8]| {
+        let name = line.split(|byte| *byte == b'"').nth(1).filter(|name| !name.is_empty())?;
+        if line.starts_with(b"parentFileNameHint") {
+            return Some(Reference { name: OsStr::from_bytes(name).into(), format: Some(Format::Vmdk), is_written: false });
+        }
+        let is_extent = !descriptor.is_embedded && (line.starts_with(b"RW ") || line.starts_with(b"RDONLY "));
+        is_extent.then(|| Reference::data_file(name))
+    };
+    descriptor.text.split(|byte| *byte == b'\n').filter_map(parse).collect()
 }
 
 #[cfg(test)]
@@ -90,13 +158,13 @@ mod tests {
         let mut header = b"QFI\xfb\0\0\0\x03".to_vec();
         header.resize(100, 0);
         header.extend(b"\0\0\0\x68OTHR\0\0\0\x03abc\0\0\0\0\0DATA\0\0\0\x08data.raw");
-        assert_eq!(qcow2_data_file(&header), Some("data.raw".into()));
+        assert_eq!(qcow2_extension(&header, EXTENSION_DATA_FILE), Some(&b"data.raw"[..]));
         let mut rng = fastrand::Rng::with_seed(1);
         for _ in 0..20_000 {
             let mut bytes = header.clone();
             (0..3).for_each(|_| bytes[rng.usize(100..header.len())] = [0, 255, rng.u8(..)][rng.usize(..3)]);
             bytes.truncate(rng.usize(90..200));
-            assert!(qcow2_data_file(&bytes).is_none_or(|name| name.as_os_str().len() < bytes.len()));
+            assert!(qcow2_extension(&bytes, EXTENSION_DATA_FILE).is_none_or(|name| name.len() < bytes.len()));
         }
     }
 }

@@ -51,7 +51,7 @@ impl JobKind {
 /// Identifies a job on its volume.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Job {
-    /// The directory or the first image, relative to the root of the volume.
+    /// The [source of a VM](crate::vms), a directory tree or the first image, relative to the root of the volume.
     pub source: String,
     /// What it makes.
     pub kind: JobKind,
@@ -105,6 +105,8 @@ pub struct Coverage {
     pub notes: Vec<String>,
     /// Which disks may have been incomplete.
     pub filling: Filling,
+    /// See [`VmFiles::outline`](crate::images::vm::VmFiles::outline).
+    pub outline: Option<String>,
 }
 
 /// The state of a job.

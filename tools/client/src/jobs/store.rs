@@ -4,8 +4,9 @@
 //! - Only what belongs to root is read, because a policy makes root run commands and copy images.
 //! - A file is replaced atomically. A lock is an flock, which Luna applies on all hosts and releases when it recovers a failed one.
 
-use super::record::{Disk, Job, Record};
+use super::record::{Disk, Job, JobKind, Record};
 use crate::escape::escaped;
+use crate::images::is_medium;
 use crate::images::vm::{FileId, Role, VmFiles};
 use crate::local_time::now_ms;
 use crate::mounts::{self, Mount};
@@ -64,10 +65,25 @@ fn if_present<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     }
 }
 
+/// Reads a JSON file that belongs to root, if it exists.
+pub(crate) fn read_trusted<T: DeserializeOwned>(path: &Path) -> Result<Option<T>> {
+    let read = || -> io::Result<T> {
+        let file = File::options().read(true).custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK).open(path)?;
+        let metadata = file.metadata()?;
+        require_trusted(&metadata)?;
+        let mut bytes = vec![0; metadata.len().min(MAX_FILE_BYTES) as usize];
+        (&file).read_exact(&mut bytes)?;
+        Ok(serde_json::from_slice(&bytes)?)
+    };
+    // Another host may replace the file between its lookup and its opening.
+    if_present(read()).or_else(|_| if_present(read())).with_context(|| format!("cannot read {}", escaped(path)))
+}
+
 impl JobStore {
     /// The store of the volume that holds `path`, and the canonical form of `path` below [`Self::root`]. The path need not exist.
     pub fn holding(path: &Path) -> Result<(Self, PathBuf)> {
-        let real = path.canonicalize().or_else(|_| mounts::absolute(path))?;
+        let in_real_parent = || Some(mounts::absolute(path).ok()?.parent()?.canonicalize().ok()?.join(path.file_name()?));
+        let real = path.canonicalize().ok().or_else(in_real_parent).map_or_else(|| mounts::absolute(path), Ok)?;
         let mount = mounts::above(&real)?;
         let mount =
             mount.with_context(|| format!("{} is not on a Luna mount; check the path, and that the volume is mounted", escaped(path)))?;
@@ -90,9 +106,21 @@ impl JobStore {
         self.root.join(relative).components().collect()
     }
 
-    /// The disks of a VM as a record lists them.
-    pub fn disks(&self, vm: &VmFiles) -> Vec<Disk> {
-        vm.disks().map(|file| Disk { path: self.relative(&file.path), id: file.id }).collect()
+    /// The disks of a VM as the record of a job lists them.
+    pub fn disks(&self, vm: &VmFiles, kind: JobKind) -> Vec<Disk> {
+        let copied = vm.disks().filter(|file| kind != JobKind::Backup || !vm.without_backup.contains(&file.path));
+        copied.map(|file| Disk { path: self.relative(&file.path), id: file.id }).collect()
+    }
+
+    /// Whether a disk that a job no longer copies is gone, rather than excluded or part of another VM.
+    pub fn is_lost(&self, disk: &Disk) -> bool {
+        !is_medium(disk.path.as_ref()) && !self.has(disk)
+    }
+
+    fn has(&self, file: &Disk) -> bool {
+        let path = self.absolute(&file.path);
+        // A symbolic link in its place could lead to a share that hangs.
+        !path.is_symlink() && FileId::of(&path).ok() == Some(file.id)
     }
 
     /// Like [`Self::disks`], for the files that they refer to.
@@ -106,11 +134,7 @@ impl JobStore {
 
     /// Whether a backing file in the newest copy of a job has been moved, deleted or replaced since.
     pub fn has_lost_dependency(&self, record: &Record) -> bool {
-        record
-            .newest
-            .iter()
-            .flat_map(|newest| &newest.dependencies)
-            .any(|file| FileId::of(&self.absolute(&file.path)).ok() != Some(file.id))
+        record.newest.iter().flat_map(|newest| &newest.dependencies).any(|file| !self.has(file))
     }
 
     /// The path of an entry.
@@ -132,17 +156,7 @@ impl JobStore {
 
     /// Reads a JSON file, if it exists.
     pub fn read<T: DeserializeOwned>(&self, name: &str) -> Result<Option<T>> {
-        let path = self.path(name);
-        let read = || -> io::Result<T> {
-            let file = File::options().read(true).custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK).open(&path)?;
-            let metadata = file.metadata()?;
-            require_trusted(&metadata)?;
-            let mut bytes = vec![0; metadata.len().min(MAX_FILE_BYTES) as usize];
-            (&file).read_exact(&mut bytes)?;
-            Ok(serde_json::from_slice(&bytes)?)
-        };
-        // Another host may replace the file between its lookup and its opening.
-        if_present(read()).or_else(|_| if_present(read())).with_context(|| format!("cannot read {}", escaped(&path)))
+        read_trusted(&self.path(name))
     }
 
     /// Replaces a JSON file durably.

@@ -31,3 +31,10 @@ pub fn possible_images(snapshot: &Path) -> impl Iterator<Item = PathBuf> {
     let name = snapshot.file_name().unwrap_or_default().as_bytes();
     (1..name.len()).rev().filter(|end| name[*end] == b'@').map(|end| snapshot.with_file_name(OsStr::from_bytes(&name[..end])))
 }
+
+/// `IMAGE`, if the file is named `IMAGE@NAME`. That does not prove it to be a snapshot.
+pub fn image_of(path: &Path) -> Option<&Path> {
+    let bytes = path.as_os_str().as_bytes();
+    let end = bytes.iter().rposition(|byte| matches!(byte, b'@' | b'/')).filter(|end| bytes[*end] == b'@')?;
+    Some(Path::new(OsStr::from_bytes(&bytes[..end])))
+}

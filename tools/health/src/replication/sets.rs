@@ -174,6 +174,7 @@ fn judge(report: &Report) -> SetHealth {
     let is_first_copy_overdue = report.idle_seconds > max_lag.unwrap_or(0).max(MAX_FIRST_COPY_SECONDS);
     let concerns = &report.concerns;
     match report.lag_seconds {
+        _ if concerns.is_regrouped => SetHealth::Ok,
         _ if concerns.has_writer_at_replica => SetHealth::SplitBrain,
         Some(lag) if lag > max_lag.unwrap_or(MAX_UNSCHEDULED_LAG_SECONDS) => SetHealth::Late,
         None if report.error.is_some() || is_first_copy_overdue => SetHealth::NoFirstCopy,

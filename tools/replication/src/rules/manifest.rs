@@ -2,10 +2,11 @@
 
 use crate::rules::error::{Error, from_json, require};
 use crate::rules::primary::{MAX_COUNTER, Order, Primary, is_id};
+use luna_client::images::has_image_extension;
 use luna_client::images::vm::FileId;
 use luna_format::image::MIN_IMAGE_BYTES;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The daemon's limit on the images of one atomic snapshot.
 pub const MAX_IMAGES: usize = 32;
@@ -52,12 +53,15 @@ pub struct Gaps {
     /// The paths of the disks that have left the set without an acknowledgment.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub departed: Vec<String>,
+    /// The symbolic links through which the VM reaches its files, by their paths. Their contents are not checked.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub links: BTreeMap<String, String>,
 }
 
 /// An image of a recovery point.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Image {
-    /// The last component of `path`.
+    /// The last component of `path`, or its [qualified name](Self::qualified_name).
     pub name: String,
     /// Relative to the root of the volume.
     pub path: String,
@@ -71,13 +75,25 @@ pub struct Image {
     /// Its identity on the volume of the site that took the recovery point.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub id: Option<FileId>,
+    /// Whether its VM uses it as a disk. Without this, its name and size decide.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub disk: Option<bool>,
 }
 
 impl Image {
+    /// The last component of its path.
+    pub fn file_name(&self) -> &str {
+        self.path.rsplit('/').next().unwrap_or(&self.path)
+    }
+
+    /// Its name if another image of the set has the same file name, as the disks of OpenNebula do.
+    pub fn qualified_name(&self) -> String {
+        format!("{}-{}", &luna_client::jobs::short_hash(&[&self.path])[..8], self.file_name())
+    }
+
     /// Whether it is a disk image, rather than a file such as the VM's configuration.
     pub fn is_disk(&self) -> bool {
-        let extension = self.name.rsplit_once('.').map_or("", |(_, extension)| extension);
-        self.size >= MIN_IMAGE_BYTES || luna_client::images::IMAGE_EXTENSIONS.iter().any(|known| extension.eq_ignore_ascii_case(known))
+        self.disk.unwrap_or_else(|| self.size >= MIN_IMAGE_BYTES || has_image_extension(self.name.as_ref()))
     }
 }
 
@@ -90,18 +106,23 @@ impl Manifest {
         require(manifest.sequence <= MAX_COUNTER, "the sequence number is too high")?;
         require((1..=MAX_IMAGES).contains(&manifest.images.len()), "a recovery point must have 1 to 32 images")?;
         let mut names = BTreeSet::new();
+        let mut paths = BTreeSet::new();
         for image in &manifest.images {
             check_path(&image.path)?;
-            require(image.path.rsplit('/').next() == Some(&image.name), "the name of an image does not match its path")?;
-            require(names.insert(&image.name), "two images have the same name")?;
+            require(
+                image.name == image.file_name() || image.name == image.qualified_name(),
+                "the name of an image does not match its path",
+            )?;
+            require(names.insert(&image.name) && paths.insert(&image.path), "two images have the same name")?;
             require(image.size <= MAX_IMAGE_BYTES, "an image is too large")?;
             require(image.mode <= 0o777, "an image has set-ID bits")?;
         }
         require(manifest.set.as_deref().is_none_or(is_id), "the ID of the set is invalid")?;
-        let Gaps { needs, missing, departed, fingerprints } = &manifest.gaps;
+        let Gaps { needs, missing, departed, fingerprints, links } = &manifest.gaps;
+        require(links.len() <= MAX_IMAGES, "the list of symbolic links is too long")?;
         require(fingerprints.len() <= needs.len(), "a fingerprint belongs to no file")?;
         require([needs, missing, departed].iter().all(|list| list.len() <= MAX_IMAGES), "a list of absent files is too long")?;
-        needs.iter().chain(departed).try_for_each(|path| check_path(path))?;
+        needs.iter().chain(departed).chain(links.keys()).try_for_each(|path| check_path(path))?;
         Ok(manifest)
     }
 

@@ -111,6 +111,7 @@ impl Outcome for BackedUp {
 fn back_up(args: &RunArgs) -> Result<()> {
     ensure!(rustix::process::geteuid().is_root(), "only root can run backups; other users can use 'luna export'");
     let _lun = require_lun_of(&args.paths[0], None)?;
+    luna_protect::definitions::save_for_backup(&args.paths)?;
     let (store, vms) = luna_backup::sources::vms(&args.paths)?;
     let repository = Repository::at(&args.to)?;
     repository.init_if_new(&store)?;
@@ -131,7 +132,7 @@ fn back_up(args: &RunArgs) -> Result<()> {
         });
         (backup.job().source, result)
     });
-    report(results, args.json)
+    report(results, args.json).and(luna_protect::regrouping::forget_regrouped(&store))
 }
 
 #[derive(Serialize)]

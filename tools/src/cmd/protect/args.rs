@@ -4,7 +4,7 @@ use crate::cmd::backup::args::MAX_KEEP_DAYS;
 use crate::cmd::replication::send::parse_interval;
 use anyhow::{Context, Result, ensure};
 use luna_client::jobs::JobKind;
-use luna_protect::change::{Settings, Switch};
+use luna_protect::change::{Freezing, Settings, Switch};
 use luna_protect::worker::Urgency;
 use std::path::PathBuf;
 use std::str::FromStr;
@@ -14,7 +14,8 @@ const OFF: &str = "off";
 
 /// Arguments of `luna protect`.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Each directory with disk images is one VM. The policy is stored on the volume, and covers new VMs by itself. \
+#[command(after_help = "A VM consists of what its definition in Proxmox VE or libvirt names. Without a definition, the disk images of \
+a directory count as one VM. The policy is stored on the volume, and covers new VMs by itself. \
 Options that you omit keep their values. To apply it, run 'systemctl enable --now luna-protect' on every host.
 
 Without options, the command shows the last snapshot, backup and recovery point of each VM, and exits with 1 if one needs attention.
@@ -23,16 +24,20 @@ Examples:
   luna protect /srv/vms/images --snapshots hourly=24,daily=7 --backup /mnt/backup
   luna protect /srv/vms/images --replicate b1:/srv/vms/replica --every 15min
   luna protect /srv/vms/images/105 --exclude
+  luna protect /srv/vms/images/106 --exclude --disk scsi1
   luna protect /srv/vms")]
 pub struct ProtectArgs {
-    /// The directory of a VM, or one above [default: the only Luna mount]
+    /// A VM as the report lists it, or a directory above [default: the only Luna mount]
     pub dir: Option<PathBuf>,
-    /// Leave the VMs in this directory out of the policy above it
-    #[arg(long, group = "action", requires = "dir", conflicts_with = "PolicyArgs")]
+    /// Leave this directory, VM or disk image out of the policy above it
+    #[arg(long, group = "action", group = "exclusion", requires = "dir", conflicts_with = "PolicyArgs")]
     pub exclude: bool,
-    /// Remove the policy or the exclusion of this directory; existing copies stay
-    #[arg(long, group = "action", requires = "dir", conflicts_with = "PolicyArgs")]
+    /// Remove the policy or the exclusion of this path; existing copies stay
+    #[arg(long, group = "action", group = "exclusion", requires = "dir", conflicts_with = "PolicyArgs")]
     pub remove: bool,
+    /// Apply --exclude or --remove to this disk of the VM, such as scsi1 or vdb
+    #[arg(long, value_name = "LABEL", requires = "exclusion", value_parser = parse_label)]
+    pub disk: Option<String>,
     /// Confirm that VMs and disks were removed on purpose, and that late or failed jobs outside a policy have ended
     #[arg(long, group = "action", requires = "dir", conflicts_with = "PolicyArgs")]
     pub forget: bool,
@@ -65,6 +70,9 @@ pub struct PolicyArgs {
     /// Keep this many snapshots, for example hourly=24,daily=7,weekly=4, or 'off'
     #[arg(long, value_name = "PERIOD=COUNT,...", value_parser = parse_switch::<luna_schedule::Policy>)]
     snapshots: Option<Switch<luna_schedule::Policy>>,
+    /// Allow lower counts than the present ones, and delete the snapshots that exceed them
+    #[arg(long, requires = "snapshots")]
+    shorten: bool,
     /// Back up daily to this directory, which all hosts have mounted, or 'off'
     #[arg(long, value_name = "REPOSITORY", value_parser = parse_switch::<PathBuf>)]
     backup: Option<Switch<PathBuf>>,
@@ -89,9 +97,12 @@ pub struct PolicyArgs {
     /// A shell command that leads to 'luna receive' instead of ssh, or 'off'
     #[arg(long, value_name = "COMMAND", value_parser = parse_switch::<String>)]
     via: Option<Switch<String>>,
-    /// Freeze the file systems of each guest for its snapshots, through the QEMU guest agent
+    /// Freeze the file systems of each guest for all its copies, through the QEMU guest agent
     #[arg(long)]
     freeze: bool,
+    /// Freeze them only for backups
+    #[arg(long, conflicts_with_all = ["freeze", "no_freeze"])]
+    freeze_backups: bool,
     /// Stop freezing them
     #[arg(long, conflicts_with = "freeze")]
     no_freeze: bool,
@@ -106,7 +117,7 @@ pub struct JobArgs {
     /// snapshot, backup or replication
     #[arg(value_parser = |text: &str| JobKind::ALL.into_iter().find(|kind| kind.name() == text).context("unknown job"))]
     pub kind: JobKind,
-    /// The directory of the VM
+    /// The VM
     pub dir: PathBuf,
     #[command(flatten)]
     pub start: StartArgs,
@@ -114,6 +125,11 @@ pub struct JobArgs {
 
 fn parse_switch<T: FromStr<Err: Into<anyhow::Error>>>(text: &str) -> Result<Switch<T>> {
     if text == OFF { Ok(Switch::Off) } else { text.parse().map(Switch::On).map_err(Into::into) }
+}
+
+fn parse_label(text: &str) -> Result<String> {
+    ensure!(!text.is_empty() && !text.contains(['/', '.']), "expected the label of a disk, such as scsi1 or vdb");
+    Ok(text.to_owned())
 }
 
 fn parse_minute_of_day(text: &str) -> Result<u16> {
@@ -131,7 +147,9 @@ impl PolicyArgs {
     pub fn settings(&self) -> Result<Settings> {
         let is_off = self.replicate.iter().any(|target| target == OFF);
         ensure!(!is_off || self.replicate.len() == 1, "'--replicate off' cannot be combined with a target");
+        let freezing = [(self.freeze, Freezing::Always), (self.freeze_backups, Freezing::ForBackups), (self.no_freeze, Freezing::Never)];
         Ok(Settings {
+            shortens: self.shorten,
             snapshots: self.snapshots.clone(),
             backup: self.backup.clone(),
             backup_minute: self.backup_at,
@@ -140,7 +158,7 @@ impl PolicyArgs {
             replication: (!self.replicate.is_empty()).then(|| if is_off { Switch::Off } else { Switch::On(self.replicate.clone()) }),
             interval: self.every,
             via: self.via.clone(),
-            freeze: (self.freeze || self.no_freeze).then_some(self.freeze),
+            freeze: freezing.into_iter().find_map(|(is_given, freezing)| is_given.then_some(freezing)),
             transfers: self.transfers,
         })
     }

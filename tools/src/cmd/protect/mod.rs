@@ -12,6 +12,8 @@ use luna_client::escape::escaped;
 use luna_client::jobs::{JobKind, JobStore};
 use luna_client::local_time::now_ms;
 use luna_client::lun_check::require_lun_of;
+use luna_client::snapshots::names::dir_of;
+use luna_client::vms::Catalog;
 use luna_client::{mounts, progress};
 use luna_protect::change::{self, Settings};
 use luna_protect::report::Report;
@@ -30,23 +32,33 @@ pub fn run(args: &ProtectArgs) -> Result<()> {
     let (store, directory) = JobStore::holding(&given)?;
     let settings = args.policy.settings()?;
     let mut is_change = true;
-    if args.exclude {
+    if let Some(label) = args.disk.as_ref().filter(|_| args.exclude) {
+        change::exclude_disk(&store, &directory, label)?;
+    } else if let Some(label) = &args.disk {
+        change::remove(&store, &directory.join(label))?;
+    } else if args.exclude {
         change::exclude(&store, &directory)?;
     } else if args.remove {
         change::remove(&store, &directory)?;
     } else if args.forget {
         if change::forget(&store, &directory, now_ms())? == 0 {
-            progress::notice(format!("there is nothing to forget in {}; for a disk, specify the directory of its VM", escaped(&given)));
+            progress::notice(format!("there is nothing to forget in {}; for a disk, specify its VM", escaped(&given)));
         }
     } else if settings != Settings::default() {
         change::set(&store, &directory, &settings)?;
     } else {
         is_change = false;
     }
+    // An image stands for its VM from here on.
+    let directory = if directory.is_file() && (args.exclude || args.remove) {
+        Catalog::read(&store)?.owner_of(&directory).unwrap_or(dir_of(&directory)).to_owned()
+    } else {
+        directory
+    };
     let failures = args.start.urgency().map(|urgency| service::run_once(&store, &directory, urgency)).transpose()?;
     let report = Report::of_tree(&store, &directory)?;
     let is_known = is_change || directory.exists() || !report.vms.is_empty() || !report.other_jobs.is_empty();
-    ensure!(is_known, "{} does not exist; specify the directory of a VM, or one above", escaped(&given));
+    ensure!(is_known, "{} does not exist; specify a VM as 'luna protect' lists it, or a directory above", escaped(&given));
     let judges = !is_change || failures.is_some();
     if args.json {
         print_json(&report);

@@ -21,10 +21,14 @@ pub(super) fn print(store: &JobStore, report: &Report, lists_vms: bool) {
         println!("service  {}", report.hosts.iter().map(escaped).collect::<Vec<_>>().join(", "));
     }
     println!("VMs      {}", report.summary());
+    if report.vms.iter().any(VmReport::lacks_definition) {
+        println!("note     where no definition of Proxmox VE or libvirt is known, the files of a directory count as one VM");
+    }
+    report.notes.iter().for_each(|note| println!("note     {}", escaped(note)));
     report.errors.iter().for_each(|error| println!("error    {}", escaped(error)));
     if lists_vms && !report.vms.is_empty() {
         println!();
-        let columns = [fitted("VM"), right("SNAPSHOT", 8), right("BACKUP", 8), right("REPLICA", 8), fitted("STATE")];
+        let columns = [fitted("VM"), fitted("GUEST"), right("SNAPSHOT", 8), right("BACKUP", 8), right("REPLICA", 8), fitted("STATE")];
         table::print(columns, report.vms.iter().map(vm_cells));
     }
     if lists_vms && !report.other_jobs.is_empty() {
@@ -49,6 +53,7 @@ fn options(policy: &Policy) -> Vec<String> {
         options.extend(replication.via.as_ref().map(|via| format!("--via {}", paste::word(via))));
     }
     options.extend(policy.freeze.then(|| "--freeze".to_owned()));
+    options.extend(policy.freeze_backups.then(|| "--freeze-backups".to_owned()));
     options
 }
 
@@ -60,12 +65,19 @@ fn name(relative: &str) -> String {
     escaped(if relative.is_empty() { "." } else { relative })
 }
 
-fn vm_cells(vm: &VmReport) -> [String; 5] {
+/// The name of a libvirt domain, or that of a Proxmox VE guest, which follows its ID.
+fn guest(vm: &VmReport) -> String {
+    let is_proxmox = vm.definition.as_ref().is_some_and(|definition| definition.ends_with(".conf"));
+    let name = if is_proxmox { vm.names.last() } else { vm.names.first() };
+    escaped(name.map_or(if vm.lacks_definition() { "no definition" } else { "-" }, String::as_str))
+}
+
+fn vm_cells(vm: &VmReport) -> [String; 6] {
     let [snapshot, backup, replica] =
         JobKind::ALL.map(|kind| vm.jobs.iter().find(|report| report.job.kind == kind).map_or_else(|| "-".to_owned(), age));
     let remarks = [&vm.reasons[..], &vm.notes].concat().join("; ");
     let separator = if remarks.is_empty() { "" } else { ": " };
-    [name(&vm.vm), snapshot, backup, replica, escaped(format!("{}{separator}{remarks}", vm.state.name()))]
+    [name(&vm.vm), guest(vm), snapshot, backup, replica, escaped(format!("{}{separator}{remarks}", vm.state.name()))]
 }
 
 fn job_cells(report: &JobReport) -> [String; 5] {

@@ -105,6 +105,7 @@ fn vm(vm: &VmReport, reading_age: u64) -> Markup {
             }
             td.prose {
                 @if vm.state == State::Unmanaged { "no policy covers it" }
+                @if vm.lacks_definition() { p.muted { "no definition is known, so its directory counts as the VM" } }
                 @for remark in vm.reasons.iter().chain(&vm.notes) { p { (escaped(remark)) } }
             }
         }

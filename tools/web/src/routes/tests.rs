@@ -42,6 +42,8 @@ fn cluster(name: &str, images: u64) -> Mutex<Observations> {
     let mut readings = Readings::default();
     readings.protection.report.vms.push(VmReport {
         vm: text(),
+        names: vec![text()],
+        definition: None,
         state: State::Unprotected,
         jobs: vec![],
         reasons: vec![text()],

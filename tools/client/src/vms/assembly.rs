@@ -1,0 +1,290 @@
+//! Collects the files of one VM.
+//!
+//! Invariant: each disk of a description, and each file that a disk refers to, is among the files, or is named as missing or as left out.
+
+use super::catalog::Catalog;
+use super::description::{DescribedDisk, Description, Layer};
+use super::resolver::{Place, Resolved, Resolver};
+use crate::escape::escaped;
+use crate::failure::one_line;
+use crate::images::vm::{FileId, Role, VmFile, VmFiles};
+use crate::images::{Entry, Format, Kind, Listing, Policy, Reference, has_image_extension, is_medium, references_as};
+use crate::snapshots::attribute::is_snapshot;
+use crate::snapshots::names::{dir_of, image_of};
+use anyhow::{Result, ensure};
+use std::collections::{BTreeMap, HashSet};
+use std::io::ErrorKind;
+use std::os::unix::fs::FileTypeExt;
+use std::path::{Path, PathBuf};
+
+/// How closely a VM is examined.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Depth {
+    /// For monitoring: it finds the disks, but reads no headers, and takes `IMAGE@NAME` beside its image for a snapshot.
+    Glance,
+    /// For a copy.
+    Full,
+}
+
+pub(super) struct Assembly<'a> {
+    catalog: &'a Catalog,
+    resolver: &'a Resolver,
+    /// `None` for files and directories that the user has listed. Those are taken whoever owns them.
+    source: Option<&'a Path>,
+    depth: Depth,
+    formats: BTreeMap<PathBuf, Format>,
+    pub(super) vm: VmFiles,
+}
+
+fn is_regular_file(path: &Path) -> Result<bool> {
+    match path.symlink_metadata() {
+        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => Ok(false),
+        other => Ok(other?.is_file()),
+    }
+}
+
+impl<'a> Assembly<'a> {
+    pub(super) fn new(catalog: &'a Catalog, resolver: &'a Resolver, source: Option<&'a Path>, depth: Depth) -> Self {
+        Self { catalog, resolver, source, depth, formats: BTreeMap::new(), vm: VmFiles::default() }
+    }
+
+    fn has(&self, path: &Path) -> bool {
+        self.vm.files.iter().any(|file| file.path == path)
+    }
+
+    fn belongs_to_other(&self, path: &Path) -> bool {
+        self.source.zip(self.catalog.owner_of(path)).is_some_and(|(source, owner)| source != owner)
+    }
+
+    fn is_excluded(&self, path: &Path) -> bool {
+        self.source.is_some_and(|source| self.catalog.excludes(source, path))
+    }
+
+    pub(super) fn add(&mut self, path: &Path, role: Role) -> Result<()> {
+        if !self.has(path) {
+            self.vm.files.push(VmFile { id: FileId::of(path)?, path: path.to_owned(), role });
+        }
+        Ok(())
+    }
+
+    pub(super) fn add_description(&mut self, description: &Description) -> Result<()> {
+        self.vm.names.clone_from(&description.names);
+        self.vm.definition = Some(self.catalog.absolute(&description.definition));
+        self.vm.missing.clone_from(&description.missing);
+        self.vm.notes.clone_from(&description.notes);
+        description.disks.iter().try_for_each(|disk| self.add_disk(description, disk))?;
+        let saved: Vec<PathBuf> = description.firmware.iter().cloned().chain(description.saved_files()).collect();
+        self.vm.outline = Some(crate::jobs::short_hash(&[&serde_json::to_string(&(&saved, &self.vm.missing))?]));
+        for relative in saved.iter().take(if self.depth == Depth::Full { saved.len() } else { description.firmware.len() }) {
+            let path = self.catalog.absolute(relative);
+            if !self.is_file_on_volume(&path)? {
+                self.vm.missing.push(format!("{}, which guest {} needs, does not exist", escaped(relative), escaped(description.name())));
+            } else if self.belongs_to_other(&path) {
+                self.add(&path, Role::Dependency)?;
+            } else {
+                self.add(&path, if has_image_extension(&path) { Role::Disk } else { Role::Other })?;
+            }
+        }
+        Ok(())
+    }
+
+    /// For a path that had no symbolic link when it was described.
+    fn is_file_on_volume(&self, path: &Path) -> Result<bool> {
+        let resolved = self.resolver.resolve(path);
+        Ok(resolved.place == Place::Volume && resolved.path == path && is_regular_file(path)?)
+    }
+
+    fn add_disk(&mut self, description: &Description, disk: &DescribedDisk) -> Result<()> {
+        let label = escaped(&disk.label);
+        let subject = format!("the disk {label} of guest {} ({})", escaped(description.name()), escaped(&disk.name));
+        let resolved = disk.path.as_ref().map(|path| self.resolver.resolve(&self.catalog.absolute(path)));
+        let is_excluded = self.is_excluded(&self.catalog.absolute(&description.source).join(&disk.label))
+            || resolved.as_ref().is_some_and(|resolved| self.is_excluded(&resolved.path));
+        self.vm.links.extend(resolved.iter().flat_map(|resolved| resolved.links.clone()));
+        self.vm.is_present |= resolved.as_ref().is_some_and(|resolved| resolved.place != Place::Volume);
+        let image = resolved.filter(|resolved| resolved.place == Place::Volume).map(|resolved| resolved.path);
+        let exists = image.as_deref().map_or(Ok(false), is_regular_file)?;
+        self.vm.is_present |= exists;
+        let lower: Vec<PathBuf> = disk.layers.iter().skip(1).map(|layer| self.catalog.absolute(&layer.path)).collect();
+        let own_lower: Vec<PathBuf> = lower.iter().filter(|path| self.catalog.owner_of(path) == self.source).cloned().collect();
+        match image {
+            _ if is_excluded => {
+                self.vm.notes.push(format!("the disk {label} is excluded"));
+                self.vm.excluded.extend(image.into_iter().chain(own_lower));
+            }
+            Some(image) if exists => {
+                self.formats.insert(image.clone(), disk.format);
+                let count_before = self.vm.files.len();
+                self.add_layer(&image, !self.belongs_to_other(&image))?;
+                for path in &lower {
+                    let is_own = own_lower.contains(path);
+                    if (is_own || self.depth == Depth::Full && !disk.skips_backup) && self.is_file_on_volume(path)? {
+                        self.add_layer(path, is_own)?;
+                    }
+                }
+                if disk.skips_backup {
+                    self.vm.notes.push(format!("the disk {label} has backup=0, so it is not backed up"));
+                    self.vm.without_backup.extend(self.vm.files[count_before..].iter().map(|file| file.path.clone()));
+                }
+            }
+            _ if disk.skips_backup => self.vm.notes.push(format!("the disk {label} has backup=0, and is not on this volume")),
+            Some(_) => {
+                self.vm.missing.push(format!("{subject} does not exist as a regular file; restore it, or use '--exclude --disk {label}'"))
+            }
+            None if disk.is_protected_elsewhere => {
+                self.vm.notes.push(format!("the disk {label} is on another Luna volume, which copies it at another instant"));
+            }
+            None => self.vm.missing.push(format!("{subject} is not on this volume; move it here, or use '--exclude --disk {label}'")),
+        }
+        Ok(())
+    }
+
+    fn add_layer(&mut self, path: &Path, is_own: bool) -> Result<()> {
+        let role = if is_own && !is_snapshot(path)? { Role::Disk } else { Role::Dependency };
+        self.add_as(path, role)
+    }
+
+    /// Like [`Self::add`], but a file that was added as a dependency can turn out to be a disk.
+    fn add_as(&mut self, path: &Path, role: Role) -> Result<()> {
+        if let Some(file) = self.vm.files.iter_mut().find(|file| role == Role::Disk && file.path == path) {
+            file.role = role;
+        }
+        self.add(path, role)
+    }
+
+    /// The directory rule: adds the files that no description claims.
+    pub(super) fn add_directory(&mut self, directory: &Path, listing: &Listing) -> Result<()> {
+        self.vm.directories.insert(directory.to_owned());
+        let paths: HashSet<&std::ffi::OsStr> = listing.files.iter().map(|entry| entry.path.as_os_str()).collect();
+        for entry in &listing.files {
+            let path = &entry.path;
+            let is_skipped =
+                |image: &Path| self.depth == Depth::Glance && paths.contains(image.as_os_str()) || self.belongs_to_other(image);
+            if image_of(path).is_some_and(is_skipped) && !has_image_extension(path)
+                || Policy::Schedule.ignores(path)
+                || self.source.is_some() && self.catalog.owner_of(path).is_some()
+                || self.vm.excluded.contains(path)
+            {
+                continue;
+            }
+            let added = self.add_entry(entry);
+            // A schedule may have deleted a snapshot since it was listed.
+            if added.is_err() && path.try_exists().unwrap_or(true) {
+                return added;
+            }
+        }
+        listing.skipped.iter().for_each(|path| self.add_special_file(path));
+        Ok(())
+    }
+
+    fn add_entry(&mut self, entry: &Entry) -> Result<()> {
+        let path = &entry.path;
+        let is_described = self.catalog.format_of(path).is_some();
+        let role = match entry.kind()? {
+            Kind::Snapshot | Kind::Temporary(_) => return Ok(()),
+            _ if is_described => Role::Disk,
+            Kind::Auxiliary(_) => return Ok(()),
+            Kind::Image | Kind::SmallImage if !is_medium(path) => Role::Disk,
+            _ => Role::Other,
+        };
+        self.vm.is_present |= role == Role::Disk;
+        if self.is_excluded(path) {
+            self.vm.notes.push(format!("{} is excluded", escaped(path.file_name().unwrap_or_default())));
+            self.vm.excluded.insert(path.clone());
+            return Ok(());
+        }
+        self.add_as(path, role)
+    }
+
+    fn add_special_file(&mut self, path: &Path) {
+        if self.vm.definition.is_some() {
+            self.vm.links.extend(path.read_link().map(|content| (path.to_owned(), content)));
+            return;
+        }
+        let mut described = self.catalog.descriptions().values().flat_map(|guest| &guest.disks).flat_map(|disk| &disk.path);
+        let is_described = |disk: &PathBuf| self.source.is_some() && path.strip_prefix(self.catalog.root()) == Ok(disk);
+        if is_foreign_disk(path) && !self.is_excluded(path) && !described.any(is_described) {
+            self.vm.is_present = true;
+            self.vm.missing.push(format!("{} is a symbolic link or a device, not an image of this directory", escaped(path)));
+        }
+    }
+
+    fn format_of(&self, path: &Path) -> Option<Format> {
+        let described = self.catalog.format_of(path);
+        let is_raw = |format: &Format| *format == Format::Raw;
+        described.filter(is_raw).or(self.formats.get(path).copied()).or(described).or_else(|| Format::of_name(path))
+    }
+
+    /// Adds the files that the headers refer to.
+    pub(super) fn follow_references(&mut self) {
+        let mut examined = HashSet::new();
+        // A header can give the format of a file that is earlier in the list.
+        loop {
+            let mut unread = self.vm.files.iter().filter(|file| !examined.contains(&file.path));
+            let Some((path, format)) = unread.find_map(|file| Some((file.path.clone(), self.format_of(&file.path)?))) else { break };
+            match references_as(&path, format) {
+                Ok(references) => references.iter().for_each(|reference| self.add_dependency(&path, reference)),
+                Err(error) => self.vm.missing.push(one_line(&error)),
+            }
+            examined.insert(path);
+        }
+        for file in self.vm.files.iter().filter(|file| file.role != Role::Other && !examined.contains(&file.path)) {
+            if references_as(&file.path, Format::Qcow2).is_ok_and(|references| !references.is_empty()) {
+                self.vm.notes.push(format!(
+                    "{} is taken as raw, because no definition gives its format; if it is a qcow2 overlay, the copy may lack its backing file",
+                    escaped(file.path.file_name().unwrap_or_default())
+                ));
+            }
+        }
+    }
+
+    fn add_dependency(&mut self, image: &Path, reference: &Reference) {
+        let resolved = self.resolve_reference(image, &reference.name);
+        let path = resolved.path;
+        let add = || {
+            ensure!(resolved.place == Place::Volume, "it is not on this volume");
+            ensure!(path.symlink_metadata()?.is_file(), "it is not a regular file");
+            self.vm.links.extend(resolved.links);
+            if let Some(format) = reference.format {
+                self.formats.entry(path.clone()).or_insert(format);
+            }
+            self.add(&path, Role::Dependency)
+        };
+        if let Err(error) = add() {
+            self.vm.missing.push(format!("{} needs {}: {}", escaped(image), escaped(&path), one_line(&error)));
+        }
+    }
+
+    /// QEMU begins at the name by which it has opened the image, which may be a symbolic link in another directory.
+    fn resolve_reference(&self, image: &Path, name: &Path) -> Resolved {
+        let link = self.vm.links.keys().find(|link| name.is_relative() && self.resolver.resolve(link).path == image);
+        let from_link = link.map(|link| self.resolver.resolve(&dir_of(link).join(name)));
+        let from_link = from_link.filter(|resolved| resolved.place == Place::Volume && resolved.path.exists());
+        from_link.unwrap_or_else(|| self.resolver.resolve(&dir_of(image).join(name)))
+    }
+
+    /// See [`Inventory::layers`](super::Inventory::layers).
+    pub(super) fn into_layers(mut self, named: &[Layer]) -> Vec<Layer> {
+        for layer in named {
+            let resolved = self.resolver.resolve(&layer.path);
+            if resolved.place == Place::Volume {
+                self.vm.links.extend(resolved.links);
+                self.formats.insert(resolved.path.clone(), layer.format);
+                self.vm.files.push(VmFile { path: resolved.path, id: FileId::default(), role: Role::Disk });
+            }
+        }
+        self.follow_references();
+        let layer = |file: &VmFile| {
+            Some(Layer { path: file.path.strip_prefix(self.catalog.root()).ok()?.to_owned(), format: self.format_of(&file.path)? })
+        };
+        self.vm.files.iter().filter_map(layer).collect()
+    }
+}
+
+/// Whether something that is not a regular file stands for a disk whose data is elsewhere.
+fn is_foreign_disk(path: &Path) -> bool {
+    // A link is not followed, because it may lead to a share that hangs.
+    let leads_to_disk = path.read_link().is_ok_and(|target| target.starts_with("/dev") || has_image_extension(&target));
+    let is_device = || path.symlink_metadata().is_ok_and(|about| about.file_type().is_block_device());
+    !is_medium(path) && (leads_to_disk || has_image_extension(path) || is_device())
+}

@@ -1,0 +1,134 @@
+//! The descriptions of all guests of a volume, and which of them owns each file.
+//!
+//! Invariants:
+//! - The stored catalog only saves reading each description. If it is lost, the next search finds them again.
+//! - A file has at most one owner, whose jobs snapshot and replicate it. For other VMs it is a dependency.
+
+use super::description::Description;
+use crate::images::Format;
+use crate::jobs::JobStore;
+use anyhow::Result;
+use serde::Deserialize;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+
+/// In the [`JobStore`].
+pub const POLICIES_FILE: &str = "policies.json";
+const CATALOG_FILE: &str = "guests.json";
+
+/// The part of the policies that changes what a VM consists of.
+#[derive(Default, Deserialize)]
+struct Exclusions {
+    excluded: BTreeSet<PathBuf>,
+}
+
+/// Its methods take absolute paths.
+#[derive(Debug, Default)]
+pub struct Catalog {
+    root: PathBuf,
+    /// By their sources.
+    descriptions: BTreeMap<PathBuf, Description>,
+    /// The source of the VM that owns each file or directory.
+    owners: HashMap<PathBuf, PathBuf>,
+    formats: HashMap<PathBuf, Format>,
+    excluded: BTreeSet<PathBuf>,
+}
+
+impl Catalog {
+    pub(super) fn empty(root: &Path) -> Self {
+        Self { root: root.to_owned(), ..Self::default() }
+    }
+
+    /// Reads that of a volume.
+    pub fn read(store: &JobStore) -> Result<Self> {
+        // Whoever applies the policies reports that they cannot be read.
+        let exclusions: Exclusions = store.read(POLICIES_FILE).ok().flatten().unwrap_or_default();
+        let mut catalog = Self::empty(&store.root);
+        catalog.excluded = exclusions.excluded.iter().map(|path| store.root.join(path)).collect();
+        catalog.extend(Self::stored(store)?);
+        Ok(catalog)
+    }
+
+    /// The descriptions in the stored catalog.
+    pub fn stored(store: &JobStore) -> Result<Vec<Description>> {
+        let is_damaged = |error: &std::io::Error| matches!(error.kind(), ErrorKind::InvalidData | ErrorKind::UnexpectedEof);
+        match store.read(CATALOG_FILE) {
+            Err(error) if error.downcast_ref().is_some_and(is_damaged) => Ok(Vec::new()),
+            other => Ok(other?.unwrap_or_default()),
+        }
+    }
+
+    /// Replaces the stored catalog.
+    pub fn store(store: &JobStore, descriptions: &[Description]) -> Result<()> {
+        store.write(CATALOG_FILE, &descriptions)
+    }
+
+    /// Adds descriptions, unless their sources are taken.
+    pub(super) fn extend(&mut self, descriptions: Vec<Description>) {
+        for description in descriptions {
+            self.descriptions.entry(self.absolute(&description.source)).or_insert(description);
+        }
+        self.formats.clear();
+        for layer in self.descriptions.values().flat_map(Description::layers) {
+            let format = self.formats.entry(self.root.join(&layer.path)).or_insert(layer.format);
+            // If any guest has the file as a raw disk, its header is that guest's data.
+            if layer.format == Format::Raw {
+                *format = Format::Raw;
+            }
+        }
+        self.owners = self.assign_owners();
+    }
+
+    fn assign_owners(&self) -> HashMap<PathBuf, PathBuf> {
+        let mut owners = HashMap::new();
+        let mut user_counts = HashMap::<&Path, usize>::new();
+        for (source, description) in &self.descriptions {
+            let named = description.images().map(Path::to_owned).chain(description.firmware.iter().cloned());
+            for path in named.chain(description.saved_files()).chain(description.directories.iter().cloned()) {
+                let owner = owners.entry(self.root.join(&path)).or_insert_with(|| source.clone());
+                if path.parent() == Some(&description.source) {
+                    owner.clone_from(source);
+                }
+            }
+            description.layers().for_each(|layer| *user_counts.entry(&layer.path).or_default() += 1);
+        }
+        // A backing file beside its only overlay is an earlier state of that disk. Any other one is a template.
+        for (source, description) in &self.descriptions {
+            for (image, lower) in description.disks.iter().filter_map(|disk| disk.layers.split_first()) {
+                for layer in lower.iter().filter(|layer| user_counts[&*layer.path] == 1 && layer.path.parent() == image.path.parent()) {
+                    owners.entry(self.root.join(&layer.path)).or_insert_with(|| source.clone());
+                }
+            }
+        }
+        owners
+    }
+
+    pub(super) fn root(&self) -> &Path {
+        &self.root
+    }
+
+    pub(super) fn absolute(&self, relative: &Path) -> PathBuf {
+        self.root.join(relative).components().collect()
+    }
+
+    /// All descriptions by their sources.
+    pub fn descriptions(&self) -> &BTreeMap<PathBuf, Description> {
+        &self.descriptions
+    }
+
+    /// The source of the VM whose description claims this very file or directory.
+    pub fn owner_of(&self, path: &Path) -> Option<&Path> {
+        self.owners.get(path).map(PathBuf::as_path)
+    }
+
+    /// The format of a file that is part of a described disk.
+    pub(super) fn format_of(&self, path: &Path) -> Option<Format> {
+        self.formats.get(path).copied()
+    }
+
+    /// Whether a disk is excluded separately from its VM. `path` is its file, or its label below the source.
+    pub(super) fn excludes(&self, source: &Path, path: &Path) -> bool {
+        !self.excluded.is_empty() && path.ancestors().any(|above| self.excluded.contains(above) && !source.starts_with(above))
+    }
+}

@@ -1,0 +1,109 @@
+//! Derives the description of a guest from what this host knows, and matches it with the one that is saved. It writes nothing.
+
+use crate::firmware::Firmware;
+use crate::guest::{Disk, Guest, GuestId};
+use crate::placement::{self, Interest, disk_directories};
+use crate::platforms::Volume;
+use luna_client::jobs::JobStore;
+use luna_client::vms::description::{DescribedDisk, Layer};
+use luna_client::vms::{Description, Place};
+use std::collections::BTreeSet;
+use std::path::Path;
+
+/// Which definitions to save. Paths on the volume are relative to its root.
+pub struct Request<'a> {
+    /// That of the volume.
+    pub store: &'a JobStore,
+    /// The descriptions that a search has found. The catalog may lack them.
+    pub found: &'a [Description],
+    /// Leaves all other guests alone.
+    pub only: Option<&'a Description>,
+    /// A copy follows, so the headers of all disks and the files on shares are read too.
+    pub is_for_copy: bool,
+    /// For a directory or a VM.
+    pub interest: &'a dyn Fn(&Path) -> Interest,
+    /// Whether another volume protects the disk with this absolute path as the VM needs it. `None` if this host cannot tell.
+    pub is_protected_elsewhere: &'a dyn Fn(&Path, &Path) -> Option<bool>,
+}
+
+/// What this host knows about a guest.
+pub(crate) struct Draft {
+    pub(crate) guest: Guest,
+    /// It has no source, directories or copies yet.
+    pub(crate) description: Description,
+    pub(crate) firmware: Firmware,
+}
+
+pub(crate) struct Drafter<'a> {
+    pub(crate) request: &'a Request<'a>,
+    pub(crate) volume: &'a Volume,
+    /// The guests that this host knows.
+    pub(crate) known: &'a BTreeSet<GuestId>,
+}
+
+impl Drafter<'_> {
+    /// Finds the earlier description of a guest. Names are unique only on one host, or in one cluster.
+    pub(crate) fn position(&self, id: &GuestId, guest: &Description, earlier: &[Description]) -> Option<usize> {
+        let file_name = id.file_name();
+        let has_uuid = |old: &Description| old.uuid.is_some() && old.uuid == guest.uuid;
+        let is_namesake = |old: &Description| {
+            old.definition.ends_with(&file_name)
+                && (old.images().any(|image| guest.images().any(|own| own == image))
+                    || !old.images().any(|image| self.volume.root.join(image).symlink_metadata().is_ok())
+                    || old.uuid == guest.uuid && self.may_live_in(guest, old.home()))
+        };
+        let is_redefined = |old: &Description| {
+            guest.images().next().is_some()
+                && old.images().eq(guest.images())
+                && GuestId::of_file(&old.definition).is_some_and(|id| !self.known.contains(&id))
+        };
+        earlier.iter().position(has_uuid).or_else(|| earlier.iter().position(is_namesake)).or_else(|| earlier.iter().position(is_redefined))
+    }
+
+    fn may_live_in(&self, guest: &Description, home: &Path) -> bool {
+        let directories = disk_directories(self.volume, guest);
+        directories.is_empty() || directories.iter().any(|directory| directory == home)
+    }
+
+    fn describe(&self, disk: &Disk) -> DescribedDisk {
+        let resolved = self.volume.resolve(disk);
+        let image = resolved.iter().filter(|resolved| resolved.place == Place::Volume);
+        DescribedDisk {
+            label: disk.label.clone(),
+            name: disk.source.clone(),
+            layers: image.map(|image| Layer { path: self.volume.relative(&image.path), format: disk.format }).collect(),
+            path: resolved.and_then(|resolved| resolved.entry).map(|entry| self.volume.relative(&entry)),
+            format: disk.format,
+            skips_backup: disk.skips_backup,
+            is_protected_elsewhere: false,
+        }
+    }
+
+    /// `None` if no job of this volume needs the guest.
+    pub(crate) fn draft(&self, guest: Guest, earlier: &[Description]) -> Option<Draft> {
+        let disks = guest.disks.iter().map(|disk| self.describe(disk)).collect();
+        let mut description = Description { names: guest.names(), uuid: guest.uuid.clone(), disks, ..Description::default() };
+        let previous = self.position(&guest.id, &description, earlier).map(|index| &earlier[index]);
+        let home = match self.request.only {
+            Some(only) => previous.filter(|previous| previous.source == only.source)?.home().to_owned(),
+            None => placement::home(self.volume, &description, previous, self.request.interest)?,
+        };
+        description.definition = home.join(guest.id.file_name());
+        let source = previous.map_or(&home, |previous| &previous.source);
+        for (disk, described) in guest.disks.iter().zip(&mut description.disks) {
+            let old = previous.and_then(|previous| previous.disks.iter().find(|old| old.name == described.name));
+            if described.layers.is_empty() {
+                let verdict = self.volume.resolve(disk).and_then(|resolved| (self.request.is_protected_elsewhere)(source, &resolved.path));
+                described.is_protected_elsewhere = verdict.unwrap_or(old.is_some_and(|old| old.is_protected_elsewhere));
+                continue;
+            }
+            let unchanged = old.filter(|old| !self.request.is_for_copy && old.layers.first() == described.layers.first());
+            described.layers = unchanged.map_or_else(|| self.volume.layers(disk), |old| old.layers.clone());
+        }
+        let firmware = Firmware::read(self.volume, &guest, self.request.is_for_copy);
+        description.firmware.clone_from(&firmware.on_volume);
+        description.missing.clone_from(previous.filter(|_| firmware.is_partial).map_or(&firmware.missing, |previous| &previous.missing));
+        description.notes = [&guest.notes[..], &firmware.notes].concat();
+        Some(Draft { guest, description, firmware })
+    }
+}

@@ -1,0 +1,81 @@
+//! Finds the firmware, the UEFI variables and the TPM state of a libvirt domain. Proxmox VE keeps these in disks.
+
+use crate::guest::{Guest, State};
+use crate::host::{MAX_FILE_BYTES, entries, modified, read_file};
+use crate::platforms::Volume;
+use anyhow::Result;
+use luna_client::escape::escaped;
+use luna_client::failure::one_line;
+use luna_client::vms::Place;
+use std::path::{Path, PathBuf};
+use std::time::SystemTime;
+
+/// The copy is `NAME.xml.nvram`, because `NAME.nvram` could be the file of a VM that came from VMware.
+pub(crate) const NVRAM_SUFFIX: &str = "nvram";
+/// The names of swtpm's state files begin with this too.
+const TPM_SUFFIX: &str = "tpm";
+
+/// A file of the host, to be saved beside the definition.
+pub(crate) struct HostFile {
+    /// Follows the name of the definition, after a dot.
+    pub(crate) suffix: String,
+    pub(crate) content: Vec<u8>,
+    pub(crate) changed: Option<SystemTime>,
+}
+
+#[derive(Default)]
+pub(crate) struct Firmware {
+    pub(crate) on_volume: Vec<PathBuf>,
+    pub(crate) on_host: Vec<HostFile>,
+    pub(crate) missing: Vec<String>,
+    pub(crate) notes: Vec<String>,
+    /// Some of it is on a share, and was not read.
+    pub(crate) is_partial: bool,
+}
+
+impl Firmware {
+    pub(crate) fn read(volume: &Volume, guest: &Guest, reads_shares: bool) -> Self {
+        let mut firmware = Self { on_volume: guest.boot_files.iter().filter_map(|path| volume.locate(path)).collect(), ..Self::default() };
+        for state in &guest.states {
+            let (State::Nvram(path) | State::TpmFile(path) | State::TpmDirectory(path)) = state;
+            let resolved = volume.resolver.resolve(path);
+            if resolved.place == Place::Foreign && !reads_shares {
+                firmware.is_partial = true;
+                continue;
+            }
+            let what = if matches!(state, State::Nvram(_)) { "UEFI variables" } else { "TPM state" };
+            let subject = format!("the {what} of {} ({})", guest.id, escaped(path));
+            match firmware.add(volume, state, &resolved.path) {
+                Err(error) => firmware.missing.push(format!("cannot save {subject}: {}", one_line(&error))),
+                // libvirt creates the files when the domain first starts on this host.
+                Ok(0) if guest.is_running => firmware.missing.push(format!("cannot find {subject}")),
+                Ok(_) => {}
+            }
+        }
+        firmware
+    }
+
+    /// Returns how many files it has found.
+    fn add(&mut self, volume: &Volume, state: &State, path: &Path) -> Result<usize> {
+        let with_name = |file: PathBuf| {
+            let name = file.file_name()?.to_str().filter(|name| name.starts_with(TPM_SUFFIX) && !name.contains('@'))?.to_owned();
+            Some((file, name))
+        };
+        let mut files = match state {
+            State::Nvram(_) => vec![(path.to_owned(), NVRAM_SUFFIX.to_owned())],
+            State::TpmFile(_) => vec![(path.to_owned(), TPM_SUFFIX.to_owned())],
+            State::TpmDirectory(_) => entries(path)?.into_iter().filter_map(with_name).collect(),
+        };
+        files.retain(|(file, _)| file.symlink_metadata().is_ok());
+        for (file, suffix) in &files {
+            if let Some(relative) = volume.locate(file) {
+                self.on_volume.push(relative);
+            } else if file.symlink_metadata()?.len() > MAX_FILE_BYTES {
+                self.notes.push(format!("{} is too large to be saved; move it to the volume", escaped(file)));
+            } else if let Some(content) = read_file(file)? {
+                self.on_host.push(HostFile { suffix: suffix.clone(), content, changed: modified(file) });
+            }
+        }
+        Ok(files.len())
+    }
+}

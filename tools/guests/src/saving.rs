@@ -1,0 +1,260 @@
+//! Saves the definitions of guests beside their disks, each with its description and the state of its firmware.
+//!
+//! Invariants:
+//! - Only an earlier file of the same guest is replaced, atomically, and never while a restore writes that guest.
+//! - A libvirt domain can be defined on many hosts. The one that runs it decides; while none does, the newest definition wins.
+//! - A description outlives its definition, because a transient domain has none while it is stopped.
+//! - The hosts take turns under a lock, and read all that is outside the volume before they take it.
+
+use crate::drafts::{Draft, Drafter, Request};
+use crate::firmware::NVRAM_SUFFIX;
+use crate::guest::{Guest, GuestId};
+use crate::host::{Host, modified, read_file};
+use crate::libvirt::{View, definition_file};
+use crate::placement;
+use crate::platforms::{self, Volume};
+use crate::proxmox::Storages;
+use anyhow::{Context, Error, Result, ensure};
+use luna_client::concurrent;
+use luna_client::escape::escaped;
+use luna_client::jobs::{JobStore, StoreLock};
+use luna_client::snapshots::attribute::hosts_that_write;
+use luna_client::temporary::{Unfinished, hidden_name};
+use luna_client::vms::description::DescribedDisk;
+use luna_client::vms::{Catalog, Description, Inventory};
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::io::Write;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant, SystemTime};
+
+const MAX_LOCK_WAIT: Duration = Duration::from_secs(120);
+const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+struct Saver<'a> {
+    host: &'a Host,
+    request: &'a Request<'a>,
+    volume: Volume,
+    /// The guests that this host knows.
+    known: BTreeSet<GuestId>,
+}
+
+impl Host {
+    /// Saves the definitions that this host knows, and updates the catalog of the volume. A failure concerns only its own guest.
+    pub fn save_definitions(&self, request: &Request<'_>) -> Vec<Error> {
+        let mut errors = Vec::new();
+        let only = request.only.and_then(|description| GuestId::of_file(&description.definition));
+        let guests = platforms::guests(self, View::Defined, only.as_ref(), &mut errors);
+        if guests.is_empty() && request.found.is_empty() {
+            return errors;
+        }
+        let known = guests.iter().map(|guest| guest.id.clone()).collect();
+        let saved =
+            Volume::new(&request.store.root).and_then(|volume| Saver { host: self, request, volume, known }.run(guests, &mut errors));
+        errors.extend(saved.context("cannot save the definitions of the guests").err());
+        errors
+    }
+}
+
+impl Saver<'_> {
+    fn path(&self, relative: &Path) -> PathBuf {
+        self.volume.root.join(relative)
+    }
+
+    fn run(&self, guests: Vec<Guest>, errors: &mut Vec<Error>) -> Result<()> {
+        let store = self.request.store;
+        let earlier = self.with_found(Catalog::stored(store)?);
+        let drafter = Drafter { request: self.request, volume: &self.volume, known: &self.known };
+        let drafts: Vec<Draft> = guests.into_iter().filter_map(|guest| drafter.draft(guest, &earlier)).collect();
+        if drafts.is_empty() && earlier.is_empty() {
+            return Ok(());
+        }
+        let _lock = lock(store)?;
+        let stored = Catalog::stored(store)?;
+        let mut saved = self.reread(self.with_found(stored.clone()));
+        let inventory = Inventory::of(store)?;
+        let mut all = saved.clone();
+        let mut updated = BTreeSet::new();
+        for draft in &drafts {
+            let index = drafter.position(&draft.guest.id, &draft.description, &saved).filter(|index| !updated.contains(index));
+            match self.save(draft, index.map(|index| &saved[index]), &all, &inventory) {
+                Ok(None) => {}
+                Ok(Some(description)) => {
+                    updated.insert(index.unwrap_or(all.len()));
+                    match index {
+                        Some(index) => all[index] = description,
+                        None => all.push(description),
+                    }
+                }
+                Err(error) => {
+                    let home = escaped(self.path(draft.description.home()));
+                    errors.push(error.context(format!("cannot save the configuration of {} in {home}", draft.guest.id)));
+                }
+            }
+        }
+        if all != stored || self.request.only.is_none() {
+            placement::assign(&self.volume, &mut all, |index| self.request.only.is_none() || updated.contains(&index));
+        }
+        for (index, description) in all.into_iter().enumerate() {
+            let previous = saved.get(index);
+            let is_current = previous == Some(&description) && (!updated.contains(&index) || self.path(&description.path()).exists());
+            if is_current || inventory.require_restored(&description).is_err() {
+                continue;
+            }
+            match self.publish(&description, previous) {
+                Ok(()) if previous.is_some() => saved[index] = description,
+                Ok(()) => saved.push(description),
+                Err(error) => errors.push(error.context(format!("cannot write {}", escaped(self.path(&description.path()))))),
+            }
+        }
+        if saved == stored { Ok(()) } else { Catalog::store(store, &saved) }
+    }
+
+    fn with_found(&self, mut descriptions: Vec<Description>) -> Vec<Description> {
+        let known: BTreeSet<PathBuf> = descriptions.iter().map(Description::path).collect();
+        let unknown = self.request.found.iter().filter(|found| !known.contains(&found.path()) && self.path(&found.path()).exists());
+        descriptions.extend(unknown.cloned());
+        descriptions
+    }
+
+    /// A restore or a failback may have replaced a description, and an administrator may have deleted it.
+    fn reread(&self, descriptions: Vec<Description>) -> Vec<Description> {
+        if self.request.only.is_some() {
+            return descriptions;
+        }
+        let Self { volume, known, .. } = self;
+        let reread = |listed: Description| {
+            let path = volume.root.join(listed.path());
+            volume.locate(&path).filter(|real| *real == listed.path())?;
+            let is_defined = GuestId::of_file(&listed.definition).is_some_and(|id| known.contains(&id));
+            Description::read(&volume.root, &path).or_else(|| (is_defined || path.try_exists().unwrap_or(true)).then_some(listed))
+        };
+        concurrent::map(descriptions, reread).into_iter().flatten().collect()
+    }
+
+    /// Saves all files but the description, which it returns. `None` if the volume is more current than this host.
+    fn save(
+        &self,
+        draft: &Draft,
+        previous: Option<&Description>,
+        all: &[Description],
+        inventory: &Inventory,
+    ) -> Result<Option<Description>> {
+        let guest = &draft.guest;
+        let mut description = draft.description.clone();
+        let versions = || [&draft.description].into_iter().chain(previous);
+        let disks = versions().flat_map(|version| &version.disks).filter(|disk| disk.path.is_some());
+        let is_present = |disk: &DescribedDisk| disk.layers.first().is_none_or(|image| self.path(&image.path).symlink_metadata().is_ok());
+        // Files beside the disks of a lost VM would be in the way of its restore.
+        let has_disk = disks.clone().any(is_present) || disks.count() == 0;
+        if !has_disk || !self.path(description.home()).exists() || versions().any(|version| inventory.require_restored(version).is_err()) {
+            return Ok(None);
+        }
+        let path = self.path(&description.definition);
+        let is_taken = all.iter().any(|other| other.definition == description.definition && Some(other) != previous);
+        ensure!(
+            !is_taken,
+            "another guest with that name has disks there; rename one, or delete {}",
+            escaped(self.path(&description.path()))
+        );
+        let content = read_file(&path);
+        let is_unchanged = matches!(&content, Ok(Some(bytes)) if *bytes == guest.configuration);
+        let is_free = is_unchanged || matches!(content, Ok(None)) || self.host.read_configuration(&path, &Storages::default()).is_some();
+        ensure!(is_free, "{} is something else; rename it", escaped(&path));
+        let images: Vec<PathBuf> = versions().flat_map(Description::images).map(|image| self.path(image)).collect();
+        let decides = guest.is_running || matches!(guest.id, GuestId::Proxmox(_));
+        let may_replace = |is_newer: bool| decides || is_newer && hosts_that_write(&images).is_empty();
+        let changed = modified(&definition_file(self.host, &guest.id));
+        if is_unchanged {
+            // The same definition leads nowhere on a host that has the volume at another path.
+            let is_astray = !guest.is_running && description.disks.iter().all(|disk| disk.path.is_none());
+            let differs = |old: &Description| old.disks != description.disks || old.missing != description.missing;
+            if is_astray || previous.is_some_and(differs) && !may_replace(true) {
+                return Ok(None);
+            }
+        } else {
+            let saved_time = previous.and_then(|previous| modified(&self.path(&previous.definition))).or_else(|| modified(&path));
+            if saved_time.is_none() || may_replace(changed > saved_time) {
+                replace(&path, &guest.configuration, date_of_copy(guest, changed))?;
+            } else if previous.is_some() || !hosts_that_write(&images).is_empty() {
+                return Ok(None);
+            }
+        }
+        description.copies = self.save_firmware(draft, previous, &may_replace)?;
+        if let Some(previous) = previous.filter(|previous| previous.home() == description.home()) {
+            description.source.clone_from(&previous.source);
+            description.directories.clone_from(&previous.directories);
+        }
+        Ok(Some(description))
+    }
+
+    /// Returns the copies. Those that another host has made stay, and follow a definition that is renamed.
+    fn save_firmware(
+        &self,
+        draft: &Draft,
+        previous: Option<&Description>,
+        may_replace: &dyn Fn(bool) -> bool,
+    ) -> Result<BTreeSet<PathBuf>> {
+        let copy_of = |suffix: &str| PathBuf::from(format!("{}.{suffix}", draft.description.definition.display()));
+        // Earlier releases have saved the variables, but no description.
+        let mut earlier = BTreeMap::from([(NVRAM_SUFFIX, copy_of(NVRAM_SUFFIX))]);
+        for copy in previous.iter().flat_map(|previous| &previous.copies) {
+            earlier.extend(copy.to_str().and_then(|name| name.rsplit_once(".xml.")).map(|(_, suffix)| (suffix, copy.clone())));
+        }
+        let mut copies = BTreeSet::new();
+        for (suffix, old) in earlier.into_iter().filter(|(_, old)| self.path(old).symlink_metadata().is_ok()) {
+            let copy = copy_of(suffix);
+            if copy != old {
+                fs::rename(self.path(&old), self.path(&copy))?;
+            }
+            copies.insert(copy);
+        }
+        for file in &draft.firmware.on_host {
+            let copy = copy_of(&file.suffix);
+            let path = self.path(&copy);
+            let old = read_file(&path).with_context(|| format!("cannot read {}", escaped(&path)))?;
+            if old.is_none_or(|old| old != file.content && may_replace(file.changed > modified(&path))) {
+                replace(&path, &file.content, date_of_copy(&draft.guest, file.changed))?;
+            }
+            copies.insert(copy);
+        }
+        Ok(copies)
+    }
+
+    fn publish(&self, description: &Description, previous: Option<&Description>) -> Result<()> {
+        replace(&self.path(&description.path()), &serde_json::to_vec_pretty(description)?, None)?;
+        if let Some(renamed) = previous.filter(|previous| previous.definition != description.definition) {
+            // Their directory may be gone.
+            let _ = fs::remove_file(self.path(&renamed.path()));
+            let _ = fs::remove_file(self.path(&renamed.definition));
+        }
+        Ok(())
+    }
+}
+
+fn lock(store: &JobStore) -> Result<StoreLock> {
+    let start = Instant::now();
+    loop {
+        if let Some(lock) = store.try_lock("guests")? {
+            return Ok(lock);
+        }
+        ensure!(start.elapsed() < MAX_LOCK_WAIT, "another process has been saving them for {} s", MAX_LOCK_WAIT.as_secs());
+        std::thread::sleep(LOCK_POLL_INTERVAL);
+    }
+}
+
+/// A copy gets the date of its original, which the hosts compare. That of a running guest also supersedes all that exist by now.
+fn date_of_copy(guest: &Guest, changed: Option<SystemTime>) -> Option<SystemTime> {
+    changed.filter(|changed| !guest.is_running || *changed > SystemTime::now())
+}
+
+fn replace(path: &Path, content: &[u8], date: Option<SystemTime>) -> Result<()> {
+    let hidden = path.with_file_name(hidden_name());
+    let mut new = Unfinished::create(hidden, 0o600)?.context("another command has removed its temporary file")?;
+    new.file.write_all(content)?;
+    new.file.sync_all()?;
+    if let Some(date) = date {
+        new.file.set_modified(date)?;
+    }
+    Ok(fs::rename(new.path(), path)?)
+}

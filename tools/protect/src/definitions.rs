@@ -1,0 +1,184 @@
+//! Has the definitions of the guests saved that the policies, or a backup by hand, need.
+//!
+//! Invariant: the platforms and other volumes are read on a thread that can be left behind. While they hang, the jobs use what is saved.
+
+use super::policy::{Policies, Scope};
+use super::survey::Survey;
+use anyhow::{Error, Result, anyhow};
+use luna_client::failure::one_line;
+use luna_client::images::vm::VmFiles;
+use luna_client::jobs::{JobKind, JobStore, Record};
+use luna_client::lun_check::require_lun;
+use luna_client::vms::{Catalog, Description, Inventory};
+use luna_client::{mounts, progress};
+use luna_guests::{Host, Interest, Request};
+use std::cell::{OnceCell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
+use std::time::{Duration, Instant};
+
+/// The first time, this writes two files for each guest.
+const MAX_WAIT_FOR_ALL: Duration = Duration::from_secs(180);
+const MAX_WAIT_FOR_ONE: Duration = Duration::from_secs(30);
+const DEFINITION_INTERVAL: Duration = Duration::from_secs(300);
+/// After this time, a scan continues with the definitions that are already saved.
+const MAX_WAIT_IN_SCAN: Duration = Duration::from_secs(20);
+/// The interval for some time after the disks have changed.
+const SETTLING_INTERVAL: Duration = Duration::from_secs(30);
+
+/// Whose definitions are saved.
+enum Guests {
+    UnderPolicies,
+    /// Also those in these trees.
+    Below(Vec<PathBuf>),
+    One(Box<Description>),
+}
+
+/// The work of that thread.
+pub(crate) struct Saving(Receiver<Vec<Error>>);
+
+impl Saving {
+    /// For the guests under all policies. `catalog` is that of a search.
+    pub(crate) fn of_policies(store: &JobStore, catalog: &Catalog) -> Self {
+        Self::start(store, catalog.descriptions().values().cloned().collect(), Guests::UnderPolicies)
+    }
+
+    fn start(store: &JobStore, found: Vec<Description>, guests: Guests) -> Self {
+        let (sender, receiver) = channel();
+        let store = store.clone();
+        // If the thread cannot start, the channel is closed.
+        let _ = std::thread::Builder::new().spawn(move || sender.send(save(&store, &found, &guests).unwrap_or_else(|error| vec![error])));
+        Self(receiver)
+    }
+
+    /// The errors, or `None` if it is still at work.
+    fn wait(&self, timeout: Duration) -> Option<Vec<Error>> {
+        match self.0.recv_timeout(timeout) {
+            Ok(errors) => Some(errors),
+            Err(RecvTimeoutError::Timeout) => None,
+            Err(RecvTimeoutError::Disconnected) => Some(vec![anyhow!("cannot save the definitions of the guests: the thread has failed")]),
+        }
+    }
+
+    fn finish_within(self, timeout: Duration) -> Vec<Error> {
+        let late = || anyhow!("the definitions were not saved within {} s; check Proxmox VE or libvirt on this host", timeout.as_secs());
+        self.wait(timeout).unwrap_or_else(|| vec![late()])
+    }
+
+    /// Waits, and warns of what has failed.
+    pub(crate) fn finish(self) {
+        self.finish_within(MAX_WAIT_FOR_ALL).iter().for_each(|error| progress::warn(one_line(error)));
+    }
+}
+
+/// When the service saves the definitions.
+#[derive(Default)]
+pub(crate) struct SavingPace {
+    /// The disks at the last scan, and when they have changed.
+    disks: BTreeSet<PathBuf>,
+    changed: Option<Instant>,
+    started: Option<Instant>,
+    unfinished: Option<Saving>,
+}
+
+impl SavingPace {
+    /// Returns whether they were saved, which may have regrouped the files of the survey.
+    pub(crate) fn save_if_due(&mut self, survey: &Survey<'_>) -> bool {
+        let disks = survey.vms.values().flatten().flat_map(VmFiles::disks).map(|disk| disk.path.clone()).collect();
+        if self.disks != disks {
+            self.disks = disks;
+            self.changed = Some(Instant::now());
+            self.started = None;
+        }
+        // A platform creates a disk before it adds that to a definition.
+        let is_settling = self.changed.is_some_and(|time| time.elapsed() < DEFINITION_INTERVAL);
+        let interval = if is_settling { SETTLING_INTERVAL } else { DEFINITION_INTERVAL };
+        let starts = self.unfinished.is_none() && self.started.is_none_or(|time| time.elapsed() >= interval);
+        if starts {
+            self.started = Some(Instant::now());
+            self.unfinished = Some(Saving::of_policies(survey.store, &survey.inventory.catalog));
+        }
+        let timeout = if starts { MAX_WAIT_IN_SCAN } else { Duration::ZERO };
+        let Some(errors) = self.unfinished.as_ref().and_then(|saving| saving.wait(timeout)) else {
+            if starts {
+                progress::warn("saving the definitions of the guests takes long; meanwhile, the jobs use those that are saved");
+            }
+            return false;
+        };
+        errors.iter().for_each(|error| progress::warn(one_line(error)));
+        self.unfinished = None;
+        true
+    }
+}
+
+/// Updates the definition of the VM that a job is about to copy, if it has one.
+pub(crate) fn save_one(store: &JobStore, source: &Path) -> Result<Vec<Error>> {
+    let Some(description) = Catalog::read(store)?.descriptions().get(source).cloned() else { return Ok(Vec::new()) };
+    Ok(Saving::start(store, Vec::new(), Guests::One(description.into())).finish_within(MAX_WAIT_FOR_ONE))
+}
+
+/// Saves the definitions of the guests in the directories among the arguments of `luna backup run`.
+pub fn save_for_backup(arguments: &[PathBuf]) -> Result<()> {
+    let mut located = arguments.iter().map(|argument| JobStore::holding(argument)).collect::<Result<Vec<_>>>()?;
+    located.retain(|(_, path)| !path.is_file());
+    let Some((store, _)) = located.first() else { return Ok(()) };
+    let mut inventory = Inventory::of(store)?;
+    let trees: Vec<PathBuf> = located.iter().map(|(_, tree)| tree.clone()).collect();
+    for tree in &trees {
+        inventory.search(tree, &|_| true);
+    }
+    Saving::start(store, inventory.catalog.descriptions().values().cloned().collect(), Guests::Below(trees)).finish();
+    Ok(())
+}
+
+fn save(store: &JobStore, found: &[Description], guests: &Guests) -> Result<Vec<Error>> {
+    let policies = Policies::read(store)?;
+    let interest = |path: &Path| match (policies.scope(&path.to_string_lossy()), guests) {
+        (Scope::Covered(_), _) => Interest::Wanted,
+        (_, Guests::Below(trees)) if trees.iter().any(|tree| store.root.join(path).starts_with(tree)) => Interest::Wanted,
+        (Scope::Unmanaged, Guests::UnderPolicies) => Interest::Unwanted,
+        _ => Interest::Kept,
+    };
+    let mounts = mounts::all_members()?;
+    let volumes = RefCell::new(BTreeMap::new());
+    let is_protected_elsewhere = |source: &Path, disk: &Path| {
+        let mount = mounts.iter().find(|mount| mount.is_whole() && mount.dir != store.root && disk.starts_with(&mount.dir))?;
+        let mut volumes = volumes.borrow_mut();
+        let volume = volumes.entry(&mount.dir).or_insert_with(|| OtherVolume::read(mount).ok()).as_ref()?;
+        let mut kinds = policies.job_kinds(&source.to_string_lossy());
+        if kinds.is_empty() {
+            kinds.push(JobKind::Backup);
+        }
+        Some(kinds.into_iter().all(|kind| volume.copies(disk, kind)))
+    };
+    let only = if let Guests::One(description) = guests { Some(&**description) } else { None };
+    let is_for_copy = !matches!(guests, Guests::UnderPolicies);
+    let request = Request { store, found, only, is_for_copy, interest: &interest, is_protected_elsewhere: &is_protected_elsewhere };
+    Ok(Host::default().save_definitions(&request))
+}
+
+/// A further volume on which a guest has a disk. It reports the failures of its own jobs.
+struct OtherVolume {
+    store: JobStore,
+    policies: Policies,
+    catalog: Catalog,
+    records: OnceCell<Vec<Record>>,
+}
+
+impl OtherVolume {
+    fn read(mount: &mounts::Mount) -> Result<Self> {
+        let _lun = require_lun(mount, None)?;
+        let store = JobStore { root: mount.dir.clone() };
+        Ok(Self { policies: Policies::read(&store)?, catalog: Catalog::read(&store)?, records: OnceCell::new(), store })
+    }
+
+    /// Whether a policy, or a job outside one, makes such copies of a disk.
+    fn copies(&self, disk: &Path, kind: JobKind) -> bool {
+        let path = self.store.relative(disk);
+        let has_disk = |record: &Record| record.newest.iter().flat_map(|newest| &newest.disks).any(|disk| disk.path == path);
+        let records = || self.records.get_or_init(|| self.store.records().unwrap_or_default());
+        self.policies.job_kinds(&self.store.relative(self.catalog.owner_of(disk).unwrap_or(disk))).contains(&kind)
+            || records().iter().any(|record| record.job.kind == kind && has_disk(record))
+    }
+}
