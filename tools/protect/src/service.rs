@@ -222,10 +222,13 @@ fn release_regrouped(survey: &Survey<'_>) {
     }
 }
 
-/// The base of a backup would keep all data of a VM that was destroyed.
+/// The base of a backup would keep all data of a VM that was destroyed, or whose disks are all excluded.
 fn release_removed(survey: &Survey<'_>) -> Result<()> {
     let store = survey.store;
-    for job in survey.records.keys().filter(|job| survey.is_removed(job) && store.working_directory(job).exists()) {
+    let is_excluded = |source: &str| matches!(survey.vms.get(&store.absolute(source)), Some(Ok(vm)) if vm.is_all_excluded());
+    for job in
+        survey.records.keys().filter(|job| (survey.is_removed(job) || is_excluded(&job.source)) && store.working_directory(job).exists())
+    {
         if let Some(_lock) = store.try_lock(&job.key())? {
             store.release_snapshots(job)?;
         }

@@ -75,7 +75,8 @@ impl<'a> Assembly<'a> {
         description.disks.iter().try_for_each(|disk| self.add_disk(description, disk))?;
         let saved: Vec<PathBuf> = description.firmware.iter().cloned().chain(description.saved_files()).collect();
         self.vm.outline = Some(crate::jobs::short_hash(&[&serde_json::to_string(&(&saved, &self.vm.missing))?]));
-        for relative in saved.iter().take(if self.depth == Depth::Full { saved.len() } else { description.firmware.len() }) {
+        let examined = if self.depth == Depth::Full { &saved } else { &description.firmware };
+        for relative in examined {
             let path = self.catalog.absolute(relative);
             if !self.is_file_on_volume(&path)? {
                 self.vm.missing.push(format!("{}, which guest {} needs, does not exist", escaped(relative), escaped(description.name())));
@@ -105,7 +106,9 @@ impl<'a> Assembly<'a> {
         let image = resolved.filter(|resolved| resolved.place == Place::Volume).map(|resolved| resolved.path);
         let exists = image.as_deref().map_or(Ok(false), is_regular_file)?;
         self.vm.is_present |= exists;
-        let lower: Vec<PathBuf> = disk.layers.iter().skip(1).map(|layer| self.catalog.absolute(&layer.path)).collect();
+        // A symbolic link may lead to a new overlay by now, so the described top layer can be a lower one.
+        let layers = disk.layers.iter().map(|layer| self.catalog.absolute(&layer.path));
+        let lower: Vec<PathBuf> = layers.filter(|path| Some(path) != image.as_ref()).collect();
         let own_lower: Vec<PathBuf> = lower.iter().filter(|path| self.catalog.owner_of(path) == self.source).cloned().collect();
         match image {
             _ if is_excluded => {
