@@ -14,7 +14,7 @@ const MAX_L1_BYTES: u64 = 32 << 20;
 /// `QCOW_MAX_REFTABLE_SIZE` of QEMU.
 const MAX_REFCOUNT_TABLE_BYTES: u64 = 8 << 20;
 /// The size of an entry in the L1 table and in the refcount table.
-const POINTER_BYTES: u64 = 8;
+pub(super) const POINTER_BYTES: u64 = 8;
 /// Refcounts have 16 bits, which is QEMU's default.
 pub(super) const REFCOUNT_ORDER: u32 = 4;
 pub(super) const REFCOUNT_BYTES: u64 = (1 << REFCOUNT_ORDER) / 8;
@@ -24,9 +24,9 @@ pub(super) const MAX_IMAGE_BYTES: u64 = 2 << 50;
 const TOLERANCE_BYTES: u64 = 1 << 20;
 
 /// In order of preference. QEMU's default of 64 KiB is the fastest to restore.
-const FULL: [Geometry; 3] = [Geometry::plain(16), Geometry::plain(12), Geometry::plain(14)];
+pub(super) const FULL: [Geometry; 3] = [Geometry::plain(16), Geometry::plain(12), Geometry::plain(14)];
 /// In order of preference. Subclusters need QEMU 5.2.
-const INCREMENTAL: [Geometry; 3] = [Geometry::plain(12), Geometry::with_subclusters(14), Geometry::with_subclusters(17)];
+pub(super) const INCREMENTAL: [Geometry; 3] = [Geometry::plain(12), Geometry::with_subclusters(14), Geometry::with_subclusters(17)];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Geometry {
@@ -56,6 +56,16 @@ impl Geometry {
 
     pub(super) fn l2_entry_bytes(self) -> u64 {
         if self.has_subclusters { 16 } else { 8 }
+    }
+
+    /// Whether an export of an image with this size can have this geometry.
+    pub(super) fn is_possible_for(self, image_bytes: u64) -> bool {
+        (FULL.contains(&self) || INCREMENTAL.contains(&self)) && self.l1_entries(image_bytes) * POINTER_BYTES <= MAX_L1_BYTES
+    }
+
+    /// The width of the offset in the L2 entry of a compressed cluster.
+    pub(super) fn compressed_offset_bits(self) -> u32 {
+        62 - (self.cluster_bits - 8)
     }
 
     /// How much of the image one L2 table maps.

@@ -227,6 +227,26 @@ pub(super) fn parse(bytes: &[u8]) -> Result<Description, Defect> {
     is_consistent.then_some(Description { snapshot, backing, file_bytes }).ok_or(Defect::Damaged)
 }
 
+/// What a reader needs to find the data.
+pub(super) struct Tables {
+    pub geometry: Geometry,
+    pub virtual_size: u64,
+    pub l1_offset: u64,
+}
+
+/// For a header that [`parse`] has accepted.
+pub(super) fn parse_tables(bytes: &[u8]) -> Result<Tables, Defect> {
+    let mut fields = Fields { rest: bytes };
+    fields.bytes(20)?; // magic to backing_file_size
+    let cluster_bits = fields.u32()?;
+    let virtual_size = fields.u64()?;
+    fields.bytes(8)?; // crypt_method, l1_size
+    let l1_offset = fields.u64()?;
+    fields.bytes(24)?; // refcount_table_offset to snapshots_offset
+    let geometry = Geometry { cluster_bits, has_subclusters: fields.u64()? & INCOMPATIBLE_EXTENDED_L2 != 0 };
+    geometry.is_possible_for(virtual_size).then_some(Tables { geometry, virtual_size, l1_offset }).ok_or(Defect::Damaged)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -9,6 +9,7 @@ mod checksum;
 mod compression;
 mod geometry;
 mod header;
+mod reader;
 mod source;
 mod target;
 mod writer;
@@ -30,6 +31,7 @@ use luna_client::snapshots::changes::Range;
 use luna_client::snapshots::chunks::{CHUNK_BYTES, Chunk, in_chunks, map_in_order};
 use luna_client::snapshots::content_filter::{BaseContent, changed_runs};
 use luna_client::snapshots::names::dir_of;
+pub use reader::Reader;
 use source::Snapshot;
 use std::{
     io::BufWriter,

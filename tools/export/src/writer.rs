@@ -16,13 +16,13 @@ use luna_format::{BLOCK_BYTES, BLOCK_U64};
 use std::io::{Error, Result, Write};
 
 /// `QCOW_OFLAG_COPIED`: the refcount of the cluster is 1.
-const FLAG_COPIED: u64 = 1 << 63;
+pub(super) const FLAG_COPIED: u64 = 1 << 63;
 /// `QCOW_OFLAG_COMPRESSED`.
-const FLAG_COMPRESSED: u64 = 1 << 62;
+pub(super) const FLAG_COMPRESSED: u64 = 1 << 62;
 /// `QCOW_OFLAG_ZERO`: the cluster reads as zeros. Not used with subclusters.
-const FLAG_ZERO: u64 = 1;
+pub(super) const FLAG_ZERO: u64 = 1;
 /// The bitmap of an extended L2 entry has this many "allocated" bits, followed by as many "reads as zeros" bits.
-const SUBCLUSTERS: u64 = 32;
+pub(super) const SUBCLUSTERS: u64 = 32;
 
 pub(super) struct Writer<W> {
     out: W,
@@ -146,7 +146,7 @@ impl<W: Write> Writer<W> {
         self.compressed_uses.resize((last_byte >> bits) as usize + 1, 0);
         self.compressed_uses[(first_byte >> bits) as usize..].iter_mut().for_each(|uses| *uses += 1);
         let further_sectors = last_byte / SECTOR_BYTES - first_byte / SECTOR_BYTES;
-        Ok(FLAG_COMPRESSED | further_sectors << (62 - (bits - 8)) | first_byte)
+        Ok(FLAG_COMPRESSED | further_sectors << self.geometry.compressed_offset_bits() | first_byte)
     }
 
     /// Makes the L2 table for an offset the current one, and returns the index of its entry in `self.l2`.
