@@ -74,6 +74,8 @@ pub enum Command {
     Send(cmd::replication::send::SendArgs),
     /// Receive recovery points from luna send; started by ssh
     Receive(cmd::replication::receive::ReceiveArgs),
+    /// List, test or prune the recovery points of replicated VMs, or fail over to them
+    Replica(cmd::replication::replica::ReplicaArgs),
     /// Fail over or fail back to a recovery point, or list or test them
     Restore(cmd::replication::restore::RestoreArgs),
     /// List, restore or purge deleted disk images
@@ -111,6 +113,9 @@ pub enum Command {
     /// Run one job of one VM, on behalf of luna protect
     #[command(hide = true, name = luna_protect::worker::COMMAND)]
     ProtectJob(cmd::protect::args::JobArgs),
+    /// Look after a backup repository, on behalf of luna protect
+    #[command(hide = true, name = luna_protect::upkeep::COMMAND)]
+    ProtectRepository(cmd::protect::args::UpkeepArgs),
     /// Write the man pages into a directory
     #[command(hide = true)]
     Man {

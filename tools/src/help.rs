@@ -18,7 +18,7 @@ const GROUPS: [Group; 6] = [
     },
     Group { heading: "Disk images", commands: &["import", "attach", "detach", "limit", "quota", "undelete"] },
     Group { heading: "Snapshots and clones", commands: &["snapshot", "clone", "rollback", "diff", "du", "split", "defrag"] },
-    Group { heading: "Backup and replication", commands: &["protect", "backup", "export", "send", "receive", "restore"] },
+    Group { heading: "Backup and replication", commands: &["protect", "backup", "replica", "export", "send"] },
     Group { heading: "Monitoring and repair", commands: &["status", "disks", "top", "events", "web", "doctor", "fsck", "confirm-dead"] },
     Group { heading: "Testing and debugging", commands: &["certify", "serve", "demo", "dump"] },
 ];
@@ -64,6 +64,8 @@ mod tests {
         let luna = Cli::command();
         let mut visible: Vec<&str> = luna.get_subcommands().filter(|command| !command.is_hide_set()).map(Command::get_name).collect();
         let mut grouped: Vec<&str> = GROUPS.iter().flat_map(|group| group.commands).copied().collect();
+        // These have man pages, but only ssh runs the first, and `replica` has superseded the second.
+        grouped.extend(["receive", "restore"]);
         visible.sort_unstable();
         grouped.sort_unstable();
         assert_eq!(grouped, visible);

@@ -5,7 +5,7 @@
 //! `umount` work ([`helper`] translates their options). Called as `stop-vms`, it is a program for the mount option `on_evict`.
 //!
 //! Invariant: the exit status is 0 on success, 1 if the operation failed, 2 on wrong usage (fsck and the mount helper use the
-//! codes of fsck(8) and mount(8); umount, certify, send and restore also have 3; freeze passes on that of its command). An error is one line on stderr: what failed, on what, and what to do.
+//! codes of fsck(8) and mount(8); umount, certify, send, replica and restore also have 3; freeze passes on that of its command). An error is one line on stderr: what failed, on what, and what to do.
 
 #![allow(unreachable_pub, reason = "a binary exports nothing: pub is for its other modules")]
 
@@ -91,18 +91,25 @@ fn luna(args: &[OsString]) -> u8 {
         Command::Umount(a) => cmd::umount::run(&a).unwrap_or_else(|e| finish(Err(e))),
         Command::Freeze(a) => cmd::freeze::run(&a).unwrap_or_else(|e| finish(Err(e))),
         Command::Send(a) => exit_status(cmd::replication::send::run(&a)),
+        Command::Replica(a) => exit_status(cmd::replication::replica::run(&a)),
         Command::Restore(a) => exit_status(cmd::replication::restore::run(&a)),
         other => finish(run(other)),
     }
 }
 
-/// Runs the commands with exit codes 0, 1 and 2: all but fsck, umount, certify, freeze, send and restore.
+/// Runs the commands with exit codes 0, 1 and 2: all but fsck, umount, certify, freeze, send, replica and restore.
 fn run(command: Command) -> anyhow::Result<()> {
     match command {
         Command::Mkfs(a) => cmd::mkfs::run(&a),
         Command::Mount(a) => cmd::mount::run(a),
         Command::ConfirmDead(a) => cmd::confirm_dead::run(&a),
-        Command::Fsck(_) | Command::Umount(_) | Command::Certify(_) | Command::Freeze(_) | Command::Send(_) | Command::Restore(_) => {
+        Command::Fsck(_)
+        | Command::Umount(_)
+        | Command::Certify(_)
+        | Command::Freeze(_)
+        | Command::Send(_)
+        | Command::Replica(_)
+        | Command::Restore(_) => {
             unreachable!("the caller runs these, which have their own exit codes")
         }
         Command::Status(a) => cmd::status::run(&a),
@@ -121,6 +128,7 @@ fn run(command: Command) -> anyhow::Result<()> {
         Command::Receive(a) => cmd::replication::receive::run(&a),
         Command::Protect(a) => cmd::protect::run(&a),
         Command::ProtectJob(a) => cmd::protect::run_job(&a),
+        Command::ProtectRepository(a) => cmd::protect::run_upkeep(&a),
         Command::Backup(a) => cmd::backup::run(&a),
         Command::Export(a) => cmd::export::run(&a),
         Command::Du(a) => cmd::du::run(&a),

@@ -94,7 +94,7 @@ const NODE_LAYERS: &[&str] = &[
 
 /// Crates whose name in code may appear only below these paths.
 const ROOMS: &[(&str, &[&str])] = &[
-    ("fuser", &["fs/src/fuse", "tests/bench/"]),
+    ("fuser", &["fs/src/fuse", "tests/bench/", "tools/backup/src/view.rs"]),
     ("raft", &["cluster/src", "tests/sim/src"]),
     ("tokio", &["node/src", "tools/web/src/http.rs"]),
     ("clap", &["tools/src", "tests/"]),

@@ -1,7 +1,8 @@
 //! Keeps a backup beyond its retention. A hold is an empty file `BACKUP.HOLDER.hold` in the set, so it needs no locks on the share.
 
 use super::manifest::Manifest;
-use super::set::{BackupSet, sync_directory};
+use super::set::BackupSet;
+use super::share_files::sync_directory;
 use anyhow::{Context, Result, ensure};
 use luna_client::escape::escaped;
 use luna_client::failure::one_line;
@@ -57,15 +58,15 @@ pub fn release(set: &BackupSet, backup: &Manifest) -> Result<()> {
     paths.try_for_each(|path| fs::remove_file(&path).with_context(|| format!("cannot delete {}", escaped(&path))))
 }
 
-fn restore_into(into: &Path) -> String {
+fn restore_into(set: &BackupSet, into: &Path) -> String {
     let destination: PathBuf = std::path::absolute(into).unwrap_or_default().components().collect();
-    format!("restore-{}", short_hash(&[&destination.to_string_lossy()]))
+    format!("restore-{}", short_hash(&[&destination.to_string_lossy(), &set.source]))
 }
 
 /// Keeps a backup until it has been restored. A share that is full or read-only must not prevent the restore.
-pub fn hold_for_restore(set: &BackupSet, backup: &Manifest, into: &Path) {
+pub(crate) fn hold_for_restore(set: &BackupSet, backup: &Manifest, into: &Path) {
     if !set.is_from_script
-        && let Err(error) = add(set, backup, &restore_into(into))
+        && let Err(error) = add(set, backup, &restore_into(set, into))
     {
         progress::warn(format!("{}; the backup could expire while it is being restored", one_line(&error)));
     }
@@ -75,6 +76,6 @@ pub fn hold_for_restore(set: &BackupSet, backup: &Manifest, into: &Path) {
 pub(crate) fn end_restores(set: &BackupSet, into: &Path, unfinished: Option<&str>) {
     for backup in set.backups.iter().filter(|backup| Some(backup.name.as_str()) != unfinished) {
         // `luna backup list` shows a hold that stays.
-        let _ = fs::remove_file(path_of(set, backup, &restore_into(into)));
+        let _ = fs::remove_file(path_of(set, backup, &restore_into(set, into)));
     }
 }

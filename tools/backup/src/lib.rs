@@ -7,19 +7,27 @@
 //! - A restore needs nothing but the repository and `qemu-img`.
 #![forbid(unsafe_code)]
 
+pub mod catalog;
+pub mod chain_length;
+mod history;
 pub mod holds;
+mod identity;
+pub mod inventory;
 pub mod manifest;
 mod pending_marks;
 pub mod prune;
 mod qemu_img;
 pub mod repository;
 pub mod restore;
-mod restore_mark;
 mod retention;
 pub mod run;
 mod script_chains;
+pub mod scrub;
 pub mod selector;
 pub mod set;
+pub mod settings;
+mod share_files;
 mod snapshots;
 pub mod sources;
 pub mod verify;
+pub mod view;

@@ -1,13 +1,16 @@
 //! What one backup consists of. It is stored as `NAME.json` beside the exports.
 
+use super::settings::{FileSettings, QuotaLimits};
 use anyhow::{Result, ensure};
 use luna_client::escape::escaped;
+use luna_client::images::links;
 use luna_client::images::vm::{FileId, Role};
+use luna_client::vms::description::DESCRIPTION_SUFFIX;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fs::{File, Permissions};
 use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
-use std::path::{Component, Path};
+use std::path::{Component, Path, PathBuf};
 
 pub(crate) const FORMAT: u32 = 1;
 /// With the sticky bit, but without set-user-ID and set-group-ID.
@@ -36,6 +39,15 @@ pub struct Manifest {
     pub directories: BTreeMap<String, Rights>,
     /// A sentence for each file that the VM needs, but the backup lacks.
     pub missing: Vec<String>,
+    /// What its platform calls the VM.
+    #[serde(default)]
+    pub names: Vec<String>,
+    /// The symbolic links that the VM needs, each with its content.
+    #[serde(default)]
+    pub links: BTreeMap<String, String>,
+    /// Those of the directories, by their paths.
+    #[serde(default)]
+    pub quotas: BTreeMap<String, QuotaLimits>,
 }
 
 /// One file of the VM.
@@ -51,6 +63,9 @@ pub struct SavedFile {
     pub size: u64,
     /// Who may use it.
     pub rights: Rights,
+    /// Its QoS limit, its flags and its extended attributes.
+    #[serde(default)]
+    pub settings: FileSettings,
     /// The full export first. The last one is the file to restore.
     pub chain: Vec<Export>,
 }
@@ -100,7 +115,37 @@ impl Manifest {
             let has_chain = !file.chain.is_empty() && file.chain.iter().all(|export| is_plain(&export.file) && !export.file.contains('/'));
             ensure!(is_plain(&file.path) && has_chain, "its entry for {} is invalid", escaped(&file.path));
         }
+        for path in manifest.links.keys().chain(manifest.quotas.keys()) {
+            ensure!(is_plain(path), "its entry for {} is invalid", escaped(path));
+        }
         Ok(manifest)
+    }
+
+    /// The files with [`Role::Disk`].
+    pub fn disks(&self) -> impl Iterator<Item = &SavedFile> {
+        self.files.iter().filter(|file| file.role == Role::Disk)
+    }
+
+    /// Its disks, or if it has none, as with `backup=0`, its other files.
+    pub(crate) fn essential_files(&self) -> impl Iterator<Item = &SavedFile> {
+        let role = if self.disks().next().is_some() { Role::Disk } else { Role::Other };
+        self.files.iter().filter(move |file| file.role == role)
+    }
+
+    /// Whether this is a copy of the guest's definition or firmware, which the service keeps current.
+    pub(crate) fn is_saved_by_luna(&self, file: &SavedFile) -> bool {
+        let mut definitions = self.files.iter().filter_map(|other| other.path.strip_suffix(DESCRIPTION_SUFFIX));
+        file.role == Role::Other && definitions.any(|definition| file.path.starts_with(definition))
+    }
+
+    /// Whether it is older than its retention by the calendar.
+    pub(crate) fn has_expired_at(&self, time_ms: i64) -> bool {
+        time_ms.saturating_sub(self.time_ms) > i64::from(self.keep_days) * DAY_MS
+    }
+
+    /// The content of a link in a copy below `root`.
+    pub(crate) fn link_target_below(&self, target: &str, root: &Path) -> PathBuf {
+        links::target_below(root, self.files.iter().map(|file| &file.path).chain(self.links.keys()).map(String::as_str), target)
     }
 
     /// All exports that a restore reads.

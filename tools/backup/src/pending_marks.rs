@@ -3,7 +3,8 @@
 //! Invariant: a pending mark lies in the working directory of the job until it is durable on the share, or its export is gone.
 
 use super::manifest::Manifest;
-use super::set::{BackupSet, DAMAGED_SUFFIX, names_in, sync_directory};
+use super::set::{BackupSet, DAMAGED_SUFFIX, names_in};
+use super::share_files::sync_directory;
 use anyhow::{Context, Result};
 use luna_client::daemon;
 use luna_client::jobs::{JobKind, JobStore, Record};
@@ -24,11 +25,11 @@ pub(crate) fn with_jobs<T>(backup: &Manifest, work: impl FnOnce(&JobStore, Vec<R
 }
 
 /// Each mark is a file of its own, so this needs no lock, and works while a backup is running.
-pub(crate) fn add(backup: &Manifest, exports: &[&str]) -> Result<()> {
+pub(crate) fn add(backup: &Manifest, export: &str) -> Result<()> {
     let added = with_jobs(backup, |store, records| {
         for Record { job, .. } in records {
             fs::create_dir_all(store.working_directory(&job))?;
-            exports.iter().try_for_each(|export| store.write(&format!("{}/{export}{DAMAGED_SUFFIX}", job.key()), &()))?;
+            store.write(&format!("{}/{export}{DAMAGED_SUFFIX}", job.key()), &())?;
         }
         Ok(())
     });

@@ -1,13 +1,17 @@
 //! Deletes the expired backups of a set, and the exports that no backup needs.
 
+use super::catalog::Catalog;
 use super::holds;
-use super::manifest::{Manifest, sequence_of};
+use super::inventory::Presence;
+use super::manifest::{Manifest, SavedFile, sequence_of};
 use super::pending_marks;
 use super::retention::Retention;
 use super::set::{self, BackupSet, DAMAGED_SUFFIX, MANIFEST_SUFFIX};
+use super::share_files::sync_directory;
 use anyhow::{Context, Result, bail, ensure};
 use luna_client::escape::escaped;
 use luna_client::failure::one_line;
+use luna_client::local_time::now_ms;
 use luna_client::progress;
 use serde::Serialize;
 use std::cell::LazyCell;
@@ -20,6 +24,8 @@ pub struct PruneOptions {
     pub keep_days: Option<u32>,
     /// The last backups of disks that have left the VM expire like the others.
     pub drops_departed_disks: bool,
+    /// A VM that is gone, or that other sets continue, loses all its backups once the newest one has expired.
+    pub drops_removed_vms: bool,
     /// Only report.
     pub is_dry_run: bool,
 }
@@ -34,7 +40,7 @@ pub struct Pruned {
 }
 
 /// Prunes a set that the selector has returned.
-pub fn prune(selected: &BackupSet, options: PruneOptions) -> Result<Pruned> {
+pub fn prune(catalog: &Catalog, selected: &BackupSet, options: PruneOptions) -> Result<Pruned> {
     let _lock = set::lock(&selected.directory)?;
     let mut set = BackupSet::read(&selected.directory)?;
     // A set that was unreadable when it was selected may turn out to belong to another volume.
@@ -44,10 +50,46 @@ pub fn prune(selected: &BackupSet, options: PruneOptions) -> Result<Pruned> {
         Err(error) => progress::warn(format!("cannot look on the volume for known damage: {}", one_line(&error))),
     }
     let days = options.keep_days.or(set.backups.last().map(|newest| newest.keep_days)).unwrap_or(u32::MAX);
+    if let Some(newest) = set.backups.last().filter(|_| options.drops_removed_vms && !set.is_from_script && set.unreadable.is_empty())
+        && (Manifest { keep_days: days, ..newest.clone() }).has_expired_at(now_ms())
+        && !set.backups.iter().any(|backup| holds::is_held(&set, backup))
+        && has_ended(catalog, &set, newest, options.drops_departed_disks)
+    {
+        return delete_all(&set, options.is_dry_run);
+    }
     let pruned = apply(&set, Retention { days, keeps_departed_disks: !options.drops_departed_disks }, options.is_dry_run)?;
     // This comes last, because a full share has no room for it before.
     if let Some(newest) = set.backups.last().filter(|newest| newest.keep_days != days && !options.is_dry_run) {
         set.write(&Manifest { keep_days: days, ..newest.clone() })?;
+    }
+    Ok(pruned)
+}
+
+/// Whether a set will get no more backups, and other sets have what still exists of its VM.
+fn has_ended(catalog: &Catalog, set: &BackupSet, newest: &Manifest, drops_departed_disks: bool) -> bool {
+    let presence = catalog.presence(set);
+    let continues = |other: &BackupSet, disk: &str| {
+        other.backups.last().is_some_and(|later| {
+            let is_heir =
+                catalog.succeeds(&later.volume, &newest.volume) || later.volume == newest.volume && presence == Presence::Unscheduled;
+            is_heir && later.time_ms > newest.time_ms && later.essential_files().any(|file| file.path == disk) && other.check(later).is_ok()
+        })
+    };
+    let has_departed = |old: &&SavedFile| !drops_departed_disks && newest.disks().all(|disk| disk.id != old.id);
+    let last_copies = set.backups.iter().flat_map(Manifest::disks).filter(has_departed).chain(newest.essential_files());
+    let paths: BTreeSet<&str> = last_copies.map(|disk| disk.path.as_str()).collect();
+    presence == Presence::Forgotten || !paths.is_empty() && paths.iter().all(|disk| catalog.sets.iter().any(|other| continues(other, disk)))
+}
+
+fn delete_all(set: &BackupSet, is_dry_run: bool) -> Result<Pruned> {
+    let mut pruned = Pruned::default();
+    for backup in &set.backups {
+        pruned.freed_bytes += delete(set, &format!("{}{MANIFEST_SUFFIX}", backup.name), is_dry_run)?;
+        pruned.deleted.push(backup.name.clone());
+    }
+    sync_directory(&set.directory)?;
+    for name in set.names.iter().filter(|name| sequence_of(name).is_some() && !name.ends_with(MANIFEST_SUFFIX)) {
+        pruned.freed_bytes += delete(set, name, is_dry_run)?;
     }
     Ok(pruned)
 }
@@ -69,7 +111,7 @@ pub(crate) fn apply(set: &BackupSet, retention: Retention, is_dry_run: bool) -> 
         pruned.freed_bytes += delete(set, &format!("{}{MANIFEST_SUFFIX}", backup.name), is_dry_run)?;
         pruned.deleted.push(backup.name.clone());
     }
-    set::sync_directory(&set.directory)?;
+    sync_directory(&set.directory)?;
     let needed: BTreeSet<&str> = staying.iter().flat_map(|backup| backup.exports()).map(|export| export.file.as_str()).collect();
     // On a share without locks, later files may belong to a backup in progress.
     let newest = staying.last().and_then(|backup| sequence_of(&backup.name));

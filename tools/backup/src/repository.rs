@@ -2,19 +2,19 @@
 //!
 //! Invariant: a backup is written only where the marker file is. The mount point of a share that is not mounted lacks it.
 
-use super::set::{BackupSet, Placement, names_in};
+use super::set::{BackupSet, Placement, names_in, sample_manifest};
 use anyhow::{Context, Result, ensure};
 use luna_client::escape::escaped;
 use luna_client::failure::one_line;
-use luna_client::jobs::{JobStore, short_hash};
-use luna_client::{fstab, mounts, paste};
+use luna_client::jobs::{JobKind, JobStore, Record, short_hash};
+use luna_client::{fstab, mounts, paste, progress};
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::Write;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-const MARKER: &str = "luna-backups.txt";
+pub(crate) const MARKER: &str = "luna-backups.txt";
 const MARKER_TEXT: &str = "\
 This directory holds backups of VMs. Luna writes to it only while this file exists.
 
@@ -40,15 +40,24 @@ fn belongs_to_nas(name: &str) -> bool {
     name == "lost+found" || name.starts_with(['.', '#', '@']) && !name.rsplit('.').next().is_some_and(is_hash)
 }
 
-/// The repository at this path has no marker. Other hosts may have it mounted.
+/// The repository is not at its path. Other hosts may have it mounted.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "{} has no {MARKER}, so its share is probably not mounted on {}; mount it, or run 'luna backup init {}' if it is new",
-    escaped(.0),
+    "{} {symptom}, so its share is probably not mounted on {}; mount it, or run 'luna backup init {}' there if it is new",
+    escaped(.path),
     rustix::system::uname().nodename().to_string_lossy(),
-    paste::path(.0)
+    paste::path(.path)
 )]
-pub struct NotMounted(PathBuf);
+pub struct NotMounted {
+    path: PathBuf,
+    symptom: String,
+}
+
+impl NotMounted {
+    pub(crate) fn replaced(repository: &Repository) -> Self {
+        Self { path: repository.path.clone(), symptom: "is not the repository that this volume has used so far".into() }
+    }
+}
 
 /// A repository, which need not be reachable.
 #[derive(Clone, Debug)]
@@ -70,13 +79,23 @@ impl Repository {
         self.path.to_string_lossy().into_owned()
     }
 
+    /// The name of a file or lock on the volume that concerns this repository.
+    pub(crate) fn key(&self, purpose: &str) -> String {
+        format!("{purpose}-{}", short_hash(&[&self.target()]))
+    }
+
+    /// The records of the jobs that back up to it.
+    pub(crate) fn records(&self, store: &JobStore) -> Result<Vec<Record>> {
+        Ok(store.records()?.into_iter().filter(|record| record.job.kind == JobKind::Backup && record.job.target == self.target()).collect())
+    }
+
     fn has_marker(&self) -> Result<bool> {
         self.path.join(MARKER).try_exists().with_context(|| format!("cannot read {}", escaped(&self.path)))
     }
 
     /// Fails unless backups may be written.
     pub fn require_mounted(&self) -> Result<()> {
-        ensure!(self.has_marker()?, NotMounted(self.path.clone()));
+        ensure!(self.has_marker()?, NotMounted { path: self.path.clone(), symptom: format!("has no {MARKER}") });
         Ok(())
     }
 
@@ -84,7 +103,7 @@ impl Repository {
     pub fn init_if_new(&self, store: &JobStore) -> Result<()> {
         let is_on_volume = self.path.metadata().is_ok_and(|own| store.root.metadata().is_ok_and(|volume| own.dev() == volume.dev()));
         ensure!(!is_on_volume, "{} is on the volume itself, and would be lost with it; choose other storage", escaped(&self.path));
-        let is_known = self.has_marker().unwrap_or(true) || store.records()?.iter().any(|record| record.job.target == self.target());
+        let is_known = self.has_marker().unwrap_or(true) || !self.records(store)?.is_empty();
         if is_known { Ok(()) } else { self.init() }
     }
 
@@ -98,6 +117,11 @@ impl Repository {
         }
         if self.has_marker()? {
             return Ok(());
+        }
+        if real.metadata()?.dev() == Path::new("/").metadata()?.dev() {
+            progress::warn(format!(
+                "{shown} is on this host's root file system; if it should be a share, mount that, and run 'luna backup init' on it"
+            ));
         }
         let written =
             File::create_new(self.path.join(MARKER)).and_then(|mut file| file.write_all(MARKER_TEXT.as_bytes()).and(file.sync_all()));
@@ -113,6 +137,14 @@ impl Repository {
     /// The entry of the repository's directory that is this set, or contains it.
     pub fn entry_of<'a>(&self, set: &'a BackupSet) -> &'a Path {
         set.directory.ancestors().find(|above| above.parent() == Some(&self.path)).unwrap_or(&set.directory)
+    }
+
+    /// The original sets of one volume, as far as `is_wanted` accepts their directories.
+    pub(crate) fn sets_of(&self, volume: &str, is_wanted: impl Fn(&Path) -> bool) -> Result<Vec<BackupSet>> {
+        let is_own =
+            |directory: &Path| sample_manifest(directory).is_some_and(|backup| self.set_directory(volume, &backup.source) == directory);
+        let directories = names_in(&self.path)?.into_iter().filter(|name| !belongs_to_nas(name)).map(|name| self.path.join(name));
+        directories.filter(|directory| is_wanted(directory) && is_own(directory)).map(|directory| BackupSet::read(&directory)).collect()
     }
 
     /// The sets of all volumes, with their copies. Commands get theirs from the selector.

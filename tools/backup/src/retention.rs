@@ -67,8 +67,15 @@ mod tests {
     fn backups(days: &[i64]) -> Vec<Manifest> {
         let backup = |(index, day): (usize, &i64)| {
             let chain = vec![Export { file: index.to_string(), bytes: 1, checksum: None }];
-            let file =
-                SavedFile { path: "disk".into(), id: Default::default(), role: Role::Disk, size: 1, rights: Rights::ONLY_ROOT, chain };
+            let file = SavedFile {
+                path: "disk".into(),
+                id: Default::default(),
+                role: Role::Disk,
+                size: 1,
+                rights: Rights::ONLY_ROOT,
+                settings: Default::default(),
+                chain,
+            };
             Manifest { name: index.to_string(), time_ms: day * DAY_MS, files: vec![file], ..Manifest::default() }
         };
         days.iter().enumerate().map(backup).collect()

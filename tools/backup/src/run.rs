@@ -4,13 +4,16 @@
 //! - A chain continues only from the very snapshot that its last file holds. The export checks that, so names prove nothing.
 //! - A failed run leaves no file in the repository, and keeps the base of the next incremental backup.
 
+use super::chain_length::ChainLength;
 use super::manifest::{DAY_MS, Export, FORMAT, Manifest, Rights, SavedFile, sequence_of};
-use super::pending_marks;
 use super::prune::{self, Pruned};
 use super::repository::{Repository, label};
 use super::retention::Retention;
 use super::set::{self, BackupSet, MANIFEST_SUFFIX};
+use super::settings::{FileSettings, QuotaLimits};
+use super::share_files::sync_directory;
 use super::snapshots;
+use super::{history, pending_marks};
 use anyhow::{Context, Error, Result, ensure};
 use jiff::Timestamp;
 use luna_client::escape::escaped;
@@ -45,8 +48,8 @@ pub struct Backup<'a> {
     pub repository: &'a Repository,
     /// Can only lengthen the retention of an existing set.
     pub keep_days: Option<u32>,
-    /// With 1, the backup is a full one or fails.
-    pub chain_files: usize,
+    /// When the backup is a full one.
+    pub chain: ChainLength,
     /// Whether new exports are compressed.
     pub compresses: bool,
 }
@@ -105,7 +108,7 @@ impl Backup<'_> {
     }
 
     fn set_directory(&self) -> Result<PathBuf> {
-        self.repository.require_mounted()?;
+        self.repository.require_own(self.store)?;
         Ok(self.repository.set_directory(&volume_of(&self.store.root)?, &self.job().source))
     }
 
@@ -113,10 +116,19 @@ impl Backup<'_> {
         pending_marks::read_set(directory, &self.working_directory())
     }
 
-    /// Checks that the backup of this time is still the newest one, and still whole.
-    pub fn check_newest(&self, time_ms: i64) -> Result<()> {
-        let set = self.read_set(&self.set_directory()?)?;
-        set.check(set.backups.last().filter(|newest| newest.time_ms == time_ms).context("the last backup has been deleted")?)
+    /// Checks that the newest backup of the record is still whole, and notes in the record which others are lost or damaged.
+    pub fn check(&self, record: &mut Record) -> Result<()> {
+        let directory = self.set_directory()?;
+        let exists = directory.try_exists()?;
+        // `luna backup prune` stores a shorter retention only after it has deleted the backups.
+        let lock = set::lock(&directory);
+        let set = if exists { self.read_set(&directory)? } else { BackupSet::default() };
+        if !exists || lock.is_ok() {
+            history::compare(record, &set);
+        }
+        drop(lock);
+        let time_ms = record.newest.as_ref().map(|newest| newest.time_ms);
+        set.check(set.backups.last().filter(|newest| Some(newest.time_ms) == time_ms).context("the last backup has been deleted")?)
     }
 
     /// Deletes the base of the next backup if guests need its space. The caller has the lock of the job.
@@ -132,8 +144,9 @@ impl Backup<'_> {
         let _lock = self.store.lock_job(&job)?;
         let mut record = self.store.record(&job);
         record.interval_seconds = interval_seconds.or(record.interval_seconds).or(Some(DEFAULT_INTERVAL_SECONDS));
-        let result = filling(&record)
-            .and_then(|filling| self.run().inspect(|finished| record.succeed(Coverage { filling, ..finished.coverage() }, now_ms())));
+        let result = filling(&record).and_then(|filling| {
+            self.run(&mut record).inspect(|finished| record.succeed(Coverage { filling, ..finished.coverage() }, now_ms()))
+        });
         if let Err(error) = &result {
             record.fail(one_line(error), now_ms());
         } else {
@@ -145,34 +158,40 @@ impl Backup<'_> {
         result.with_context(|| format!("cannot back up {}", escaped(&self.paths[0])))
     }
 
-    /// Makes the backup, and prunes the set. The caller has the lock of the job.
-    pub fn run(&self) -> Result<Finished> {
-        let result = self.run_in_set();
+    /// Makes the backup, prunes the set, and updates the history in the record. The caller has the lock of the job.
+    pub fn run(&self, record: &mut Record) -> Result<Finished> {
+        let result = self.run_with_history(record);
         if let Err(error) = self.yield_space() {
             progress::warn(one_line(&error));
         }
         result
     }
 
-    fn run_in_set(&self) -> Result<Finished> {
+    fn run_with_history(&self, record: &mut Record) -> Result<Finished> {
         let directory = self.set_directory()?;
         let created = DirBuilder::new().recursive(true).mode(0o700).create(&directory);
-        created
-            .and_then(|()| set::sync_directory(&self.repository.path))
-            .with_context(|| format!("cannot create {}", escaped(&directory)))?;
+        created.and_then(|()| sync_directory(&self.repository.path)).with_context(|| format!("cannot create {}", escaped(&directory)))?;
         let _lock = set::lock(&directory)?;
         let set = self.read_set(&directory)?;
-        let manifest = self.new_manifest(&set)?;
+        history::compare(record, &set);
+        let result = self.run_in_set(&set);
+        // Even a failed run may have pruned, to make room.
+        self.read_set(&directory).iter().for_each(|set| history::remember(record, set));
+        result
+    }
+
+    fn run_in_set(&self, set: &BackupSet) -> Result<Finished> {
+        let manifest = self.new_manifest(set)?;
         let name = manifest.name.clone();
         let working_directory = self.working_directory();
-        delete_interrupted(&set, &working_directory);
+        delete_interrupted(set, &working_directory);
         snapshots::delete(&working_directory, |backup| set.backups.last().is_none_or(|newest| newest.name != backup))?;
-        let saved = snapshots::take(&working_directory, &name, &self.paths).and_then(|vm| self.save_or_make_room(&set, &vm, manifest));
+        let saved = snapshots::take(&working_directory, &name, &self.paths).and_then(|vm| self.save_or_make_room(set, &vm, manifest));
         let released = snapshots::delete(&working_directory, |backup| (backup == name) != saved.is_ok());
         let mut finished = saved?;
         finished.warnings.extend(released.err().as_ref().map(one_line));
         let retention = Retention { days: finished.manifest.keep_days, keeps_departed_disks: true };
-        match self.read_set(&directory).and_then(|set| prune::apply(&set, retention, false)) {
+        match self.read_set(&set.directory).and_then(|set| prune::apply(&set, retention, false)) {
             Ok(pruned) => {
                 finished.pruned.deleted.extend(pruned.deleted);
                 finished.pruned.freed_bytes += pruned.freed_bytes;
@@ -181,7 +200,7 @@ impl Backup<'_> {
         }
         if let Some(days) = self.keep_days.filter(|days| *days < retention.days) {
             // The path of the VM would also select the VMs below it, and may lead to another volume on another host.
-            let command = format!("luna backup prune {} --keep {days}", paste::path(&directory));
+            let command = format!("luna backup prune {} --keep {days}", paste::path(&set.directory));
             finished.warnings.push(format!("the retention stays at {} days; to shorten it, run: {command}", retention.days));
         }
         Ok(finished)
@@ -197,9 +216,7 @@ impl Backup<'_> {
             volume: volume_of(&self.store.root)?,
             source: self.job().source,
             keep_days: set.backups.last().map(|newest| newest.keep_days).max(self.keep_days).unwrap_or(DEFAULT_KEEP_DAYS),
-            files: Vec::new(),
-            directories: Default::default(),
-            missing: Vec::new(),
+            ..Manifest::default()
         })
     }
 
@@ -207,7 +224,7 @@ impl Backup<'_> {
     fn save_or_make_room(&self, set: &BackupSet, vm: &VmFiles, manifest: Manifest) -> Result<Finished> {
         let full_days_file = format!("{}/full-days", self.job().key());
         let is_full = |result: &Result<Manifest>| result.as_ref().is_err_and(is_share_full);
-        let mut saved = self.save(set, vm, &manifest, self.chain_files);
+        let mut saved = self.save(set, vm, &manifest, self.chain);
         let mut pruned = Pruned::default();
         let mut warnings = Vec::new();
         if is_full(&saved) {
@@ -218,11 +235,11 @@ impl Backup<'_> {
             let days = manifest.keep_days.saturating_sub(full_days.len() as u32).max(manifest.keep_days.div_ceil(2));
             pruned = prune::apply(set, Retention { days, keeps_departed_disks: true }, false)?;
             if pruned.freed_bytes > 0 {
-                saved = self.save(set, vm, &manifest, self.chain_files);
+                saved = self.save(set, vm, &manifest, self.chain);
             }
         }
-        if is_full(&saved) && self.chain_files > 1 && needs_new_chain(set, self.chain_files) {
-            saved = self.save(set, vm, &manifest, usize::MAX);
+        if is_full(&saved) && self.chain.allows_increments() && self.chain.is_reached(set, manifest.time_ms) {
+            saved = self.save(set, vm, &manifest, ChainLength::Exactly(usize::MAX));
             warnings.push(format!("{} has no room for a full backup, so the chain was continued", escaped(&self.repository.path)));
         }
         ensure!(
@@ -239,13 +256,20 @@ impl Backup<'_> {
         Ok(Finished { manifest, pruned, warnings })
     }
 
-    fn save(&self, set: &BackupSet, vm: &VmFiles, empty: &Manifest, chain_files: usize) -> Result<Manifest> {
+    fn save(&self, set: &BackupSet, vm: &VmFiles, empty: &Manifest, chain: ChainLength) -> Result<Manifest> {
         let mut manifest = empty.clone();
         manifest.missing.extend(vm.missing.iter().cloned());
-        let directories = vm.files.iter().flat_map(|file| file.path.ancestors().skip(1).take_while(|above| *above != self.store.root));
-        manifest.directories = directories.filter_map(|directory| Some((self.store.relative(directory), Rights::of(directory)?))).collect();
-        let previous = set.backups.last().filter(|_| !needs_new_chain(set, chain_files));
-        if previous.is_none() && chain_files > 1 && lacks_room_for_new_chain(set) {
+        manifest.names.clone_from(&vm.names);
+        manifest.links = vm.links.iter().map(|(path, target)| (self.store.relative(path), target.to_string_lossy().into_owned())).collect();
+        let paths = vm.files.iter().map(|file| &file.path).chain(vm.links.keys());
+        for directory in
+            paths.flat_map(|path| path.ancestors().skip(1).take_while(|above| *above != self.store.root)).collect::<BTreeSet<_>>()
+        {
+            manifest.directories.extend(Rights::of(directory).map(|rights| (self.store.relative(directory), rights)));
+            manifest.quotas.extend(QuotaLimits::of(directory).map(|limits| (self.store.relative(directory), limits)));
+        }
+        let previous = set.backups.last().filter(|_| !chain.is_reached(set, empty.time_ms));
+        if previous.is_none() && chain.allows_increments() && lacks_room_for_new_chain(set) {
             return Err(io::Error::from(ErrorKind::StorageFull).into());
         }
         let exported = vm.files.iter().enumerate().try_for_each(|(index, file)| {
@@ -289,14 +313,10 @@ impl Backup<'_> {
             role: file.role,
             size: exported.size,
             rights: Rights::of(&file.path).unwrap_or(Rights::ONLY_ROOT),
+            settings: FileSettings::of(&file.path),
             chain,
         })
     }
-}
-
-/// All files of a VM start their chains together, so that old backups can be deleted as a whole.
-fn needs_new_chain(set: &BackupSet, chain_files: usize) -> bool {
-    set.backups.last().is_some_and(|newest| newest.files.iter().any(|file| file.chain.len() >= chain_files))
 }
 
 /// Judges by the size of the last full backup. Filling the share to find out would make the backups of other VMs fail too.

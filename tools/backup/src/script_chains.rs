@@ -42,5 +42,13 @@ fn describe(directory: &Path, top: &Path) -> Result<SavedFile> {
         chain.push(Export { file: file.to_string_lossy().into_owned(), bytes: link.bytes, checksum: None });
     }
     let path = directory.file_name().unwrap_or_default().to_string_lossy().into_owned();
-    Ok(SavedFile { path, id: FileId::default(), role: Role::Disk, size: found.size, rights: Rights::ONLY_ROOT, chain })
+    Ok(SavedFile {
+        path,
+        id: FileId::default(),
+        role: Role::Disk,
+        size: found.size,
+        rights: Rights::ONLY_ROOT,
+        settings: Default::default(),
+        chain,
+    })
 }

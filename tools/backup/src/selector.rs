@@ -4,11 +4,13 @@
 //! - A VM is identified by its volume and its path, because several clusters may use one repository.
 //! - A selection for pruning has the sets of at most one volume, and a copy of a set only if its directory is named.
 
-use super::repository::Repository;
+use super::catalog::Catalog;
+use super::inventory::Presence;
 use super::set::{BackupSet, Placement};
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use luna_client::escape::escaped;
 use luna_client::failure::one_line;
+use luna_client::images::vm::Role;
 use luna_client::jobs::JobStore;
 use luna_client::snapshots::attribute::volume_of;
 use luna_client::{daemon, mounts, paste, progress};
@@ -37,10 +39,10 @@ pub enum Purpose {
 #[derive(Clone, Copy, Debug)]
 pub struct Selector<'a> {
     /// Where the sets are.
-    pub repository: &'a Repository,
-    /// A VM or a directory of VMs, either absolute or relative to the root of its volume, or the directory of one set.
+    pub catalog: &'a Catalog,
+    /// The name of a VM, the directory of one set, or the path of a VM, a directory or a file, absolute or relative to the root of its volume.
     pub vm: Option<&'a Path>,
-    /// A mount point, a UUID, or a prefix of one. It takes precedence over the volume of an absolute path, except for pruning.
+    /// A mount point, a label, a UUID, or a prefix of one. It takes precedence over the volume of an absolute path, except for pruning.
     pub volume: Option<&'a Path>,
 }
 
@@ -49,43 +51,55 @@ pub fn mounted_volumes() -> Result<BTreeMap<String, PathBuf>> {
     mounts::all_members()?.into_iter().map(|mount| Ok((daemon::status(&mount.dir)?.fields.volume.id, mount.dir))).collect()
 }
 
-/// Fails if another selected set would be restored to the same path.
-pub fn require_unambiguous(set: &BackupSet, selected: &[BackupSet]) -> Result<()> {
-    let namesakes: Vec<_> = selected.iter().filter(|other| other.source == set.source && other.directory != set.directory).collect();
-    if namesakes.is_empty() {
-        return Ok(());
-    }
-    if let Some(volume) = set.volume().filter(|_| namesakes.iter().all(|other| other.volume() != set.volume())) {
-        bail!("several volumes have a VM with this path; to choose this one, add --volume {}", escaped(volume));
-    }
-    bail!("several directories have backups of this VM; to choose this one, specify {} as the VM", paste::path(&set.directory))
+/// Whether this host has the volume mounted, which proves that it is not lost.
+pub fn is_mounted(volume: &str) -> bool {
+    mounted_volumes().is_ok_and(|mounted| mounted.contains_key(volume))
 }
 
-/// Drops the VMs of volumes that are not mounted here, if the volume that holds `into` has the same VM. It has probably replaced them.
-pub fn prefer_volume_of(sets: &mut Vec<BackupSet>, into: &Path) {
-    let Some(own) = std::path::absolute(into).ok().and_then(|into| volume_of(into.ancestors().find(|above| above.exists())?).ok()) else {
-        return;
-    };
-    let sources: BTreeSet<String> = sets.iter().filter(|set| set.volume() == Some(&own)).map(|set| set.source.clone()).collect();
-    let Ok(mounted) = mounted_volumes() else { return };
-    let is_namesake = |set: &mut BackupSet| {
-        sources.contains(&set.source) && set.volume().is_some_and(|volume| volume != own && !mounted.contains_key(volume))
-    };
-    for other in volumes_of(&sets.extract_if(.., is_namesake).collect::<Vec<_>>()).iter().map(escaped) {
-        progress::notice(format!("using the backups of the destination's own volume; for those of another volume, add --volume {other}"));
+fn require_single<'a>(candidates: impl Iterator<Item = &'a String>, what: &str, name: &Path) -> Result<Option<String>> {
+    let candidates: BTreeSet<_> = candidates.collect();
+    let shown: Vec<_> = candidates.iter().map(escaped).collect();
+    ensure!(candidates.len() <= 1, "several {what} are called {}; specify one of these: {}", escaped(name), shown.join(", "));
+    Ok(candidates.into_iter().next().cloned())
+}
+
+/// Reduces the sets to one file. For a restore, each volume keeps only the set that had it last, preferably as its own.
+fn keep_file(sets: &mut Vec<BackupSet>, path: &str, purpose: Purpose) {
+    *sets = sets.iter().filter_map(|set| set.narrowed(path, &[path].into())).collect();
+    if purpose == Purpose::Restore {
+        let rank = |set: &BackupSet| {
+            let newest = set.backups.last()?;
+            Some((set.placement == Placement::Original, newest.files.iter().any(|file| file.role != Role::Dependency), newest.time_ms))
+        };
+        sets.sort_by_key(|set| std::cmp::Reverse(rank(set)));
+        let mut volumes = BTreeSet::new();
+        sets.retain(|set| volumes.insert(set.volume().map(String::from)));
     }
 }
 
-/// Except for pruning, the end of a VM's path is enough, such as its ID.
-fn keep_relative_path(sets: &mut Vec<BackupSet>, vm: &Path, purpose: Purpose) -> Result<()> {
+/// Except for pruning, a VM can also be called by its name or the end of its path, such as its ID. The same holds for one of its files.
+fn keep_relative_path(catalog: &Catalog, sets: &mut Vec<BackupSet>, vm: &Path, purpose: Purpose) -> Result<()> {
     let is_below = |set: &BackupSet| Path::new(&set.source).starts_with(vm);
     if purpose == Purpose::Prune || sets.iter().any(is_below) {
         sets.retain(is_below);
         return Ok(());
     }
-    sets.retain(|set| Path::new(&set.source).ends_with(vm));
-    let sources = Vec::from_iter(sets.iter().map(|set| escaped(&set.source)).collect::<BTreeSet<_>>());
-    ensure!(sources.len() <= 1, "several VMs are called {}; specify one of these: {}", escaped(vm), sources.join(", "));
+    let has_name = |set: &BackupSet| set.backups.last().is_some_and(|newest| newest.names.iter().any(|name| Path::new(name) == vm));
+    let mut called: Vec<_> = sets.iter().filter(|set| Path::new(&set.source).ends_with(vm) || has_name(set)).collect();
+    let is_scheduled = |set: &&BackupSet| matches!(catalog.presence(set), Presence::Current | Presence::Removed);
+    if called.iter().any(is_scheduled) {
+        called.retain(is_scheduled);
+    }
+    if let Some(source) = require_single(called.into_iter().map(|set| &set.source), "VMs", vm)? {
+        sets.retain(|set| set.source == source);
+        return Ok(());
+    }
+    let paths = || sets.iter().flat_map(|set| &set.backups).flat_map(|backup| &backup.files).map(|file| &file.path);
+    let path = match paths().find(|path| Path::new(path) == vm) {
+        Some(exact) => exact.clone(),
+        None => require_single(paths().filter(|path| Path::new(path).ends_with(vm)), "files", vm)?.unwrap_or_default(),
+    };
+    keep_file(sets, &path, purpose);
     Ok(())
 }
 
@@ -94,8 +108,8 @@ fn volumes_of(sets: &[BackupSet]) -> BTreeSet<String> {
 }
 
 /// Returns the sets that it has removed. Those of an unknown volume stay, so that unreadable backups are reported. They cannot be pruned.
-fn keep_volume(sets: &mut Vec<BackupSet>, volume: Option<&str>) -> Vec<BackupSet> {
-    sets.extract_if(.., |set| set.volume().is_some_and(|own| Some(own) != volume)).collect()
+fn keep_volumes(sets: &mut Vec<BackupSet>, volumes: &[&str]) -> Vec<BackupSet> {
+    sets.extract_if(.., |set| set.volume().is_some_and(|own| !volumes.contains(&own))).collect()
 }
 
 fn identify(store: &JobStore) -> Result<String> {
@@ -105,20 +119,20 @@ fn identify(store: &JobStore) -> Result<String> {
 impl Selector<'_> {
     /// The selected sets, sorted by the paths of their VMs. Says what it has left out, where the user may not expect that.
     pub fn select(&self, purpose: Purpose) -> Result<Vec<BackupSet>> {
-        let mut sets = self.repository.sets()?;
+        let mut sets = self.catalog.sets.clone();
         let known_volumes = volumes_of(&sets);
         if let Some(name) = self.volume {
-            keep_volume(&mut sets, Some(&self.resolve_volume(name, &known_volumes)?));
+            keep_volumes(&mut sets, &self.with_predecessors(&self.resolve_volume(name, &known_volumes)?, purpose));
             sets.retain(|set| !set.is_from_script);
         }
         if let Some(vm) = self.vm {
-            if let Some(index) = sets.iter().position(|set| set.directory == self.repository.path.join(vm)) {
+            if let Some(index) = sets.iter().position(|set| set.directory == self.catalog.repository.path.join(vm)) {
                 return Ok(vec![sets.swap_remove(index)]);
             }
             if vm.is_absolute() {
                 self.keep_absolute_path(&mut sets, vm, purpose)?;
             } else {
-                keep_relative_path(&mut sets, vm, purpose)?;
+                keep_relative_path(self.catalog, &mut sets, vm, purpose)?;
             }
             ensure!(!sets.is_empty(), "there is no backup of {}; {} shows the VMs", escaped(vm), self.list_command());
         }
@@ -134,15 +148,41 @@ impl Selector<'_> {
         Ok(sets)
     }
 
+    /// A volume that has replaced a lost one may not have backed up all VMs yet.
+    fn with_predecessors<'v>(&'v self, volume: &'v str, purpose: Purpose) -> Vec<&'v str> {
+        if purpose == Purpose::Restore { self.catalog.lineage(volume) } else { vec![volume] }
+    }
+
+    /// The mount point of the only volume on this host that the selected backups come from.
+    pub fn home(&self) -> Result<PathBuf> {
+        if let Some(vm) = self.vm.filter(|vm| vm.is_absolute() && !vm.starts_with(&self.catalog.repository.path)) {
+            return Ok(JobStore::holding(vm)?.0.root);
+        }
+        let volumes = volumes_of(&self.select(Purpose::Restore)?);
+        let mut homes = mounted_volumes()?;
+        homes.retain(|uuid, _| self.catalog.lineage(uuid).into_iter().any(|volume| volumes.contains(volume)));
+        let (_, mount_point) =
+            homes.pop_first().context("the volume of these backups is not mounted here; specify the destination with --into")?;
+        ensure!(homes.is_empty(), "several volumes of this host have such backups; specify one with --volume");
+        Ok(JobStore::holding(&mount_point)?.0.root)
+    }
+
     fn is_volume_unambiguous(&self, known_volumes: &BTreeSet<String>) -> bool {
         self.volume.is_some() || self.vm.is_some_and(Path::is_absolute) || known_volumes.len() <= 1
     }
 
     fn list_command(&self) -> String {
-        format!("'luna backup list {}'", paste::path(&self.repository.path))
+        format!("'luna backup list {}'", paste::path(&self.catalog.repository.path))
     }
 
     fn resolve_volume(&self, name: &Path, known: &BTreeSet<String>) -> Result<String> {
+        let labeled =
+            known.iter().map(String::as_str).filter(|volume| self.catalog.label(volume).is_some_and(|label| Path::new(label) == name));
+        match &self.catalog.latest_of(&labeled.collect())[..] {
+            [] => {}
+            [only] => return Ok((*only).to_owned()),
+            _ => bail!("several volumes have the label {}; specify a UUID, as {} shows it", escaped(name), self.list_command()),
+        }
         let prefix = if name.to_string_lossy().contains('/') {
             identify(&JobStore::holding(&std::path::absolute(name)?)?.0)?
         } else {
@@ -151,7 +191,7 @@ impl Selector<'_> {
         let shown = escaped(name);
         ensure!(
             prefix.len() >= MIN_UUID_PREFIX_CHARS,
-            "'{shown}' does not identify a volume; specify the path of its mount point, or at least {MIN_UUID_PREFIX_CHARS} characters of its UUID"
+            "'{shown}' does not identify a volume; specify its label, the path of its mount point, or at least {MIN_UUID_PREFIX_CHARS} characters of its UUID"
         );
         let mut matching = known.iter().filter(|volume| volume.starts_with(&prefix));
         let Some(volume) = matching.next() else {
@@ -167,6 +207,10 @@ impl Selector<'_> {
         })?;
         let source = store.relative(&path);
         let is_below = |set: &BackupSet| Path::new(&set.source).starts_with(&source);
+        let has_file = |set: &BackupSet| set.backups.iter().flat_map(|backup| &backup.files).any(|file| file.path == source);
+        if purpose != Purpose::Prune && !sets.iter().any(is_below) && sets.iter().any(has_file) {
+            keep_file(sets, &source, purpose);
+        }
         if self.volume.is_some() {
             let agrees = || identify(&store).is_ok_and(|own| volumes_of(sets).contains(&own));
             ensure!(
@@ -190,9 +234,9 @@ impl Selector<'_> {
             }
         };
         // A set without a readable manifest can be recognized only by the name of its directory.
-        let own_directory = self.repository.set_directory(&volume, &source);
+        let own_directory = self.catalog.repository.set_directory(&volume, &source);
         sets.retain(|set| is_below(set) || set.directory == own_directory);
-        let others = keep_volume(sets, Some(&volume));
+        let others = keep_volumes(sets, &self.with_predecessors(&volume, purpose));
         let has_own = !sets.is_empty();
         // The replacement of a lost volume has the same mount point, but another UUID. A volume that is mounted here is not lost.
         let mounted = (!has_own && may_use_others).then(|| mounted_volumes().unwrap_or_default());
@@ -212,15 +256,16 @@ impl Selector<'_> {
     /// A copy stays if its original has no readable manifest.
     fn prefer_originals(&self, sets: &mut Vec<BackupSet>) {
         let readable: BTreeSet<PathBuf> = sets.iter().filter(|set| set.volume().is_some()).map(|set| set.directory.clone()).collect();
-        let has_original =
-            |set: &BackupSet| set.volume().is_some_and(|volume| readable.contains(&self.repository.set_directory(volume, &set.source)));
+        let has_original = |set: &BackupSet| {
+            set.volume().is_some_and(|volume| readable.contains(&self.catalog.repository.set_directory(volume, &set.source)))
+        };
         sets.retain(|set| set.placement != Placement::Copy || !has_original(set));
     }
 
     fn keep_prunable(&self, sets: &mut Vec<BackupSet>, known_volumes: &BTreeSet<String>) {
         sets.retain(|set| !set.is_from_script || self.vm.is_some());
         let elsewhere: Vec<_> = sets.extract_if(.., |set| set.placement != Placement::Original).collect();
-        for directory in elsewhere.iter().map(|set| self.repository.entry_of(set)).collect::<BTreeSet<_>>() {
+        for directory in elsewhere.iter().map(|set| self.catalog.repository.entry_of(set)).collect::<BTreeSet<_>>() {
             progress::notice(format!("skipping the backups in {}; to prune them, specify it as the repository", escaped(directory)));
         }
         if self.is_volume_unambiguous(known_volumes) {
@@ -231,7 +276,7 @@ impl Selector<'_> {
         if let Some(volume) = &implied {
             progress::notice(format!("pruning the backups of the volume {}", escaped(volume)));
         }
-        for other in volumes_of(&keep_volume(sets, implied.as_deref())).iter().map(escaped) {
+        for other in volumes_of(&keep_volumes(sets, implied.as_deref().as_slice())).iter().map(escaped) {
             progress::warn(format!("skipping the volume {other}, because the repository has several; to prune it, add --volume {other}"));
         }
     }

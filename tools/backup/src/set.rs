@@ -1,22 +1,22 @@
 //! The backups of one VM, which share a directory.
 
 use super::manifest::{Manifest, SavedFile, sequence_of};
-use super::script_chains;
+use super::{script_chains, share_files};
 use anyhow::{Context, Result, bail, ensure};
 use luna_client::escape::escaped;
 use luna_client::failure::one_line;
+use luna_client::images::vm::{Role, resolve_reference};
 use luna_client::progress;
 use rustix::fs::OFlags;
 use std::collections::BTreeSet;
-use std::fs::{self, File, TryLockError};
-use std::io::{self, ErrorKind, Read, Write};
+use std::fs::{File, TryLockError};
+use std::io;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 pub(crate) const MANIFEST_SUFFIX: &str = ".json";
 /// An empty file with this suffix marks the export whose checksum was found wrong.
 pub(crate) const DAMAGED_SUFFIX: &str = ".damaged";
-const MAX_MANIFEST_BYTES: u64 = 16 << 20;
 
 /// Where a set lies in the repository that the user has specified.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -31,7 +31,7 @@ pub enum Placement {
 }
 
 /// The content of the directory when it was read.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct BackupSet {
     /// Where it is.
     pub directory: PathBuf,
@@ -71,30 +71,27 @@ pub(crate) fn lock(directory: &Path) -> Result<File> {
     Ok(file)
 }
 
-pub(crate) fn sync_directory(directory: &Path) -> io::Result<()> {
-    match File::open(directory)?.sync_all() {
-        // Some network file systems cannot sync a directory.
-        Err(error) if matches!(error.kind(), ErrorKind::InvalidInput | ErrorKind::Unsupported) => Ok(()),
-        other => other,
-    }
-}
-
 fn read_manifest(directory: &Path, file: &str) -> Result<Manifest> {
-    let path = directory.join(file);
-    ensure!(path.metadata()?.is_file(), "it is not a regular file");
-    let mut bytes = Vec::new();
-    File::open(path)?.take(MAX_MANIFEST_BYTES).read_to_end(&mut bytes)?;
-    progress::note_step();
-    let manifest = Manifest::parse(&bytes)?;
+    let manifest = Manifest::parse(&share_files::read(&directory.join(file))?)?;
     ensure!(file.strip_suffix(MANIFEST_SUFFIX) == Some(&manifest.name), "it has been renamed");
     Ok(manifest)
+}
+
+/// Any one manifest of a set that can be read. It tells whose set that is.
+pub(crate) fn sample_manifest(directory: &Path) -> Option<Manifest> {
+    let names = names_in(directory).ok()?;
+    names.iter().rev().filter(|name| is_manifest(name)).find_map(|name| read_manifest(directory, name).ok())
+}
+
+fn is_manifest(name: &str) -> bool {
+    name.ends_with(MANIFEST_SUFFIX) && sequence_of(name).is_some()
 }
 
 impl BackupSet {
     pub(crate) fn read(directory: &Path) -> Result<Self> {
         let mut set = Self { directory: directory.to_owned(), names: names_in(directory)?, ..Self::default() };
         set.damaged = set.names.iter().filter_map(|name| name.strip_suffix(DAMAGED_SUFFIX)).map(String::from).collect();
-        for file in set.names.iter().filter(|name| name.ends_with(MANIFEST_SUFFIX) && sequence_of(name).is_some()) {
+        for file in set.names.iter().filter(|name| is_manifest(name)) {
             match read_manifest(directory, file) {
                 Ok(manifest) => set.backups.push(manifest),
                 Err(error) => set.unreadable.push(format!("cannot read {}: {}", escaped(directory.join(file)), one_line(&error))),
@@ -120,6 +117,23 @@ impl BackupSet {
         self.backups.last().filter(|_| !self.is_from_script).map(|newest| newest.volume.as_str())
     }
 
+    /// The backups that have any of these files, as a VM called `source` that has no other files but backing files. It is for reading only.
+    pub(crate) fn narrowed(&self, source: &str, paths: &BTreeSet<&str>) -> Option<Self> {
+        let is_wanted = |file: &SavedFile| paths.contains(file.path.as_str());
+        let narrow = |backup: &Manifest| {
+            let has_disk = backup.disks().any(is_wanted);
+            let mut backup = backup.clone();
+            backup.files.retain(|file| is_wanted(file) || has_disk && file.role == Role::Dependency);
+            backup.links.retain(|link, target| {
+                backup.files.iter().any(|file| resolve_reference(link.as_ref(), target.as_ref()).ends_with(&file.path))
+            });
+            backup.missing.retain(|sentence| paths.iter().any(|path| sentence.contains(path)));
+            backup
+        };
+        let backups: Vec<_> = self.backups.iter().filter(|backup| backup.files.iter().any(is_wanted)).map(narrow).collect();
+        (!backups.is_empty()).then(|| Self { source: source.to_owned(), backups, ..self.clone() })
+    }
+
     /// Whether the newest backup may be among those that cannot be read.
     pub(crate) fn is_newest_unreadable(&self) -> bool {
         let newest = self.names.iter().filter(|name| name.ends_with(MANIFEST_SUFFIX)).filter_map(|name| sequence_of(name)).max();
@@ -135,6 +149,11 @@ impl BackupSet {
         if let Some(export) = file.chain.iter().find(|export| self.damaged.contains(&export.file)) {
             bail!("{} has failed its verification", escaped(self.directory.join(&export.file)));
         }
+        self.check_chain(file)
+    }
+
+    /// Ignores the results of earlier verifications.
+    pub(crate) fn check_chain(&self, file: &SavedFile) -> Result<()> {
         let top = self.top_of(file);
         let directory = self.directory.canonicalize()?;
         let found = luna_export::read_chain(&top)?;
@@ -153,16 +172,6 @@ impl BackupSet {
     /// Creates or replaces a manifest, atomically and durably.
     pub(crate) fn write(&self, manifest: &Manifest) -> Result<()> {
         let path = self.directory.join(format!("{}{MANIFEST_SUFFIX}", manifest.name));
-        let write = || -> io::Result<()> {
-            let hidden = self.directory.join(".manifest.part");
-            // Whoever can write to the share could have put a symbolic link here.
-            let _ = fs::remove_file(&hidden);
-            let mut file = File::create_new(&hidden)?;
-            file.write_all(&serde_json::to_vec_pretty(manifest)?)?;
-            file.sync_all()?;
-            fs::rename(hidden, &path)?;
-            sync_directory(&self.directory)
-        };
-        write().with_context(|| format!("cannot write {}", escaped(&path)))
+        share_files::write_json(&path, "manifest", manifest)
     }
 }

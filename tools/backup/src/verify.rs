@@ -4,37 +4,76 @@
 
 use super::manifest::{Export, Manifest};
 use super::pending_marks;
-use super::qemu_img;
 use super::set::{BackupSet, DAMAGED_SUFFIX, Placement};
+use super::{qemu_img, share_files};
 use anyhow::{Context, Result, anyhow, ensure};
 use luna_client::escape::escaped;
 use luna_client::failure::one_line;
 use luna_client::jobs::Record;
+use luna_client::local_time::now_ms;
 use luna_client::progress::{self, Progress};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
+
+const VERIFIED_FILE: &str = ".verified";
+
+/// When each export of a set was last read. Losing this only changes the order of the next verifications.
+#[derive(Debug, Default)]
+pub struct Verified {
+    times_ms: BTreeMap<String, i64>,
+}
+
+impl Verified {
+    /// Those of this set.
+    pub fn read(set: &BackupSet) -> Self {
+        let bytes = share_files::read(&set.directory.join(VERIFIED_FILE)).unwrap_or_default();
+        Self { times_ms: serde_json::from_slice(&bytes).unwrap_or_default() }
+    }
+
+    pub(crate) fn time_ms(&self, export: &Export) -> Option<i64> {
+        self.times_ms.get(&export.file).copied()
+    }
+
+    /// The time since which all exports of a backup have been read. `None` if one has never been.
+    pub fn since_ms(&self, backup: &Manifest) -> Option<i64> {
+        backup.exports().map(|export| self.time_ms(export)).min().flatten()
+    }
+}
+
+/// Sets or removes the mark of an export, and notes the time.
+pub(crate) fn note_result(set: &BackupSet, export: &Export, is_intact: bool) {
+    if set.is_from_script {
+        return;
+    }
+    let mut verified = Verified::read(set);
+    verified.times_ms.retain(|name, _| set.names.contains(name));
+    verified.times_ms.insert(export.file.clone(), now_ms());
+    // The share may be full or read-only.
+    let _ = share_files::write_json(&set.directory.join(VERIFIED_FILE), "verified", &verified.times_ms);
+    let mark = set.directory.join(format!("{}{DAMAGED_SUFFIX}", export.file));
+    if is_intact != mark.exists() {
+        return;
+    }
+    let changed = if is_intact { fs::remove_file(&mark) } else { File::create_new(&mark).map(drop) };
+    let Err(error) = changed else { return };
+    progress::warn(format!("cannot update {}: {error}", escaped(&mark)));
+    // The exports of a copy have the same names as the originals, to which the pending marks apply.
+    if let Some(backup) = set.backups.last().filter(|_| !is_intact && set.placement != Placement::Copy)
+        && let Err(error) = pending_marks::add(backup, &export.file)
+    {
+        progress::warn(format!("cannot record the damage: {}; start a new chain with 'luna backup run --full'", one_line(&error)));
+    }
+}
 
 /// Returns a result for each of these backups. An export that several of them need is read once.
 pub fn verify(set: &BackupSet, backups: &[Manifest]) -> Result<Vec<Result<()>>> {
     let exports: BTreeSet<&Export> = backups.iter().flat_map(Manifest::exports).collect();
     let progress = Progress::begin("verifying", exports.iter().fold(0, |sum, export| export.bytes.saturating_add(sum)));
     let mut damage = BTreeMap::new();
-    let mut unmarked = Vec::new();
     for export in exports {
         let result = verify_export(set, export, &progress);
-        let mark = set.directory.join(format!("{}{DAMAGED_SUFFIX}", export.file));
-        if !set.is_from_script && result.is_err() != mark.exists() {
-            let changed = if result.is_err() { File::create_new(&mark).map(drop) } else { fs::remove_file(&mark) };
-            unmarked.extend((result.is_err() && changed.is_err()).then_some(export.file.as_str()));
-            changed.unwrap_or_else(|error| progress::warn(format!("cannot update {}: {error}", escaped(&mark))));
-        }
+        note_result(set, export, result.is_ok());
         damage.extend(result.err().map(|error| (export, one_line(&error))));
-    }
-    // The exports of a copy have the same names as the originals, to which the pending marks apply.
-    if let Some(backup) = backups.last().filter(|_| !unmarked.is_empty() && set.placement != Placement::Copy)
-        && let Err(error) = pending_marks::add(backup, &unmarked)
-    {
-        progress::warn(format!("cannot record the damage: {}; start a new chain with 'luna backup run --full'", one_line(&error)));
     }
     let with_new_marks = BackupSet::read(&set.directory)?;
     let judge = |backup: &Manifest| match backup.exports().find_map(|export| damage.get(export)) {
@@ -60,7 +99,7 @@ pub fn record_damage(set: &BackupSet, backup: &Manifest, damage: &anyhow::Error)
     recorded.map(drop)
 }
 
-fn verify_export(set: &BackupSet, export: &Export, progress: &Progress) -> Result<()> {
+pub(crate) fn verify_export(set: &BackupSet, export: &Export, progress: &Progress) -> Result<()> {
     let path = set.directory.join(&export.file);
     ensure!(path.is_file(), "{} is missing", escaped(&path));
     let found = luna_export::checksum_of(&path, progress).with_context(|| format!("cannot read {}", escaped(&path)))?;

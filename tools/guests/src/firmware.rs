@@ -23,6 +23,15 @@ pub(crate) struct HostFile {
     pub(crate) changed: Option<SystemTime>,
 }
 
+/// The file of the host whose copy has this suffix, if it is part of this state.
+pub(crate) fn original_of(state: &State, suffix: &str) -> Option<PathBuf> {
+    match state {
+        State::Nvram(path) => (suffix == NVRAM_SUFFIX).then(|| path.clone()),
+        State::TpmFile(path) => (suffix == TPM_SUFFIX).then(|| path.clone()),
+        State::TpmDirectory(directory) => suffix.starts_with(TPM_SUFFIX).then(|| directory.join(suffix)),
+    }
+}
+
 #[derive(Default)]
 pub(crate) struct Firmware {
     pub(crate) on_volume: Vec<PathBuf>,

@@ -15,6 +15,7 @@ mod libvirt;
 mod placement;
 mod platforms;
 mod proxmox;
+mod registration;
 mod saving;
 pub mod watchdog;
 
@@ -23,6 +24,7 @@ pub use freezing::Frozen;
 pub use host::Host;
 use luna_client::images::vm::{Role, VmFiles};
 pub use placement::Interest;
+pub use registration::{Registration, RestoredFiles, Standing};
 use std::path::Path;
 
 /// A sentence for each disk that a configuration saved in `directory` needs, but that is not in it.

@@ -248,7 +248,7 @@ fn date_of_copy(guest: &Guest, changed: Option<SystemTime>) -> Option<SystemTime
     changed.filter(|changed| !guest.is_running || *changed > SystemTime::now())
 }
 
-fn replace(path: &Path, content: &[u8], date: Option<SystemTime>) -> Result<()> {
+pub(crate) fn replace(path: &Path, content: &[u8], date: Option<SystemTime>) -> Result<()> {
     let hidden = path.with_file_name(hidden_name());
     let mut new = Unfinished::create(hidden, 0o600)?.context("another command has removed its temporary file")?;
     new.file.write_all(content)?;

@@ -59,6 +59,10 @@ pub struct Settings {
     pub backup_minute: Option<u16>,
     /// See [`BackupPolicy::keep_days`].
     pub backup_keep_days: Option<u32>,
+    /// See [`BackupPolicy::chain_days`].
+    pub backup_chain_days: Option<u16>,
+    /// See [`Policies::verify_seconds`].
+    pub verify_budget: Option<Duration>,
     /// See [`BackupPolicy::compress`].
     pub compress: Option<bool>,
     /// See [`ReplicationPolicy::targets`].
@@ -88,6 +92,7 @@ impl Settings {
             (inheritance::BACKUP, self.backup.is_some()),
             (inheritance::BACKUP_AT, self.backup_minute.is_some()),
             (inheritance::BACKUP_KEEP, self.backup_keep_days.is_some()),
+            (inheritance::BACKUP_CHAIN, self.backup_chain_days.is_some()),
             (inheritance::COMPRESS, self.compress.is_some()),
             (inheritance::REPLICATE, self.replication.is_some() || self.via.is_some()),
             (inheritance::EVERY, self.interval.is_some()),
@@ -129,17 +134,18 @@ impl Settings {
             Some(Switch::On(path)) => {
                 let repository = Repository::at(path)?;
                 repository.init_if_new(store)?;
-                repository.require_mounted()?;
+                repository.require_own(store)?;
                 backup.get_or_insert(BackupPolicy { start_minute: DEFAULT_BACKUP_MINUTE, ..BackupPolicy::default() }).repository =
                     repository.target();
             }
             Some(Switch::Off) => *backup = None,
             None => {}
         }
-        if self.backup_minute.is_some() || self.backup_keep_days.is_some() || self.compress.is_some() {
+        if self.backup_minute.is_some() || self.backup_keep_days.is_some() || self.backup_chain_days.is_some() || self.compress.is_some() {
             let backup = backup.as_mut().context("this policy has no backups; add --backup")?;
             backup.start_minute = self.backup_minute.unwrap_or(backup.start_minute);
             backup.keep_days = self.backup_keep_days.or(backup.keep_days);
+            backup.chain_days = self.backup_chain_days.or(backup.chain_days);
             backup.compress = self.compress.unwrap_or(backup.compress);
         }
         Ok(())
@@ -251,6 +257,7 @@ pub fn set(store: &JobStore, directory: &Path, settings: &Settings) -> Result<()
         if JobKind::ALL.iter().all(|kind| policy.job(&relative, *kind).is_none()) {
             bail!("this policy would protect nothing; add --snapshots, --backup or --replicate, or use --remove or --exclude");
         }
+        all.verify_seconds = settings.verify_budget.map(|budget| budget.as_secs()).or(all.verify_seconds);
         all.transfers = settings.transfers.unwrap_or(all.transfers);
         all.policies.retain(|other| other.directory != relative);
         all.policies.push(Policy { directory: relative, ..policy });
@@ -328,13 +335,14 @@ pub fn forget(store: &JobStore, directory: &Path, now_ms: i64) -> Result<usize> 
     for record in survey.records.values() {
         let job = &record.job;
         let policy = survey.policies.owner_of(job);
-        let has_ended = if policy.is_some() { survey.is_removed(job) } else { record.troubles(now_ms).len() > record.departed.len() };
+        let confirmable = record.departed.len() + usize::from(!record.history.lost_ms.is_empty());
+        let has_ended = if policy.is_some() { survey.is_removed(job) } else { record.troubles(now_ms).len() > confirmable };
         let replicating = policy.filter(|_| job.kind == JobKind::Replication);
         let replica = replicating.and_then(|policy| policy.own_replica(&job.source)).map(|replica| store.absolute(&replica));
         // After a failover, only the set knows of a disk that had left.
         let has_departed =
             |replica: &PathBuf| luna_replication::report::Report::read(replica).is_ok_and(|set| !set.concerns.departed.is_empty());
-        if !has_ended && record.departed.is_empty() && !replica.as_ref().is_some_and(has_departed) {
+        if !has_ended && confirmable == 0 && !replica.as_ref().is_some_and(has_departed) {
             continue;
         }
         let _lock = store.lock_job(job)?;
@@ -346,6 +354,7 @@ pub fn forget(store: &JobStore, directory: &Path, now_ms: i64) -> Result<usize> 
         }
         let mut record = store.record(job);
         record.departed.clear();
+        record.history.lost_ms.clear();
         replica.as_deref().map(luna_replication::acknowledge_departures).transpose()?;
         store.save(&record)?;
     }

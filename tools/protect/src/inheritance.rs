@@ -12,6 +12,7 @@ pub(crate) const FREEZE: &str = "freeze";
 pub(crate) const BACKUP: &str = "backup";
 pub(crate) const BACKUP_AT: &str = "backup-at";
 pub(crate) const BACKUP_KEEP: &str = "backup-keep";
+pub(crate) const BACKUP_CHAIN: &str = "backup-chain";
 pub(crate) const COMPRESS: &str = "compress";
 /// The targets, and the way to them.
 pub(crate) const REPLICATE: &str = "replicate";
@@ -26,7 +27,7 @@ fn options_in_use(policy: &Policy) -> impl Iterator<Item = String> + use<> {
     let groups: [(bool, &[&str]); 4] = [
         (policy.snapshots.is_some(), &[SNAPSHOTS]),
         (policy.freeze || policy.freeze_backups, &[FREEZE]),
-        (policy.backup.is_some(), &[BACKUP, BACKUP_AT, BACKUP_KEEP, COMPRESS]),
+        (policy.backup.is_some(), &[BACKUP, BACKUP_AT, BACKUP_KEEP, BACKUP_CHAIN, COMPRESS]),
         (policy.replication.is_some(), &[REPLICATE, EVERY]),
     ];
     groups.into_iter().filter(|(is_used, _)| *is_used).flat_map(|(_, options)| options).map(|option| (*option).to_owned())
@@ -73,6 +74,7 @@ fn inherit(policy: &mut Policy, above: &Policy, own: &BTreeSet<String>) {
         copy_if(inherits(BACKUP), &mut backup.repository, &above.repository);
         copy_if(inherits(BACKUP_AT), &mut backup.start_minute, &above.start_minute);
         copy_if(inherits(BACKUP_KEEP), &mut backup.keep_days, &above.keep_days);
+        copy_if(inherits(BACKUP_CHAIN), &mut backup.chain_days, &above.chain_days);
         copy_if(inherits(COMPRESS), &mut backup.compress, &above.compress);
     } else {
         copy_if(inherits(BACKUP), &mut policy.backup, &above.backup);

@@ -7,10 +7,12 @@
 //! Invariant: a VM is called protected only if the newest copy of each of its jobs is recent, has all its disks, and lacks no file.
 #![forbid(unsafe_code)]
 
+pub mod adoption;
 pub mod change;
 pub mod definitions;
 mod due;
 pub mod filling;
+pub mod handover;
 mod inheritance;
 mod pace;
 pub mod policy;
@@ -22,4 +24,5 @@ pub mod service;
 mod stall;
 mod survey;
 mod unclaimed;
+pub mod upkeep;
 pub mod worker;

@@ -7,11 +7,14 @@ use luna_client::vms::POLICIES_FILE;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::path::Path;
+use std::time::Duration;
 
 const FORMAT: u32 = 1;
 /// The snapshots are named `IMAGE@protect.TIME`.
 const SCHEDULE: &str = "protect";
 const DEFAULT_TRANSFERS: u8 = 2;
+const DEFAULT_VERIFY_SECONDS: u64 = 2 * 3600;
+const MAX_VERIFY_SECONDS: u64 = 86_400;
 
 pub(crate) fn schedule(counts: luna_schedule::Policy) -> luna_schedule::Schedule<'static> {
     luna_schedule::Schedule {
@@ -34,6 +37,8 @@ pub struct Policies {
     pub excluded: BTreeSet<String>,
     /// How many backups may run at a time on all hosts together, and likewise how many replications.
     pub transfers: u8,
+    /// How long stored backups are verified each day, in each repository. `None` means the default.
+    pub verify_seconds: Option<u64>,
 }
 
 /// What is done for each VM in a tree.
@@ -69,6 +74,8 @@ pub struct BackupPolicy {
     pub keep_days: Option<u32>,
     /// Whether they are compressed.
     pub compress: bool,
+    /// The days from one full backup of a VM to the next. `None` means a week.
+    pub chain_days: Option<u16>,
 }
 
 /// Where and how often recovery points are sent.
@@ -97,10 +104,20 @@ pub(crate) enum Scope<'a> {
 impl Policies {
     /// Those of this volume, which may have none.
     pub fn read(store: &JobStore) -> Result<Self> {
-        let none = || Self { format: FORMAT, policies: Vec::new(), excluded: BTreeSet::new(), transfers: DEFAULT_TRANSFERS };
+        let none =
+            || Self { format: FORMAT, policies: Vec::new(), excluded: BTreeSet::new(), transfers: DEFAULT_TRANSFERS, verify_seconds: None };
         let all: Self = store.read(POLICIES_FILE)?.unwrap_or_else(none);
-        ensure!(all.format == FORMAT, "{} was written by a newer release; upgrade luna on this host", escaped(store.path(POLICIES_FILE)));
+        all.require_known_format(&store.path(POLICIES_FILE))?;
         Ok(all)
+    }
+
+    pub(crate) fn require_known_format(&self, origin: &Path) -> Result<()> {
+        ensure!(self.format == FORMAT, "{} was written by a newer release; upgrade luna on this host", escaped(origin));
+        Ok(())
+    }
+
+    pub(crate) fn verify_budget(&self) -> Duration {
+        Duration::from_secs(self.verify_seconds.unwrap_or(DEFAULT_VERIFY_SECONDS).min(MAX_VERIFY_SECONDS))
     }
 
     pub(crate) fn write(&self, store: &JobStore) -> Result<()> {
@@ -163,7 +180,13 @@ mod tests {
     #[test]
     fn the_nearest_policy_or_exclusion_applies() {
         let policies = ["", "images", "images/test/db"].map(|directory| Policy { directory: directory.into(), ..Policy::default() });
-        let all = Policies { format: FORMAT, policies: policies.into(), excluded: ["images/test".into()].into(), transfers: 1 };
+        let all = Policies {
+            format: FORMAT,
+            policies: policies.into(),
+            excluded: ["images/test".into()].into(),
+            transfers: 1,
+            verify_seconds: None,
+        };
         let replica = |vm| if let Scope::Covered(policy) = all.scope(vm) { policy.replica_below("b:/r", vm) } else { String::new() };
         let vms = ["images/100", "images/a/b", "images2", "images/test/web", "images/test/db", ""];
         assert_eq!(vms.map(replica), ["b:/r/100", "b:/r/a+b", "b:/r/images2", "", "b:/r/db", "b:/r/volume"]);

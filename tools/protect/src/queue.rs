@@ -45,6 +45,10 @@ impl Queue {
         self.transfers = transfers;
     }
 
+    pub(crate) fn has_backups(&self) -> bool {
+        self.waiting.iter().chain(self.running.iter().map(|(task, _)| task)).any(|task| task.kind == JobKind::Backup)
+    }
+
     pub(crate) fn unfinished(&self) -> usize {
         self.waiting.len() + self.running.len()
     }

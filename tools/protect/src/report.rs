@@ -16,6 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 pub(crate) const OTHER_VOLUME: &str = "the policy was set for another volume, of which this one is a copy; set it again, or remove it";
+const MAX_UNCHECKED_MS: i64 = 86_400_000;
 const FAILED_OVER: &str = "it has failed over to the other site, so no copies are made here";
 const NO_SERVICE: &str = "no host runs the service; run 'systemctl enable --now luna-protect' on every host";
 
@@ -145,6 +146,14 @@ impl VmReport {
         }
     }
 
+    fn judge_history(&mut self, record: &Record, now_ms: i64) {
+        let damaged = record.history.damaged;
+        self.notes.extend((damaged > 0).then(|| format!("there is damage in {damaged} of its backups; see 'luna backup list'")));
+        if record.job.kind == JobKind::Backup && record.attempt_ms.is_some_and(|attempt_ms| now_ms - attempt_ms >= MAX_UNCHECKED_MS) {
+            self.add_reason(State::Pending, "nothing has checked for a day that its backups are still there".into());
+        }
+    }
+
     fn judge(&mut self, survey: &Survey<'_>, policy: &Policy, files: &VmFiles, now_ms: i64) {
         self.notes.clone_from(&files.notes);
         let mut awaited = Vec::new();
@@ -156,6 +165,7 @@ impl VmReport {
             report.problems.iter().for_each(|problem| self.add_reason(State::Unprotected, problem.clone()));
             self.jobs.push(report);
             self.notes.extend(record.newest.iter().flat_map(|newest| newest.notes.iter().cloned()));
+            self.judge_history(&record, now_ms);
             let has_lost_disk = record.newest.as_ref().is_some_and(|newest| newest.disks.len() > disks.len());
             awaited.extend(
                 (has_lost_disk || survey.is_outdated(&record, files) || uncovered(&record, &disks).next().is_some())

@@ -13,6 +13,7 @@ use super::presence::{Presence, RENEWAL_MS};
 use super::queue::{Queue, Task};
 use super::regrouping::forget_regrouped;
 use super::survey::Survey;
+use super::upkeep::{self, Upkeep};
 use super::worker::{Urgency, interval_seconds, must_yield_space};
 use anyhow::{Context, Result, ensure};
 use jiff::tz::TimeZone;
@@ -57,6 +58,9 @@ pub fn run_once(store: &JobStore, directory: &Path, urgency: Urgency) -> Result<
         std::thread::sleep(WORKER_POLL_INTERVAL);
     }
     release_regrouped(&survey);
+    // Whoever waits for the copies of one VM does not want to wait for the verification of all others.
+    let covers_policy = survey.policies.policies.iter().any(|policy| store.absolute(&policy.directory).starts_with(directory));
+    upkeep::run_once(store, &survey.policies, directory, covers_policy && urgency == Urgency::IfDue)?;
     if queue.failures.is_empty() {
         return Ok(0);
     }
@@ -84,13 +88,21 @@ struct Service {
     store: JobStore,
     queue: Queue,
     pace: Pace,
+    upkeep: Upkeep,
     announced_ms: i64,
     definitions: SavingPace,
 }
 
 impl Service {
     fn new(store: JobStore) -> Self {
-        Self { store, queue: Queue::new(Urgency::Routine), pace: Pace::default(), announced_ms: 0, definitions: SavingPace::default() }
+        Self {
+            store,
+            queue: Queue::new(Urgency::Routine),
+            pace: Pace::default(),
+            upkeep: Upkeep::default(),
+            announced_ms: 0,
+            definitions: SavingPace::default(),
+        }
     }
 
     fn run(mut self) {
@@ -160,6 +172,7 @@ impl Service {
         let wanted = tasks(&survey, is_wanted);
         keep_backing_files(&survey, &wanted);
         self.queue.refill(wanted, survey.policies.transfers);
+        self.upkeep.advance(&survey, self.queue.has_backups())?;
         let intervals = survey.policies.policies.iter().filter_map(|policy| interval_seconds(policy, JobKind::Replication));
         Ok(intervals.map(|seconds| Duration::from_secs(seconds) / 4).fold(MAX_SCAN_INTERVAL, Duration::min))
     }

@@ -10,6 +10,7 @@ use super::report::OTHER_VOLUME;
 use super::stall;
 use anyhow::{Context, Result, ensure};
 use jiff::tz::TimeZone;
+use luna_backup::chain_length::ChainLength;
 use luna_backup::repository::{NotMounted, Repository};
 use luna_backup::run::{Backup, DEFAULT_CHAIN_FILES, DEFAULT_INTERVAL_SECONDS};
 use luna_client::failure::one_line;
@@ -70,7 +71,12 @@ pub fn run(kind: JobKind, source: &Path, urgency: Urgency) -> Result<bool> {
         return Ok(false);
     }
     if kind == JobKind::Backup {
-        stall::watch(store.clone(), record.clone())?;
+        let store = store.clone();
+        let mut record = record.clone();
+        stall::watch(job.target.clone(), move |error| {
+            record.fail(error, now_ms());
+            store.save(&record).unwrap_or_else(|error| progress::warn(one_line(&error)));
+        })?;
     }
     let before = record.clone();
     let result = Worker { store: &store, policy, source: &source, policies: &policies }.run_if_due(&mut record, urgency);
@@ -87,7 +93,7 @@ pub fn run(kind: JobKind, source: &Path, urgency: Urgency) -> Result<bool> {
     result.with_context(|| format!("the {} of {vm} has failed", kind.product()))
 }
 
-fn wait_for_any(store: &JobStore, locks: &[String]) -> Result<StoreLock> {
+pub(crate) fn wait_for_any(store: &JobStore, locks: &[String]) -> Result<StoreLock> {
     loop {
         if let Some(lock) = locks.iter().find_map(|name| store.try_lock(name).transpose()) {
             return lock;
@@ -117,6 +123,20 @@ pub(crate) fn max_transfers(transfers: u8, is_first_copy: bool) -> u8 {
     transfers.saturating_sub(is_first_copy.into()).max(1)
 }
 
+/// How a policy replicates one of its VMs.
+pub(crate) fn send_options(store: &JobStore, policy: &Policy, source: &Path) -> Result<SendOptions> {
+    let replication = policy.replication.as_ref().context("the policy has no replication")?;
+    let vm = store.relative(source);
+    Ok(SendOptions {
+        images: vec![source.to_owned()],
+        targets: replication.targets.iter().map(|parent| Target::parse(&policy.replica_below(parent, &vm))).collect::<Result<_>>()?,
+        directory: policy.own_replica(&vm).map(|replica| store.absolute(&replica)),
+        via: replication.via.clone(),
+        timeout: LINK_TIMEOUT,
+        ..SendOptions::default()
+    })
+}
+
 impl Worker<'_> {
     fn files(&self, kind: JobKind) -> Result<VmFiles> {
         Inventory::of(self.store)?.vm(self.source, kind)
@@ -135,8 +155,7 @@ impl Worker<'_> {
             if kind != JobKind::Backup || need.is_none() && urgency == Urgency::Routine {
                 return Ok(false);
             }
-            let time_ms = record.newest.as_ref().map_or(0, |newest| newest.time_ms);
-            let Err(error) = self.with_backup(|backup| backup.yield_space().and_then(|()| backup.check_newest(time_ms))) else {
+            let Err(error) = self.with_backup(|backup| backup.yield_space().and_then(|()| backup.check(record))) else {
                 record.attempt_ms = Some(now_ms());
                 record.error = None;
                 if let Some(newest) = record.newest.as_mut().filter(|newest| newest.missing.is_empty()) {
@@ -167,7 +186,7 @@ impl Worker<'_> {
     }
 
     /// A guest that cannot be frozen still gets its crash-consistent copy.
-    fn copy_frozen(&self, record: &Record, is_forced: bool) -> Result<Coverage> {
+    fn copy_frozen(&self, record: &mut Record, is_forced: bool) -> Result<Coverage> {
         let freezes = self.policy.freeze || self.policy.freeze_backups && record.job.kind == JobKind::Backup;
         if !freezes {
             return self.copy(record, is_forced);
@@ -182,7 +201,7 @@ impl Worker<'_> {
     }
 
     /// `is_forced`: take snapshots even if the current period has some.
-    fn copy(&self, record: &Record, is_forced: bool) -> Result<Coverage> {
+    fn copy(&self, record: &mut Record, is_forced: bool) -> Result<Coverage> {
         // A disk that appears after this is not claimed, and makes the job due again.
         let files = self.files(record.job.kind)?;
         let backing_files = files.files.iter().filter(|file| file.role == Role::Dependency);
@@ -200,7 +219,7 @@ impl Worker<'_> {
                 coverage.missing.extend(self.dependencies_without_snapshots(&files)?);
             }
             (JobKind::Replication, _, Some(replication)) => self.replicate(replication, &mut coverage)?,
-            _ => coverage = self.with_backup(|backup| backup.run())?.coverage(),
+            _ => coverage = self.with_backup(|backup| backup.run(record))?.coverage(),
         }
         coverage.missing.extend(expiring.iter().map(one_line));
         coverage.notes.extend(files.notes);
@@ -245,7 +264,7 @@ impl Worker<'_> {
             paths: vec![self.source.to_owned()],
             repository: &Repository::at(policy.repository.as_ref())?,
             keep_days: policy.keep_days,
-            chain_files: DEFAULT_CHAIN_FILES,
+            chain: ChainLength::Staggered(policy.chain_days.map_or(DEFAULT_CHAIN_FILES, usize::from)),
             compresses: policy.compress,
         })
     }
@@ -253,20 +272,10 @@ impl Worker<'_> {
     fn replicate(&self, replication: &ReplicationPolicy, coverage: &mut Coverage) -> Result<()> {
         let vm = self.store.relative(self.source);
         let own_replica = self.store.absolute(&self.policy.replica_below(&replication.directory, &vm));
-        let options = SendOptions {
-            images: vec![self.source.to_owned()],
-            targets: replication
-                .targets
-                .iter()
-                .map(|parent| Target::parse(&self.policy.replica_below(parent, &vm)))
-                .collect::<Result<_>>()?,
-            directory: Some(own_replica.clone()),
-            via: replication.via.clone(),
-            timeout: LINK_TIMEOUT,
-            ..SendOptions::default()
-        };
+        let interval = Some(Duration::from_secs(replication.interval_seconds));
+        let options = SendOptions { interval, ..send_options(self.store, self.policy, self.source)? };
         let time_ms = Cell::new(0);
-        luna_replication::send::send_scheduled(&options, Duration::from_secs(replication.interval_seconds), &|event| match event {
+        luna_replication::send::send_for_policy(&options, &|event| match event {
             Event::Delivered(delivered) => time_ms.set(delivered.point.time_ms),
             Event::Failed(error, _) => progress::warn(format!("{vm}: {}", one_line(error))),
         })?;

@@ -12,6 +12,9 @@ use luna_client::failure::one_line;
 use luna_client::images::Policy;
 use luna_client::local_time::{from_unix_ms, is_in_future, now_ms, parse_local};
 use luna_client::progress;
+use luna_client::vms::description::{Description, is_description};
+use luna_format::image::MIN_IMAGE_BYTES;
+use std::io::BufReader;
 use std::path::{Path, PathBuf};
 
 /// The images of a VM at one instant.
@@ -112,7 +115,7 @@ pub(crate) fn choose<'a>(store: &Store, points: &'a [Point], at: Option<&At>) ->
     }
     let oldest = from_unix_ms(points[0].time_ms).unwrap_or_default();
     candidates.next().with_context(|| {
-        format!("no complete recovery point matches, and the oldest is from {oldest}; see 'luna restore {directory} --list'")
+        format!("no complete recovery point matches, and the oldest is from {oldest}; see 'luna replica list {directory}'")
     })
 }
 
@@ -164,4 +167,30 @@ pub fn sets_below(root: &Path) -> Result<Vec<PathBuf>> {
     ensure!(!sets.is_empty(), "there is no replica directory in or below {}", escaped(root));
     sets.sort();
     Ok(sets)
+}
+
+/// The replica directory in or below `root` of the VM with this ID or name.
+pub fn set_of_vm(root: &Path, vm: &str) -> Result<PathBuf> {
+    let mut sets = sets_below(root)?;
+    // A policy joins the parts of a VM's path with plus signs.
+    let has_path = |set: &PathBuf| Path::new(&set.to_string_lossy().replace('+', "/")).ends_with(vm.replace('+', "/"));
+    if sets.iter().any(has_path) {
+        sets.retain(has_path);
+    } else {
+        sets.retain(|set| guest_names(set).is_some_and(|names| names.iter().any(|name| name == vm)));
+    }
+    let shown: Vec<String> = sets.iter().map(escaped).collect();
+    ensure!(sets.len() <= 1, "several VMs are called {}; specify one of these as the directory: {}", escaped(vm), shown.join(", "));
+    sets.pop().with_context(|| {
+        format!("there is no replica of {}; 'luna replica list {}' shows the VMs", escaped(vm), luna_client::paste::path(root))
+    })
+}
+
+/// What the platform calls the VM in the newest recovery point.
+fn guest_names(set: &Path) -> Option<Vec<String>> {
+    let store = Store::open(set).ok()?;
+    let newest = Catalog::default().points(&store).ok()?.into_iter().rfind(|point| point.is_complete)?;
+    let saved = newest.manifest.images.iter().find(|image| is_description(image.path.as_ref()) && image.size < MIN_IMAGE_BYTES)?;
+    let description: Description = serde_json::from_reader(BufReader::new(newest.open(&store, &saved.name).ok()??)).ok()?;
+    Some(description.names)
 }

@@ -79,7 +79,7 @@ pub struct Pruned {
 }
 
 /// Deletes the recovery points before the one that `oldest_kept` selects, so that a restore to that time remains possible.
-pub fn prune(directory: &Path, oldest_kept: &At) -> Result<Pruned> {
+pub fn prune(directory: &Path, oldest_kept: &At, is_dry_run: bool) -> Result<Pruned> {
     let store = Store::open(directory)?;
     let mut catalog = Catalog::default();
     list::require_replica_directory(&store, &catalog.points(&store)?)?;
@@ -91,9 +91,15 @@ pub fn prune(directory: &Path, oldest_kept: &At) -> Result<Pruned> {
     };
     let is_old = |point: &Point| limit.is_some_and(|limit| point.manifest.order() < limit.manifest.order());
     let base = Status::read(&store)?.newest;
-    delete_if(&lock, &points, |point| is_old(point) && Some(point.name()) != base.as_deref())?;
-    store.sync()?;
-    let remaining = catalog.points(&store)?;
+    let is_expired = |point: &Point| is_old(point) && Some(point.name()) != base.as_deref();
+    let remaining = if is_dry_run {
+        let spared = last_copies(&store, &points);
+        points.iter().filter(|point| !is_expired(point) || spared.contains(point.name())).cloned().collect()
+    } else {
+        delete_if(&lock, &points, is_expired)?;
+        store.sync()?;
+        catalog.points(&store)?
+    };
     let old = points.iter().filter(|point| is_old(point)).map(RecoveryPoint::of);
     let (spared, deleted) = old.partition(|point| remaining.iter().any(|other| other.name() == point.name));
     Ok(Pruned { deleted, spared })

@@ -55,7 +55,7 @@ pub fn receive(options: &ReceiveOptions, input: OwnedFd, output: OwnedFd) -> Res
     serve(options, &link).inspect_err(|error| {
         let code = if is_out_of_space(error) { Reason::Full } else { Reason::Failed };
         let advice = if code == Reason::Full {
-            "; free up space, raise the quota, or delete old recovery points there with 'luna restore --prune'"
+            "; free up space, raise the quota, or delete old recovery points there with 'luna replica prune'"
         } else {
             ""
         };

@@ -10,24 +10,27 @@ use super::list::{self, At, RecoveryPoint};
 use super::register::{register, whole_mount};
 use super::status::Status;
 use super::store::{StateLock, Store, split_at_existing};
-use super::writers::{is_unchanged, require_unused};
-use super::{defects, fingerprint, neighbors};
+use super::{defects, fingerprint, neighbors, regrouping};
 use crate::rules::manifest::Image;
 use crate::rules::primary::{Member, Role, SetState};
 use anyhow::{Context, Result, bail, ensure};
 use luna_client::escape::{escaped, lossy_optional_path, lossy_path};
 use luna_client::failure::one_line;
 use luna_client::images::vm::{FileId, resolve_reference};
-use luna_client::images::{Policy, data_files, references};
+use luna_client::images::{Policy, data_files, links, references};
 use luna_client::progress;
+use luna_client::snapshots::changes::is_unchanged;
 use luna_client::snapshots::names::dir_of;
 use luna_client::snapshots::new_file::{self, NewFile, NewKind, make_durable};
+use luna_client::snapshots::rollback::{keep_content, roll_back};
 use luna_client::snapshots::source::Source;
-use luna_format::image::Temporary;
+use luna_client::snapshots::users::require_unused;
+use luna_format::image::{MIN_IMAGE_BYTES, Temporary};
+use luna_guests::{Host, Registration, RestoredFiles};
 use std::{
     collections::HashSet,
     fs::{File, Permissions},
-    io::ErrorKind,
+    io::{ErrorKind, Read},
     os::unix::fs::PermissionsExt,
     path::{Path, PathBuf},
 };
@@ -47,6 +50,8 @@ pub struct RestoreOptions {
     pub replace: bool,
     /// Restore even if the other site may have newer data, if the paths are new to the set, or if the test directory has other files.
     pub force: bool,
+    /// Define the guests on this host after a failover.
+    pub registers: bool,
 }
 
 /// A restore that is complete and durable.
@@ -59,6 +64,8 @@ pub struct Restored {
     pub defects: Vec<String>,
     /// The paths of the disks that had left the set without an acknowledgment.
     pub departed: Vec<String>,
+    /// What has become of its definitions. Test copies have none.
+    pub guests: Vec<Registration>,
 }
 
 /// Where the images go.
@@ -116,8 +123,16 @@ pub fn restore_all(options: &RestoreOptions) -> Result<Vec<(PathBuf, Result<Rest
     let layout = options.into.as_deref().map_or(Layout::Failover, Layout::Tree);
     // Only --at repeats a failover. The VM may have run here since.
     let is_repeatable = options.at.is_some() || options.into.is_some();
-    let (own, sets): (Vec<PathBuf>, Vec<PathBuf>) =
+    let (own, mut sets): (Vec<PathBuf>, Vec<PathBuf>) =
         list::sets_below(&options.dir)?.into_iter().partition(|set| is_own(set, is_repeatable).unwrap_or(false));
+    // Before its files were regrouped, such a set is the only one that has them.
+    let claimed: Vec<String> = sets.iter().chain(&own).flat_map(|set| paths_to_restore(options, set).unwrap_or_default()).collect();
+    let has_rival = |set: &Path| {
+        paths_to_restore(options, set).is_ok_and(|paths| paths.iter().any(|path| claimed.iter().filter(|other| *other == path).count() > 1))
+    };
+    for set in sets.extract_if(.., |set| has_rival(set) && regrouping::is_regrouped_set(set)) {
+        progress::notice(format!("skipping {}, because its disks now belong to other VMs", escaped(set)));
+    }
     let all_own =
         || format!("this is already the primary site of all sets in {}; run the command at the other site", escaped(&options.dir));
     ensure!(!sets.is_empty(), NeedsDecision(all_own()));
@@ -128,7 +143,7 @@ pub fn restore_all(options: &RestoreOptions) -> Result<Vec<(PathBuf, Result<Rest
     let restore_one = |(set, paths): (&PathBuf, &Vec<String>)| {
         let mut rivals = sets.iter().zip(&claims).filter(|(other, theirs)| *other != set && paths.iter().any(|path| theirs.contains(path)));
         if let Some((other, _)) = rivals.next() {
-            bail!(NeedsDecision(format!("{} has the same images; restore the right set without --all", escaped(other))));
+            bail!(NeedsDecision(format!("{} has the same images; restore the right set by itself", escaped(other))));
         }
         require_known_images(options, set, paths)?;
         restore_set(options, layout, set)
@@ -155,7 +170,7 @@ fn require_known_images(options: &RestoreOptions, set: &Path, paths: &[String]) 
     if options.replace && !options.force && options.into.is_none() && is_new_here() {
         let root = whole_mount(&store)?;
         if let Some(image) = paths.iter().map(|path| root.join(path)).find(|image| image.exists()) {
-            bail!(NeedsDecision(format!("{} may belong to another VM; check that, and restore this set without --all", escaped(image))));
+            bail!(NeedsDecision(format!("{} may belong to another VM; check that, and restore this set by itself", escaped(image))));
         }
     }
     Ok(())
@@ -208,13 +223,58 @@ fn complete(options: &RestoreOptions, layout: Layout<'_>, set: &Path, point: &Po
         let directory = directory.canonicalize()?;
         defects.extend(images.iter().flat_map(|restored| writes_outside(&directory, &restored.image)));
     }
+    if !is_flat {
+        let links = point.manifest.gaps.links.iter();
+        defects.extend(
+            links
+                .filter_map(|(link, target)| restore_link(options, layout, &store, point, link, target).err())
+                .map(|error| one_line(&error)),
+        );
+    }
+    let mut guests = Vec::new();
+    match matches!(layout, Layout::Failover).then(|| reconcile_guests(&images, options.registers)).transpose() {
+        Ok(reconciled) => guests.extend(reconciled.into_iter().flatten()),
+        Err(error) if options.registers => defects.push(one_line(&error)),
+        Err(error) => progress::warn(one_line(&error)),
+    }
     defects.extend(broken_references(layout, &store, point, &images));
-    Ok(Restored { point: RecoveryPoint::of(point), images, defects, departed: point.manifest.gaps.departed.clone() })
+    Ok(Restored { point: RecoveryPoint::of(point), images, defects, guests, departed: point.manifest.gaps.departed.clone() })
+}
+
+/// The other site has chosen the target, so it must not lead out of the volume or the test directory.
+fn restore_link(options: &RestoreOptions, layout: Layout<'_>, store: &Store, point: &Point, link: &str, target: &str) -> Result<()> {
+    let root = if let Layout::Tree(directory) = layout { directory.canonicalize()? } else { whole_mount(store)? };
+    let path = destination(layout, store, &Image { path: link.to_owned(), ..Image::default() })?;
+    let gaps = &point.manifest.gaps;
+    let target = links::target_below(&root, point.paths().chain(gaps.needs.iter().chain(gaps.links.keys()).map(String::as_str)), target);
+    if !resolve_reference(&path, &target).starts_with(&root) {
+        progress::warn(format!(
+            "the symbolic link {} to {} is not restored, because it leaves the volume",
+            escaped(&path),
+            escaped(&target)
+        ));
+        return Ok(());
+    }
+    create_directory(dir_of(&path), None)?;
+    links::write(&path, &target, options.replace)?;
+    make_durable(&path)
+}
+
+fn reconcile_guests(images: &[RestoredImage], registers: bool) -> Result<Vec<Registration>> {
+    let read = |index: usize| {
+        let mut bytes = Vec::new();
+        File::open(&images[index].snapshot)?.take(MIN_IMAGE_BYTES).read_to_end(&mut bytes)?;
+        Ok(bytes)
+    };
+    let paths = images.iter().map(|restored| restored.image.as_path()).collect();
+    let has_replaced = images.iter().any(|restored| restored.action == Action::Replaced);
+    Host::default().reconcile(&RestoredFiles { paths, read: &read, has_replaced }, registers)
 }
 
 /// A sentence for each file that QEMU would open with the images of a recovery point, and that is missing or is not the original.
 fn broken_references(layout: Layout<'_>, store: &Store, point: &Point, images: &[RestoredImage]) -> Vec<String> {
-    let advice = if matches!(layout, Layout::Flat(_)) { " (with --all, test copies keep their directories)" } else { "" };
+    let advice =
+        if matches!(layout, Layout::Flat(_)) { " (with 'luna replica test DIR VM', test copies keep their directories)" } else { "" };
     let root = whole_mount(store).unwrap_or_else(|_| store.mount.dir.clone());
     let mut pending: Vec<_> = images.iter().zip(point.paths()).map(|(restored, path)| (restored.image.clone(), Some(path))).collect();
     let mut seen: HashSet<PathBuf> = pending.iter().map(|(image, _)| image.clone()).collect();
@@ -264,7 +324,9 @@ fn restore_need(options: &RestoreOptions, layout: Layout<'_>, store: &Store, clo
             !fingerprint::differs_here(store, &clone.manifest, path),
             "this site has another file at that path; put the original there"
         );
-        if whole_mount(store).is_ok_and(|root| root.join(path).exists()) && neighbors::holder_of(store, path, |_| true).is_none() {
+        // A set that has just failed over has no newest recovery point of its own yet.
+        let is_replicated = || neighbors::all(store).any(|set| set.is_primary() && set.state.known_paths.iter().any(|known| known == path));
+        if whole_mount(store).is_ok_and(|root| root.join(path).exists()) && !is_replicated() {
             progress::warn(format!("{} was not replicated; make sure that it is an exact copy of the original", escaped(path)));
         }
         return Ok(None);
@@ -394,7 +456,8 @@ fn require_no_doubt(store: &Store, state: &SetState, point: &Point, is_newest: b
     } else if state.role(&store.volume) == Role::Primary && state.confirmed_ms.is_some() && is_newest {
         // The sender has deleted its own recovery points for lack of space.
         doubts.push(
-            "this site has sent newer data than this recovery point holds; to fail back, run 'luna restore' at the other site".into(),
+            "this site has sent newer data than this recovery point holds; to fail back, run 'luna replica failover' at the other site"
+                .into(),
         );
     }
     let root = whole_mount(store)?;
@@ -503,7 +566,7 @@ fn destination(layout: Layout<'_>, store: &Store, entry: &Image) -> Result<PathB
 
 fn apply(steps: &mut [RestoredImage], point: &Point) -> Result<()> {
     for step in steps.iter_mut().filter(|step| step.action == Action::Replaced) {
-        step.kept_as = Some(keep_content(&step.image, point)?);
+        step.kept_as = Some(keep_content(&step.image, point.name())?);
     }
     for step in steps.iter() {
         let snapshot = Source::open(&step.snapshot)?;
@@ -518,7 +581,7 @@ fn apply(steps: &mut [RestoredImage], point: &Point) -> Result<()> {
                 file.publish()?;
                 NewFile::keep([file]);
             }
-            Action::Replaced => luna_client::snapshots::rollback::roll_back(&step.image, &step.snapshot, &snapshot.token()?)?,
+            Action::Replaced => roll_back(&step.image, &step.snapshot, &snapshot.token()?)?,
             Action::Unchanged => {}
         }
     }
@@ -533,28 +596,4 @@ fn create_directory(directory: &Path, mode: Option<u32>) -> std::io::Result<()> 
     }
     std::fs::create_dir_all(directory)?;
     mode.map_or(Ok(()), |mode| std::fs::set_permissions(directory, Permissions::from_mode(mode & 0o775 | 0o700)))
-}
-
-/// Takes the snapshot `IMAGE@before-POINT`, unless an interrupted run has done so.
-fn keep_content(image: &Path, point: &Point) -> Result<PathBuf> {
-    let source = Source::open(image)?;
-    let mut number = 1;
-    let target = loop {
-        let suffix = if number == 1 { String::new() } else { format!("-{number}") };
-        let mut name = image.as_os_str().to_owned();
-        name.push(format!("@before-{}{suffix}", point.name()));
-        let target = PathBuf::from(name);
-        match target.symlink_metadata() {
-            Err(_) => break target,
-            Ok(found) if found.is_file() && is_unchanged(&File::open(&target)?, image)? => return Ok(target),
-            Ok(_) => number += 1,
-        }
-    };
-    let mut file = NewFile::create(NewKind::Snapshot, &source, target.clone())?;
-    file.fill(&source)?;
-    file.give_rights(&source)?;
-    file.publish()?;
-    make_durable(&target)?;
-    NewFile::keep([file]);
-    Ok(target)
 }

@@ -13,7 +13,6 @@ use super::source_space::SourceSpace;
 use super::status::{Status, clock_skew_seconds};
 use super::store::{StateLock, Store, json_text};
 use super::upload::{Base, Counts, Snapshots, Upload};
-use super::writers::{is_unchanged, require_unused};
 use crate::rules::manifest::{Gaps, Image, Manifest};
 use crate::rules::message::{Ancestor, Begin, Hello, Message, Method, Reason, Refusal, Site, unexpected};
 use crate::rules::primary::{Primary, Role, SetState};
@@ -23,6 +22,8 @@ use anyhow::{Context, Result, bail, ensure};
 use luna_client::escape::escaped;
 use luna_client::local_time::now_ms;
 use luna_client::progress::Progress;
+use luna_client::snapshots::changes::is_unchanged;
+use luna_client::snapshots::users::require_unused;
 use luna_format::pressure::{MIN_FREE_PERCENT_FOR_REPLICATION, MIN_FREE_PERCENT_TO_RESUME_REPLICATION};
 use std::fs::File;
 use std::time::Duration;
@@ -104,10 +105,13 @@ impl<'a> Round<'a> {
             let primary = describe(set.state.successor.as_ref().unwrap_or(&set.state.primary));
             format!(
                 "the other site became the primary one {primary}, so this site's images may be stale. To fail back, stop the VM and run 'luna send' on that \
-                site, and then 'luna restore {directory} --replace' on this one. To override it with this site's images, send once with --claim"
+                site, and then 'luna replica failover {directory} --replace' on this one. To override it with this site's images, send once with --claim"
             )
         } else if set.state.is_restoring {
-            format!("'luna restore {directory}' was interrupted, so the images may not belong together; run it again")
+            format!(
+                "'luna replica failover {directory}' or \
+            'luna restore' was interrupted, so the images may not belong together; run it again"
+            )
         } else {
             return Ok(set);
         };
@@ -384,7 +388,7 @@ impl<'a> Round<'a> {
             }
             Reason::BothRestored => "Decide which site has the right images, and send once from that site with --claim",
             Reason::Reverted => {
-                "To get the newer data, run 'luna restore' on that site. To override it with this site's images, send once with --claim"
+                "To get the newer data, run 'luna replica failover' on that site. To override it with this site's images, send once with --claim"
             }
         };
         let other = refusal.primary.as_ref().ok_or_else(unexpected)?;

@@ -142,11 +142,10 @@ pub fn send(settings: &SendOptions, on_event: &dyn Fn(Event<'_>)) -> Result<()> 
     }
 }
 
-/// One round of a schedule that the caller paces. Both sites record the interval, and a nearly full source pauses with an error. Each target
-/// is tried once, and the snapshots are taken on the calling thread.
-pub fn send_scheduled(settings: &SendOptions, interval: Duration, on_event: &dyn Fn(Event<'_>)) -> Result<()> {
-    let settings = SendOptions { interval: Some(interval), ..settings.clone() };
-    let sender = Sender::new(&settings, on_event)?;
+/// One round for the VM of a policy. Each target is tried once, and the snapshots are taken on the calling thread. With an interval, which
+/// the caller keeps, both sites record that, and a nearly full source pauses with an error.
+pub fn send_for_policy(settings: &SendOptions, on_event: &dyn Fn(Event<'_>)) -> Result<()> {
+    let sender = Sender::new(settings, on_event)?;
     // A policy derives the replica directory from that of the VM, so it cannot be the wrong one.
     Sender { follows_directories: true, subject: Subject::vm(&settings.images[0])?, ..sender }.send_once()
 }

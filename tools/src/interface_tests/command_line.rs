@@ -6,6 +6,9 @@ use crate::helper::Mkfs;
 use anyhow::Result;
 use clap::{Arg, ArgAction, Command, CommandFactory};
 
+/// The command lines with these flags stay promised, although the flags have become optional.
+const ONCE_REQUIRED: [(&str, &str); 1] = [("luna backup restore", "into")];
+
 /// All spellings of a flag. The first one is the long name, if it has one.
 fn spellings(flag: &Arg) -> Vec<String> {
     let long = flag.get_long().into_iter().chain(flag.get_all_aliases().unwrap_or_default()).map(|name| format!("--{name}"));
@@ -55,6 +58,9 @@ fn describe_arguments(path: &str, command: &Command, facts: &mut Facts) {
         facts.insert(format!("arguments {path}: any larger number{condition}"));
     }
     facts.extend((fewest..=most).map(|count| format!("arguments {path}: {count}{condition}")));
+    for flag in command.get_arguments().filter_map(Arg::get_long).filter(|flag| ONCE_REQUIRED.contains(&(path, flag))) {
+        facts.extend((fewest..=most).map(|count| format!("arguments {path}: {count}{condition}, with --{flag}")));
+    }
 }
 
 fn describe(path: &str, command: &Command, facts: &mut Facts) {

@@ -1,179 +1,192 @@
-//! Restores the files of a backup below a directory that stands for the root of the volume.
+//! Restores a file, a VM or a whole volume below a directory that stands for the root of the volume.
 //!
 //! Invariants:
-//! - No file is replaced. One that already has the content of the backup is accepted, so an interrupted restore can be repeated, and linked
-//!   clones get one backing file.
-//! - The checksums are verified first, and a file gets its name only when it is complete and durable.
+//! - All backups are chosen and held, and the space is checked, before the first file is written.
+//! - A failure affects only its own VM.
 
-use super::manifest::{Manifest, SavedFile};
-use super::restore_mark::RestoreMark;
-use super::set::{BackupSet, sync_directory};
-use super::{holds, qemu_img, verify};
-use anyhow::{Context, Result, bail, ensure};
-use luna_client::escape::{escaped, lossy_path};
+pub mod choice;
+mod content;
+pub mod destination;
+mod finished;
+mod marks;
+mod overlays;
+mod scope;
+mod sharing;
+mod sketch;
+mod vm;
+
+use super::catalog::Catalog;
+use super::holds;
+use super::selector::{Purpose, Selector, is_mounted};
+use anyhow::{Error, Result, ensure};
+use choice::Choice;
+use destination::Destination;
+use luna_client::escape::escaped;
 use luna_client::failure::one_line;
-use luna_client::images::vm::{Role, resolve_reference};
-use luna_client::images::{data_files, references};
-use luna_client::jobs::STORE_DIRECTORY;
-use luna_client::local_time::{from_unix_ms, parse_local};
 use luna_client::progress;
 use luna_client::snapshots::names::dir_of;
 use luna_client::snapshots::new_file::remove_left;
-use luna_client::temporary::{Unfinished, hidden_name};
-use luna_export::SECTOR_BYTES;
-use rustix::fs::{Mode, OFlags};
-use serde::Serialize;
-use std::fs::{self, DirBuilder, File};
-use std::os::unix::fs::DirBuilderExt;
-use std::path::{Path, PathBuf};
+use marks::Marks;
+use overlays::Overlays;
+use sharing::Sharing;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+use vm::VmRestore;
+pub use vm::{Overrides, RestoredFile};
 
-/// One file after a restore.
-#[derive(Debug, Serialize)]
-pub struct RestoredFile {
-    /// Where it is.
-    #[serde(serialize_with = "lossy_path")]
-    pub path: PathBuf,
-    /// `false` if it already had the right content.
-    pub created: bool,
+/// The backups that a command has asked for.
+#[derive(Debug, Default)]
+pub struct Wanted {
+    /// One for each VM.
+    pub choices: Vec<Choice>,
+    /// The VMs without a usable one.
+    pub failures: Vec<(String, Error)>,
 }
 
-/// The newest backup, the one with the name `at`, or the last one up to that time.
-pub fn choose<'a>(set: &'a BackupSet, at: Option<&str>) -> Result<&'a Manifest> {
-    let Some(at) = at else {
-        if let Some(unreadable) = set.unreadable.last().filter(|_| set.is_newest_unreadable()) {
-            bail!("{unreadable}; that may be the newest backup, so choose one with --at");
+impl Wanted {
+    /// `at` is the name of a backup, or a time.
+    pub fn find(selector: &Selector<'_>, destination: &Destination, at: Option<&str>, includes_removed_vms: bool) -> Result<Self> {
+        let catalog = selector.catalog;
+        let mut sets = selector.select(Purpose::Restore)?;
+        ensure!(!sets.is_empty(), "{} has no backups yet", escaped(&catalog.repository.path));
+        scope::keep_one_volume(selector, &mut sets, destination)?;
+        let is_single_vm = sets.len() == 1;
+        if !includes_removed_vms {
+            scope::drop_removed_vms(catalog, &mut sets, destination, at);
         }
-        return set.backups.last().context("there is no backup");
-    };
-    if let Some(named) = set.backups.iter().find(|backup| backup.name == at) {
-        return Ok(named);
-    }
-    let limit = parse_local(at).with_context(|| format!("'{}' is neither a backup nor a time such as '2026-12-27 11:30'", escaped(at)))?;
-    let is_earlier = |backup: &&Manifest| backup.time_ms / 1000 <= limit.as_second();
-    let count = set.backups.iter().take_while(is_earlier).count();
-    if let Some(other) = set.backups[count..].iter().rfind(is_earlier) {
-        bail!(
-            "the clock was wrong for {} or for {}; give --at the name of a backup instead of a time",
-            set.backups[count].name,
-            other.name
-        );
-    }
-    let earlier = set.backups[..count].last();
-    earlier.with_context(|| format!("there is no backup from before {}", from_unix_ms(limit.as_millisecond()).unwrap_or_default()))
-}
-
-/// The name of the backup whose restore into this directory has not finished.
-fn unfinished(set: &BackupSet, into: &Path) -> Option<String> {
-    RestoreMark::of(set.backups.last()?, into)?.read()
-}
-
-/// Like [`choose`], but only the name of another backup overrides the choice of an interrupted restore.
-pub fn choose_or_resume<'a>(set: &'a BackupSet, at: Option<&str>, into: &Path) -> Result<&'a Manifest> {
-    let named = |name: &str| set.backups.iter().find(|backup| backup.name == name);
-    let Some(name) = unfinished(set, into).filter(|_| at.and_then(named).is_none()) else { return choose(set, at) };
-    let shown = escaped(&name);
-    let begun = named(&name)
-        .with_context(|| format!("a restore of {shown} has begun, but that backup is not here; give --at the name of another one"))?;
-    if at.is_some() {
-        let chosen = &choose(set, at)?.name;
-        ensure!(*chosen == name, "a restore of {shown} has begun, but --at now means {chosen}; give --at one of these names");
-    }
-    progress::notice(format!("continuing the interrupted restore of the backup {name}"));
-    Ok(begun)
-}
-
-/// The VMs that need files of others come last, so that each disk gets the content of its own backup.
-pub fn sort_for_restore(sets: &mut [BackupSet]) {
-    sets.sort_by_key(|set| set.backups.last().map(|newest| newest.files.iter().filter(|file| file.role == Role::Dependency).count()));
-}
-
-/// Restores one backup, and ends its [`holds::hold_for_restore`]. With `accepts_damage`, a wrong checksum is only a warning.
-pub fn restore(set: &BackupSet, backup: &Manifest, into: &Path, accepts_damage: bool) -> Result<Vec<RestoredFile>> {
-    let restored = restore_held(set, backup, into, accepts_damage);
-    holds::end_restores(set, into, unfinished(set, into).as_deref());
-    restored
-}
-
-fn restore_held(set: &BackupSet, backup: &Manifest, into: &Path, accepts_damage: bool) -> Result<Vec<RestoredFile>> {
-    if let Some(Err(error)) = verify::verify(set, std::slice::from_ref(backup))?.pop() {
-        ensure!(accepts_damage, "{}; choose another backup with --at, or accept damaged data with --force", one_line(&error));
-        progress::warn(one_line(&error));
-    }
-    fs::create_dir_all(into).with_context(|| format!("cannot create {}", escaped(into)))?;
-    let into = into.canonicalize()?;
-    let mut restored = Vec::new();
-    for file in &backup.files {
-        let path = into.join(&file.path);
-        // Whoever can write to the share has chosen this path. A policy in Luna's own directory would make root run its commands.
-        ensure!(!file.path.split('/').any(|name| name == STORE_DIRECTORY), "{} would be among Luna's own files", escaped(&path));
-        if let Some(link) = path.ancestors().find(|above| above.is_symlink()) {
-            bail!("{} is a symbolic link; choose another directory with --into", escaped(link));
+        let mut wanted = Self::default();
+        for set in &sets {
+            match scope::require_unambiguous(set, &sets).and_then(|()| Choice::find_or_resume(catalog, set, at, &destination.path)) {
+                Ok(choice) => wanted.choices.push(choice),
+                Err(error) => wanted.failures.push((set.source.clone(), error)),
+            }
         }
-        let existing = path.symlink_metadata().ok();
-        if let Some(existing) = &existing {
-            let is_equal =
-                existing.is_file() && existing.len() == file.size && qemu_img::is_equal(&set.top_of(file), file.chain.len(), &path)?;
-            ensure!(is_equal, "{} exists with other content; stop its VM and move it away, or choose another --into", escaped(&path));
+        if !is_single_vm {
+            choice::drop_superseded_files(catalog, &mut wanted.choices, at);
         }
-        restored.push(RestoredFile { path, created: existing.is_none() });
+        Ok(wanted)
     }
-    let mark = RestoreMark::of(backup, &into);
-    let was_begun = mark.as_ref().and_then(RestoreMark::read).is_some();
-    if let Some(mark) = mark.as_ref().filter(|_| restored.iter().any(|target| target.created)) {
-        create_directories(backup, &into, &mark.relative_path)?;
-        mark.set(backup)?;
-    }
-    let mut new_files = backup.files.iter().zip(&restored).filter(|(_, target)| target.created);
-    let created = new_files.clone().try_for_each(|(file, target)| {
-        create_directories(backup, &into, &file.path)
-            .and_then(|()| create(&set.top_of(file), file, &target.path))
-            .with_context(|| format!("cannot restore {}", escaped(&target.path)))
-    });
-    // A failure that has changed nothing must not stop the jobs of the disks that are already there.
-    let is_partial = created.is_err() && (was_begun || new_files.any(|(_, target)| target.path.try_exists().unwrap_or(true)));
-    created.and(mark.filter(|_| !is_partial).as_ref().map_or(Ok(()), RestoreMark::clear))?;
-    warn_of_other_references(&restored);
-    Ok(restored)
 }
 
-fn create_directories(backup: &Manifest, into: &Path, file: &str) -> Result<()> {
-    for relative in file.match_indices('/').map(|(end, _)| &file[..end]).filter(|relative| !into.join(relative).exists()) {
-        let directory = into.join(relative);
-        DirBuilder::new().mode(0o700).create(&directory)?;
-        let opened = File::from(rustix::fs::open(&directory, OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty())?);
-        backup.directories.get(relative).map_or(Ok(()), |rights| rights.apply(&opened))?;
-        sync_directory(dir_of(&directory))?;
+/// A planned restore.
+pub struct Restore<'a> {
+    catalog: &'a Catalog,
+    destination: &'a Destination,
+    overrides: Overrides,
+    /// In the order in which they must be restored.
+    pub choices: Vec<Choice>,
+    sharing: Sharing,
+    overlays: Overlays,
+}
+
+impl<'a> Restore<'a> {
+    /// Reads the tables and a few blocks of each backup. It only removes the temporary files of killed commands.
+    pub fn plan(catalog: &'a Catalog, mut choices: Vec<Choice>, destination: &'a Destination, overrides: Overrides) -> Self {
+        let sharing = Sharing::plan(&mut choices, destination, overrides.replaces);
+        let files = choices.iter().flat_map(|choice| &choice.backup.files);
+        let paths: BTreeSet<PathBuf> = files.filter_map(|file| destination.resolve(&file.path).ok()).collect();
+        remove_left(paths.iter().map(|path| dir_of(path)));
+        let overlays =
+            if overrides.replaces && destination.volume.is_some() { overlays::find(&destination.path, &paths) } else { Overlays::new() };
+        Self { catalog, destination, overrides, choices, sharing, overlays }
     }
-    Ok(())
-}
 
-fn create(export: &Path, file: &SavedFile, path: &Path) -> Result<()> {
-    let directory = dir_of(path);
-    remove_left([directory].into_iter());
-    let hidden = directory.join(hidden_name());
-    let mut new = Unfinished::create(hidden, 0o600)?.context("another command has removed its temporary file; try again")?;
-    new.file.set_len(file.size.checked_next_multiple_of(SECTOR_BYTES).context("its size is invalid")?)?;
-    qemu_img::convert(export, file.chain.len(), &new.file)?;
-    new.file.set_len(file.size)?;
-    file.rights.apply(&new.file)?;
-    new.file.sync_all()?;
-    new.rename(path)?;
-    sync_directory(directory)?;
-    Unfinished::keep(vec![new]);
-    Ok(())
-}
+    /// An estimate of the space for all VMs.
+    pub fn total_bytes(&self) -> u64 {
+        self.sharing.needed_bytes(&self.destination.path)
+    }
 
-/// An absolute name in a header still leads to the original location.
-fn warn_of_other_references(restored: &[RestoredFile]) {
-    for RestoredFile { path, .. } in restored {
-        for name in references(path, path).unwrap_or_default() {
-            if restored.iter().all(|other| other.path != resolve_reference(path, &name)) {
-                let advice = if data_files(path).is_ok_and(|written| written.contains(&name)) {
-                    "a VM would write to that file, so change that path in the header before you start it"
-                } else {
-                    "check that file, or change the name with 'qemu-img rebase -u'"
-                };
-                progress::warn(format!("{} refers to {}, which is not one of the restored files; {advice}", escaped(path), escaped(&name)));
+    /// An estimate for one VM, including the backing files that others need too.
+    pub fn needed_bytes(&self, choice: &Choice) -> u64 {
+        choice.backup.files.iter().map(|file| self.sharing.needed_bytes(&self.destination.path.join(&file.path))).sum()
+    }
+
+    /// Filling a volume would pause its running VMs. Another file system may compress the data, so there it is only a warning.
+    pub fn require_space(&self) -> Result<()> {
+        if let Err(error) = self.sharing.require_space(self.destination) {
+            ensure!(
+                self.destination.volume.is_none() || self.overrides.ignores_space,
+                "{error}; make room, restore fewer VMs, or try anyway with --ignore-space"
+            );
+            progress::warn(one_line(&error));
+        }
+        Ok(())
+    }
+
+    /// The volume whose VMs are restored, unless there are several.
+    pub fn source_volume(&self) -> Option<&str> {
+        let volumes: BTreeSet<&str> = self.choices.iter().filter_map(|choice| choice.set.volume()).collect();
+        if let [only] = self.catalog.latest_of(&volumes)[..] { Some(only) } else { None }
+    }
+
+    /// Says where the backups come from, unless that is the destination's own volume.
+    pub fn announce_source(&self) {
+        let own = self.destination.volume.as_ref();
+        if let Some(volume) = self.source_volume().filter(|volume| own.is_some_and(|own| own.uuid != *volume)) {
+            progress::notice(format!("using the backups of the volume {volume} ({})", self.catalog.describe(volume)));
+        }
+    }
+
+    /// Holds all backups, because the last VM may get its turn only days later. A new volume learns which lost one it replaces.
+    pub fn begin(&self, is_whole_volume: bool) {
+        self.choices.iter().for_each(|choice| holds::hold_for_restore(&choice.set, &choice.backup, &self.destination.path));
+        let mut disks = self.choices.iter().flat_map(|choice| choice.backup.disks());
+        if let Some(own) = self.destination.volume.as_ref().filter(|_| self.destination.in_place().is_some())
+            && (is_whole_volume
+                || self.catalog.last_backup_ms(&own.uuid).is_none() && !disks.any(|disk| own.store.absolute(&disk.path).exists()))
+            && self.catalog.lineage(&own.uuid).len() == 1
+            && let Some(lost) = self.source_volume().filter(|volume| *volume != own.uuid && !is_mounted(volume))
+            && let Some(Err(error)) = self.catalog.as_predecessor(lost).map(|predecessor| predecessor.save(&own.store))
+        {
+            progress::warn(format!("{}; later restores may need --volume", one_line(&error)));
+        }
+    }
+
+    fn of_vm<'s>(&'s self, choice: &'s Choice) -> VmRestore<'s> {
+        let Self { destination, sharing, overlays, .. } = self;
+        let volumes = destination.volume.as_ref().zip(choice.set.volume());
+        let is_from_other_volume = volumes.is_some_and(|(own, source)| !self.catalog.lineage(&own.uuid).contains(&source));
+        VmRestore { choice, destination, sharing, overlays, is_from_other_volume, overrides: self.overrides }
+    }
+
+    /// Whether an earlier command has brought back this one of several VMs. It is then left as it is, and its hold ends.
+    pub fn skip_if_finished(&self, choice: &Choice) -> bool {
+        let into = &self.destination.path;
+        let store = self.destination.in_place().filter(|_| self.choices.len() > 1 && !self.overrides.replaces);
+        let is_finished =
+            store.is_some_and(|store| finished::contains(store, choice)) && Marks { set: &choice.set, into }.unfinished().is_none();
+        if is_finished {
+            holds::end_restores(&choice.set, into, None);
+        }
+        is_finished
+    }
+
+    /// What [`Self::run`] would do.
+    pub fn preview(&self, choice: &Choice) -> Result<Vec<RestoredFile>> {
+        self.of_vm(choice).plan()
+    }
+
+    /// Restores one of the choices. Its hold ends, unless the VM is left incomplete.
+    pub fn run(&self, choice: &Choice) -> Result<Vec<RestoredFile>> {
+        let restored = self.of_vm(choice).run();
+        let into = &self.destination.path;
+        holds::end_restores(&choice.set, into, Marks { set: &choice.set, into }.unfinished().as_deref());
+        if let Some(store) =
+            self.destination.in_place().filter(|_| restored.as_ref().is_ok_and(|files| files.iter().any(|file| file.created)))
+        {
+            // Only root can record this.
+            let _ = finished::add(store, choice);
+        }
+        restored
+    }
+
+    /// Sets the limits of the quotas, each of which may cover several VMs.
+    pub fn finish(&self, is_volume_complete: bool) {
+        self.destination.in_place().filter(|_| is_volume_complete).into_iter().for_each(finished::clear);
+        let quotas: BTreeMap<_, _> = self.choices.iter().flat_map(|choice| &choice.backup.quotas).collect();
+        for (relative, limits) in quotas.into_iter().filter(|_| self.destination.volume.is_some()) {
+            if let Some(directory) = self.destination.resolve(relative).ok().filter(|directory| directory.exists()) {
+                limits.apply(&directory).unwrap_or_else(|error| progress::warn(one_line(&error)));
             }
         }
     }

@@ -9,6 +9,7 @@
 
 mod backing;
 mod entry;
+pub mod links;
 mod policy;
 mod references;
 pub mod restore_marks;

@@ -5,6 +5,6 @@
 mod record;
 mod store;
 
-pub use record::{Coverage, Disk, Filling, Job, JobKind, Record, Trouble, Writer};
+pub use record::{Coverage, Disk, Filling, History, Job, JobKind, Record, Trouble, Writer};
 pub(crate) use store::read_trusted;
 pub use store::{JobStore, STORE_DIRECTORY, StoreLock, short_hash};

@@ -4,6 +4,7 @@ use crate::duration::approximate;
 use crate::images::vm::FileId;
 use crate::local_time::is_in_future;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 use std::fmt;
 
 /// A job is late after it has missed two runs, or after this much delay.
@@ -109,6 +110,18 @@ pub struct Coverage {
     pub outline: Option<String>,
 }
 
+/// The backups that the repository should have, by their times.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct History {
+    /// Those that it had at the last look, oldest first.
+    pub stored_ms: Vec<i64>,
+    /// Those that have disappeared before their time. They stay until the administrator confirms that.
+    pub lost_ms: BTreeSet<i64>,
+    /// How many lack a file, or have failed a verification.
+    pub damaged: usize,
+}
+
 /// The state of a job.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
@@ -126,6 +139,9 @@ pub struct Record {
     pub newest: Option<Coverage>,
     /// Disks that earlier copies have, but the newest one does not. They stay until the administrator confirms that.
     pub departed: Vec<Disk>,
+    /// Only backups have one.
+    #[serde(default)]
+    pub history: History,
 }
 
 /// Why the copies of a job cannot be relied on, worst first.
@@ -141,6 +157,8 @@ pub enum Trouble<'a> {
     Incomplete(&'a str),
     /// A disk is no longer copied.
     Departed(&'a str),
+    /// So many backups have disappeared from the repository.
+    LostHistory(usize),
 }
 
 impl fmt::Display for Trouble<'_> {
@@ -151,6 +169,9 @@ impl fmt::Display for Trouble<'_> {
             Self::Late(kind, None) => write!(f, "there is still no {}", kind.product()),
             Self::WrongClock(kind) => write!(f, "the last {} is dated in the future; check the clocks of all hosts", kind.product()),
             Self::Incomplete(missing) => f.write_str(missing),
+            Self::LostHistory(count) => {
+                write!(f, "the repository has lost {count} of its backups; put them back, or confirm the loss with 'luna protect --forget'")
+            }
             Self::Departed(path) => write!(f, "the disk {path} was deleted or moved away; if on purpose, use 'luna protect --forget'"),
         }
     }
@@ -163,7 +184,16 @@ fn seconds_between(earlier_ms: i64, later_ms: i64) -> u64 {
 impl Record {
     /// A job that is about to run for the first time.
     pub fn new(job: Job, now_ms: i64) -> Self {
-        Self { job, interval_seconds: None, since_ms: now_ms, attempt_ms: None, error: None, newest: None, departed: Vec::new() }
+        Self {
+            job,
+            interval_seconds: None,
+            since_ms: now_ms,
+            attempt_ms: None,
+            error: None,
+            newest: None,
+            departed: Vec::new(),
+            history: History::default(),
+        }
     }
 
     /// Notes a successful run. A disk that was renamed, or replaced under its name, has not departed.
@@ -202,6 +232,7 @@ impl Record {
             troubles.extend(newest.missing.iter().chain(&newest.replica_defects).map(|missing| Trouble::Incomplete(missing)));
         }
         troubles.extend(self.departed.iter().map(|disk| Trouble::Departed(&disk.path)));
+        troubles.extend(Some(self.history.lost_ms.len()).filter(|count| *count > 0).map(Trouble::LostHistory));
         troubles
     }
 }

@@ -162,3 +162,12 @@ pub fn explain(error: &anyhow::Error, old: &Path, new: &Path) -> Option<anyhow::
         _ => return None,
     })
 }
+
+/// Whether an image shares all its blocks with this snapshot.
+pub fn is_unchanged(snapshot: &File, image: &Path) -> Result<bool> {
+    let size = image.metadata()?.len();
+    match Changes::between(&path_of(snapshot), image, size) {
+        Err(error) if error.downcast_ref() == Some(&Errno::INVAL) => Ok(false),
+        changes => Ok(changes?.next().transpose()?.is_none() && snapshot.metadata()?.len() == size),
+    }
+}

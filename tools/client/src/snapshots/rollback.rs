@@ -2,12 +2,16 @@
 
 use crate::escape::escaped;
 use crate::snapshots::attribute::{change, explain};
+use crate::snapshots::changes::is_unchanged;
+use crate::snapshots::new_file::{NewFile, NewKind, make_durable};
+use crate::snapshots::source::Source;
 use crate::snapshots::users;
 use crate::{daemon, mounts};
 use anyhow::Result;
 use luna_format::attribute::MakeAction;
 use rustix::io::Errno;
-use std::path::Path;
+use std::fs::File;
+use std::path::{Path, PathBuf};
 
 /// Replaces the content of `image`. `token` is that of `snapshot`.
 pub fn roll_back(image: &Path, snapshot: &Path, token: &str) -> Result<()> {
@@ -35,4 +39,28 @@ fn this_host(image: &Path) -> String {
 /// The error for an image that is open or attached on these hosts.
 pub fn in_use(image: &Path, hosts: &str) -> anyhow::Error {
     anyhow::anyhow!("{} is in use on {hosts}: stop the process that has it open, or detach it if it is attached", escaped(image))
+}
+
+/// Takes the snapshot `IMAGE@before-OCCASION`, unless an interrupted run has done so.
+pub fn keep_content(image: &Path, occasion: &str) -> Result<PathBuf> {
+    let source = Source::open(image)?;
+    let mut number = 1;
+    let target = loop {
+        let suffix = if number == 1 { String::new() } else { format!("-{number}") };
+        let mut name = image.as_os_str().to_owned();
+        name.push(format!("@before-{occasion}{suffix}"));
+        let target = PathBuf::from(name);
+        match target.symlink_metadata() {
+            Err(_) => break target,
+            Ok(found) if found.is_file() && is_unchanged(&File::open(&target)?, image)? => return Ok(target),
+            Ok(_) => number += 1,
+        }
+    };
+    let mut file = NewFile::create(NewKind::Snapshot, &source, target.clone())?;
+    file.fill(&source)?;
+    file.give_rights(&source)?;
+    file.publish()?;
+    make_durable(&target)?;
+    NewFile::keep([file]);
+    Ok(target)
 }

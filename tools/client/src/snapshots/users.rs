@@ -4,13 +4,18 @@ use super::source::look_up;
 use crate::earlier_daemons::UnknownCommand;
 use crate::escape::escaped;
 use crate::{daemon, mounts};
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use luna_control::{Command, disks::ImageUsers};
 use rustix::fs::{AtFlags, StatxFlags};
-use std::{path::Path, time::Duration};
+use std::{
+    path::Path,
+    time::{Duration, Instant},
+};
 
 /// The daemon waits for this host's attachment and then for the other hosts.
 const TIMEOUT: Duration = Duration::from_secs(120);
+/// The kernel tells the daemon about a close only after the process has exited.
+const CLOSE_DELAY: Duration = Duration::from_secs(1);
 
 /// Finds the users of an image. This host keeps an idle attachment of its own, unless `detach_here` is set. Only root may ask. A daemon of an
 /// earlier release asks nobody, and knows only the large images that were in use a few seconds ago.
@@ -63,4 +68,16 @@ pub fn other_hosts(users: &ImageUsers) -> Option<String> {
     } else {
         Some(format!("{} (no answer: an earlier release of luna, or a failed host)", users.unknown_hosts.join(" or ")))
     }
+}
+
+/// Fails if any host has the image open or attached. Only root can ask. For other users, the rollback itself refuses an image that is in use.
+pub fn require_unused(image: &Path) -> Result<()> {
+    let deadline = Instant::now() + CLOSE_DELAY;
+    while rustix::process::geteuid().is_root() {
+        let users = find(image, false)?;
+        let Some(host) = other_hosts(&users).or(users.is_open_here.then(|| "this host".to_owned())) else { break };
+        ensure!(Instant::now() < deadline, "{} is in use on {host}: stop its VM, and detach it if it is attached", escaped(image));
+        std::thread::sleep(CLOSE_DELAY / 10);
+    }
+    Ok(())
 }

@@ -66,7 +66,7 @@ fn problem(set: &Set) -> Option<Problem> {
         }
         SetHealth::Unreadable => {
             let why = format!("cannot read the replication state of {dir}: {}", error.unwrap_or_default());
-            degraded(Kind::ReplicationUnreadable, why, format!("see which recovery points are usable: luna restore {dir} --list"))
+            degraded(Kind::ReplicationUnreadable, why, format!("see which recovery points are usable: luna replica list {dir}"))
         }
         SetHealth::SplitBrain => {
             let why =
@@ -98,7 +98,7 @@ fn problem(set: &Set) -> Option<Problem> {
         SetHealth::LowSpace => {
             let why = format!("the replica site is nearly full for {dir}: {} % is free", set.report()?.concerns.low_free_percent?);
             let action =
-                "enlarge the volume or the quota at the replica site, or delete old recovery points there with 'luna restore --prune'";
+                "enlarge the volume or the quota at the replica site, or delete old recovery points there with 'luna replica prune'";
             degraded(Kind::ReplicationLowSpace, why, action.into())
         }
     })

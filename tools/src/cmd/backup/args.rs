@@ -1,6 +1,10 @@
 //! The command line of `luna backup`.
 
+use anyhow::Result;
+use luna_backup::catalog::Catalog;
+use luna_backup::repository::Repository;
 use luna_backup::run::DEFAULT_CHAIN_FILES;
+use luna_backup::selector::Selector;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -16,7 +20,9 @@ restore without Luna. To back up all VMs every night, use 'luna protect --backup
 Examples:
   luna backup run /srv/vms/images --to /mnt/backup
   luna backup list /mnt/backup
-  luna backup restore /mnt/backup images/100 --into /srv/vms/test"
+  luna backup restore /mnt/backup 100 --at yesterday --replace
+  luna backup restore /mnt/backup web --into /srv/vms/test
+  luna backup mount /mnt/backup 100 /mnt/view"
 )]
 pub struct BackupArgs {
     #[command(subcommand)]
@@ -31,14 +37,22 @@ pub enum Action {
     List(Selection),
     /// Read the backups, and compare them with their checksums
     Verify(Selection),
-    /// Restore VMs; no file is ever overwritten
+    /// Restore a disk, a VM or all VMs of a volume
     Restore(RestoreArgs),
+    /// Show the disks of a backup read-only in a directory, to fetch single files; end it with umount
+    Mount(MountArgs),
     /// Delete expired backups, or change the retention, for one volume at a time
     Prune(PruneArgs),
     /// Keep a backup of each selected VM beyond its retention
     Hold(HoldArgs),
     /// Let held backups expire again, for one volume at a time
-    Release(HoldArgs),
+    Release {
+        #[command(flatten)]
+        args: HoldArgs,
+        /// Also release the backups of unfinished restores, which you have given up
+        #[arg(long)]
+        restores: bool,
+    },
     /// Accept an empty directory as a repository, after its share was replaced
     Init {
         /// The directory
@@ -78,11 +92,46 @@ pub struct RunArgs {
 pub struct Selection {
     /// The repository
     pub repository: PathBuf,
-    /// A VM as 'list' shows it, such as images/100, or a directory of VMs; an absolute path also selects its volume [default: all]
+    /// The ID, name or path of a VM, one of its disks, or a directory of VMs; an absolute path also selects its volume [default: all]
     pub vm: Option<PathBuf>,
-    /// Only the backups of this volume: its mount point, or at least the first 8 characters of its UUID
+    /// Only the backups of this volume: its label, its mount point, or at least the first 8 characters of its UUID
     #[arg(long)]
     pub volume: Option<PathBuf>,
+    /// Print JSON
+    #[arg(long)]
+    pub json: bool,
+}
+
+impl Selection {
+    pub fn catalog(&self) -> Result<Catalog> {
+        Catalog::read(Repository::at(&self.repository)?)
+    }
+
+    pub fn selector<'a>(&'a self, catalog: &'a Catalog) -> Selector<'a> {
+        Selector { catalog, vm: self.vm.as_deref(), volume: self.volume.as_deref() }
+    }
+}
+
+#[derive(Debug, clap::Args)]
+pub struct MountArgs {
+    /// The repository
+    pub repository: PathBuf,
+    /// The ID, name or path of a VM, or one of its disks
+    pub vm: PathBuf,
+    /// An empty or new directory, which stands for the root of the volume
+    pub dir: PathBuf,
+    /// The name of a backup, a time or a day, as for 'restore' [default: the newest]
+    #[arg(long, value_name = "BACKUP")]
+    pub at: Option<String>,
+    /// The volume of the VM, as for 'restore'
+    #[arg(long)]
+    pub volume: Option<PathBuf>,
+    /// Stay in the foreground until the directory is unmounted, and print read errors
+    #[arg(long)]
+    pub foreground: bool,
+    /// This is the background process, which closes its output once the backup is mounted
+    #[arg(long, hide = true)]
+    pub detached: bool,
     /// Print JSON
     #[arg(long)]
     pub json: bool,
@@ -92,13 +141,28 @@ pub struct Selection {
 pub struct RestoreArgs {
     #[command(flatten)]
     pub selection: Selection,
-    /// The directory that stands for the root of the volume; with the mount point, the files return to their old paths
+    /// The directory that stands for the root of the volume [default: its mount point, so the files return to their old paths]
     #[arg(long, value_name = "DIR")]
-    pub into: PathBuf,
+    pub into: Option<PathBuf>,
     /// The name of a backup, a time such as '2026-12-27 11:30', or a day such as 2026-12-27 or yesterday [default: the newest]
     #[arg(long, value_name = "BACKUP")]
     pub at: Option<String>,
-    /// Restore even if a checksum is wrong
+    /// Replace files that have other content, and keep that content as the snapshot FILE@before-BACKUP
+    #[arg(long)]
+    pub replace: bool,
+    /// Define the restored guests in Proxmox VE or libvirt on this host, unless they are defined already
+    #[arg(long)]
+    pub register: bool,
+    /// Also restore the VMs that had been deleted from the volume
+    #[arg(long)]
+    pub removed_vms: bool,
+    /// Show what would be restored and how much space that needs, and change nothing
+    #[arg(long)]
+    pub dry_run: bool,
+    /// Start even if the space does not seem to suffice
+    #[arg(long)]
+    pub ignore_space: bool,
+    /// Restore even if a checksum is wrong, or if other overlays build on a file that is replaced
     #[arg(long)]
     pub force: bool,
 }
@@ -113,6 +177,9 @@ pub struct PruneArgs {
     /// Also delete expired backups that hold the last copy of a disk that has left its VM
     #[arg(long)]
     pub removed_disks: bool,
+    /// Also delete the expired last backups of VMs that were deleted and forgotten, or that a new volume has taken over
+    #[arg(long)]
+    pub removed_vms: bool,
     /// Show what would be deleted, and change nothing
     #[arg(long)]
     pub dry_run: bool,

@@ -3,10 +3,12 @@
 use crate::output::print_json;
 use crate::output::table::{self, fitted, right};
 use anyhow::{Result, ensure};
+use luna_backup::catalog::Catalog;
+use luna_backup::inventory::Presence;
 use luna_backup::manifest::Manifest;
-use luna_backup::repository::Repository;
 use luna_backup::selector::mounted_volumes;
 use luna_backup::set::{BackupSet, Placement};
+use luna_backup::verify::Verified;
 use luna_client::escape::escaped;
 use luna_client::failure::one_line;
 use luna_client::local_time::from_unix_ms;
@@ -26,9 +28,13 @@ struct Row<'a> {
     #[serde(skip)]
     set: &'a BackupSet,
     vm: &'a str,
+    names: &'a [String],
+    presence: Presence,
     volume: &'a str,
+    volume_label: Option<&'a str>,
     backup: &'a str,
     time_ms: i64,
+    verified_ms: Option<i64>,
     full: bool,
     held: bool,
     #[serde(skip)]
@@ -47,13 +53,17 @@ struct FileJson<'a> {
 }
 
 impl<'a> Row<'a> {
-    fn new(set: &'a BackupSet, backup: &'a Manifest, result: &Result<()>) -> Self {
+    fn new(catalog: &'a Catalog, set: &'a BackupSet, verified: &Verified, backup: &'a Manifest, result: &Result<()>) -> Self {
         let files =
             backup.files.iter().map(|file| FileJson { path: &file.path, size: file.size, export: set.top_of(file).display().to_string() });
         Self {
             set,
             vm: &set.source,
+            names: &backup.names,
+            presence: catalog.presence(set),
             volume: &backup.volume,
+            volume_label: catalog.label(&backup.volume),
+            verified_ms: verified.since_ms(backup),
             backup: &backup.name,
             time_ms: backup.time_ms,
             full: backup.is_full(),
@@ -74,6 +84,7 @@ impl<'a> Row<'a> {
         };
         let holder = if self.is_being_restored { " by a restore" } else { "" };
         let state = if self.held { format!("{state} (held{holder})") } else { state };
+        let state = if matches!(self.presence, Presence::Removed | Presence::Forgotten) { format!("{state} (VM deleted)") } else { state };
         let kind = if self.full { "full" } else { "incremental" };
         let taken = from_unix_ms(self.time_ms).unwrap_or_default();
         [escaped(self.vm), escaped(self.backup), taken, kind.to_owned(), self.files.len().to_string(), human(self.written_bytes), state]
@@ -81,11 +92,11 @@ impl<'a> Row<'a> {
 }
 
 /// Prints one table, or if the backups come from several volumes or archive directories, one with a heading for each.
-fn print_tables(repository: &Repository, rows: &[Row<'_>]) {
+fn print_tables(catalog: &Catalog, rows: &[Row<'_>]) {
     let columns = [fitted("VM"), fitted("BACKUP"), fitted("TAKEN"), fitted("TYPE"), right("FILES", 5), right("SIZE", 10), fitted("STATE")];
     let mut groups = BTreeMap::<_, Vec<_>>::new();
     for row in rows {
-        let archive = (row.set.placement != Placement::Original).then(|| repository.entry_of(row.set));
+        let archive = (row.set.placement != Placement::Original).then(|| catalog.repository.entry_of(row.set));
         groups.entry((archive, row.set.volume())).or_default().push(row.cells());
     }
     if groups.len() <= 1 {
@@ -98,11 +109,12 @@ fn print_tables(repository: &Repository, rows: &[Row<'_>]) {
         heading.extend(volume.and_then(|uuid| mounted.get(uuid)).map(|mount_point| format!("mounted on {}", mount_point.display())));
         heading.extend(archive.map(|directory| format!("backups in {}", directory.display())));
         println!("{}{}:", if index == 0 { "" } else { "\n" }, escaped(heading.join(", ")));
+        volume.inspect(|uuid| println!("({})", escaped(catalog.describe(uuid))));
         table::print(columns, cells);
     }
 }
 
-pub(super) fn run(repository: &Repository, sets: &[BackupSet], depth: Depth, is_json: bool) -> Result<()> {
+pub(super) fn run(catalog: &Catalog, sets: &[BackupSet], depth: Depth, is_json: bool) -> Result<()> {
     let mut rows = Vec::new();
     for set in sets {
         let results = match depth {
@@ -118,12 +130,13 @@ pub(super) fn run(repository: &Repository, sets: &[BackupSet], depth: Depth, is_
         {
             eprintln!("luna: 'luna status' does not know of this damage yet: {}", one_line(&error));
         }
-        rows.extend(set.backups.iter().zip(&results).map(|(backup, result)| Row::new(set, backup, result)));
+        let verified = Verified::read(set);
+        rows.extend(set.backups.iter().zip(&results).map(|(backup, result)| Row::new(catalog, set, &verified, backup, result)));
     }
     if is_json {
         print_json(&rows);
     } else {
-        print_tables(repository, &rows);
+        print_tables(catalog, &rows);
     }
     let unreadable: Vec<&String> = sets.iter().flat_map(|set| &set.unreadable).collect();
     unreadable.iter().for_each(|error| eprintln!("luna: {error}"));

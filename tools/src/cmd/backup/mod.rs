@@ -4,24 +4,25 @@
 
 pub mod args;
 mod list;
+mod mount;
+mod outcome;
+mod restore;
 
-use crate::output::print_json;
 use anyhow::{Context, Result, ensure};
-use args::{Action, BackupArgs, HoldArgs, PruneArgs, RestoreArgs, RunArgs, Selection};
+use args::{Action, BackupArgs, HoldArgs, PruneArgs, RunArgs, Selection};
+use luna_backup::chain_length::ChainLength;
 use luna_backup::holds;
-use luna_backup::manifest::Manifest;
 use luna_backup::prune::{PruneOptions, Pruned};
 use luna_backup::repository::Repository;
-use luna_backup::restore::{RestoredFile, choose, choose_or_resume};
+use luna_backup::restore::choice::choose;
 use luna_backup::run::Backup;
-use luna_backup::selector::{Purpose, Selector, prefer_volume_of, require_unambiguous};
+use luna_backup::selector::Purpose;
 use luna_backup::set::BackupSet;
 use luna_client::escape::escaped;
-use luna_client::failure::one_line;
-use luna_client::local_time::from_unix_ms;
 use luna_client::lun_check::require_lun_of;
 use luna_client::progress;
 use luna_client::size::human;
+use outcome::{Outcome, report};
 use serde::Serialize;
 
 /// Runs the command.
@@ -30,61 +31,23 @@ pub fn run(args: &BackupArgs) -> Result<()> {
         Action::Run(args) => back_up(args),
         Action::List(selection) => inspect(selection, list::Depth::Headers),
         Action::Verify(selection) => inspect(selection, list::Depth::Checksums),
-        Action::Restore(args) => restore(args),
+        Action::Restore(args) => restore::run(args),
+        Action::Mount(args) => mount::run(args),
         Action::Prune(args) => prune(args),
         Action::Hold(args) => hold(args),
-        Action::Release(args) => release(args),
-        Action::Init { repository } => Repository::at(repository)?.init(),
+        Action::Release { args, restores } => release(args, *restores),
+        Action::Init { repository } => Repository::at(repository)?.accept_as_replacement(),
     }
 }
 
 fn sets(selection: &Selection, purpose: Purpose) -> Result<Vec<BackupSet>> {
-    let repository = Repository::at(&selection.repository)?;
-    Selector { repository: &repository, vm: selection.vm.as_deref(), volume: selection.volume.as_deref() }.select(purpose)
+    selection.selector(&selection.catalog()?).select(purpose)
 }
 
 fn inspect(selection: &Selection, depth: list::Depth) -> Result<()> {
     let purpose = if depth == list::Depth::Checksums { Purpose::Verify } else { Purpose::List };
-    list::run(&Repository::at(&selection.repository)?, &sets(selection, purpose)?, depth, selection.json)
-}
-
-/// The outcome for one VM.
-trait Outcome: Serialize {
-    fn text(&self) -> String;
-
-    /// What the VM lacks, which counts as a failure.
-    fn missing(&self) -> &[String] {
-        &[]
-    }
-}
-
-#[derive(Serialize)]
-struct VmJson<T> {
-    vm: String,
-    #[serde(flatten)]
-    outcome: Option<T>,
-    error: Option<String>,
-}
-
-/// Prints the outcomes as they arrive, or as one JSON array.
-fn report<T: Outcome>(results: impl Iterator<Item = (String, Result<T>)>, is_json: bool) -> Result<()> {
-    let mut all = Vec::new();
-    for (vm, result) in results {
-        let error = match &result {
-            Ok(outcome) if outcome.missing().is_empty() => None,
-            Ok(outcome) => Some(escaped(format!("the backup of {vm} is incomplete: {}", outcome.missing().join("; ")))),
-            Err(error) => Some(one_line(error)),
-        };
-        result.iter().filter(|_| !is_json).for_each(|outcome| println!("{}: {}", escaped(&vm), outcome.text()));
-        error.iter().for_each(|error| eprintln!("luna: {error}"));
-        all.push(VmJson { vm, outcome: result.ok(), error });
-    }
-    if is_json {
-        print_json(&all);
-    }
-    let failed = all.iter().filter(|vm| vm.error.is_some()).count();
-    ensure!(failed == 0, "the command has failed for {failed} of {} VMs", all.len());
-    Ok(())
+    let catalog = selection.catalog()?;
+    list::run(&catalog, &selection.selector(&catalog).select(purpose)?, depth, selection.json)
 }
 
 #[derive(Serialize)]
@@ -116,8 +79,8 @@ fn back_up(args: &RunArgs) -> Result<()> {
     let repository = Repository::at(&args.to)?;
     repository.init_if_new(&store)?;
     let results = vms.into_iter().map(|paths| {
-        let chain_files = if args.full { 1 } else { args.chain.into() };
-        let backup = Backup { store: &store, paths, repository: &repository, keep_days: args.keep, chain_files, compresses: args.compress };
+        let chain = ChainLength::Exactly(if args.full { 1 } else { args.chain.into() });
+        let backup = Backup { store: &store, paths, repository: &repository, keep_days: args.keep, chain, compresses: args.compress };
         let filling = |record: &_| luna_protect::filling::before_copy(&store, record, &backup.paths);
         let result = backup.run_recorded(args.expect_every.map(|interval| interval.as_secs()), filling).map(|finished| {
             finished.warnings.iter().for_each(progress::warn);
@@ -132,48 +95,9 @@ fn back_up(args: &RunArgs) -> Result<()> {
         });
         (backup.job().source, result)
     });
-    report(results, args.json).and(luna_protect::regrouping::forget_regrouped(&store))
-}
-
-#[derive(Serialize)]
-struct Restored {
-    backup: String,
-    time_ms: i64,
-    files: Vec<RestoredFile>,
-    missing: Vec<String>,
-}
-
-impl Outcome for Restored {
-    fn text(&self) -> String {
-        let line = |file: &RestoredFile| format!("\n  {}: {}", escaped(&file.path), if file.created { "created" } else { "unchanged" });
-        let files: String = self.files.iter().map(line).collect();
-        format!("restored the backup {}, taken at {}{files}", escaped(&self.backup), from_unix_ms(self.time_ms).unwrap_or_default())
-    }
-
-    fn missing(&self) -> &[String] {
-        &self.missing
-    }
-}
-
-fn restore(args: &RestoreArgs) -> Result<()> {
-    let mut sets = sets(&args.selection, Purpose::Restore)?;
-    prefer_volume_of(&mut sets, &args.into);
-    luna_backup::restore::sort_for_restore(&mut sets);
-    ensure!(!sets.is_empty(), "{} has no backups yet", escaped(&args.selection.repository));
-    let reserve = |set| {
-        require_unambiguous(set, &sets)?;
-        choose_or_resume(set, args.at.as_deref(), &args.into).inspect(|backup| holds::hold_for_restore(set, backup, &args.into))
-    };
-    // The last VM may get its turn only days later.
-    let chosen: Vec<Result<&Manifest>> = sets.iter().map(reserve).collect();
-    let restore_one = |set: &BackupSet, backup: &Manifest| -> Result<Restored> {
-        let files = luna_backup::restore::restore(set, backup, &args.into, args.force)?;
-        Ok(Restored { backup: backup.name.clone(), time_ms: backup.time_ms, files, missing: backup.missing.clone() })
-    };
-    let results = sets.iter().zip(chosen).map(|(set, backup)| {
-        (set.source.clone(), backup.and_then(|backup| restore_one(set, backup)).with_context(|| format!("cannot restore {}", set.source)))
-    });
-    report(results, args.selection.json)
+    let reported = report(results, args.json).and(luna_protect::regrouping::forget_regrouped(&store));
+    luna_protect::upkeep::publish(&store, &repository);
+    reported
 }
 
 #[derive(Serialize)]
@@ -192,9 +116,16 @@ impl Outcome for PruneOutcome {
 }
 
 fn prune(args: &PruneArgs) -> Result<()> {
-    let options = PruneOptions { keep_days: args.keep, drops_departed_disks: args.removed_disks, is_dry_run: args.dry_run };
-    let sets = sets(&args.selection, Purpose::Prune)?;
-    let prune_one = |set: &BackupSet| luna_backup::prune::prune(set, options).map(|pruned| PruneOutcome { dry_run: args.dry_run, pruned });
+    let options = PruneOptions {
+        keep_days: args.keep,
+        drops_departed_disks: args.removed_disks,
+        drops_removed_vms: args.removed_vms,
+        is_dry_run: args.dry_run,
+    };
+    let catalog = args.selection.catalog()?;
+    let sets = args.selection.selector(&catalog).select(Purpose::Prune)?;
+    let prune_one =
+        |set: &BackupSet| luna_backup::prune::prune(&catalog, set, options).map(|pruned| PruneOutcome { dry_run: args.dry_run, pruned });
     report(sets.iter().map(|set| (set.source.clone(), prune_one(set))), args.selection.json)
 }
 
@@ -226,16 +157,16 @@ fn hold(args: &HoldArgs) -> Result<()> {
     report(results, args.selection.json)
 }
 
-fn release(args: &HoldArgs) -> Result<()> {
+fn release(args: &HoldArgs, includes_restores: bool) -> Result<()> {
     let release_one = |set: &BackupSet| {
         let chosen = args.at.as_deref().map(|at| choose(set, Some(at))).transpose()?;
         let mut backups = Vec::new();
         for backup in set.backups.iter().filter(|backup| holds::is_held(set, backup)) {
-            if chosen.map_or(!holds::is_held_by_restore(set, backup), |chosen| chosen.name == backup.name) {
+            if chosen.map_or(includes_restores || !holds::is_held_by_restore(set, backup), |chosen| chosen.name == backup.name) {
                 holds::release(set, backup)?;
                 backups.push(backup.name.clone());
             } else {
-                progress::notice(format!("{0} of {1} stays held; to release it, use --at {0}", backup.name, set.source));
+                progress::notice(format!("{0} of {1} stays held; to release it, use --at {0} or --restores", backup.name, set.source));
             }
         }
         Ok(HoldOutcome { held: false, backups })

@@ -82,6 +82,12 @@ pub struct PolicyArgs {
     /// Keep the backups of this many days; only 'luna backup prune' can lower it [at first: 28]
     #[arg(long, value_name = "DAYS", value_parser = clap::value_parser!(u32).range(1..=MAX_KEEP_DAYS))]
     backup_keep: Option<u32>,
+    /// Make a full backup of each VM every so many days, on a day of its own [at first: 7]
+    #[arg(long, value_name = "DAYS", value_parser = clap::value_parser!(u16).range(1..=180))]
+    backup_chain: Option<u16>,
+    /// Verify the stored backups of this volume for this long each day, or 'off' [at first: 2h]
+    #[arg(long, value_name = "TIME", value_parser = |text: &str| if text == OFF { Ok(Duration::ZERO) } else { parse_interval(text) })]
+    backup_verify: Option<Duration>,
     /// Compress the backups
     #[arg(long)]
     compress: bool,
@@ -123,6 +129,18 @@ pub struct JobArgs {
     pub start: StartArgs,
 }
 
+/// Arguments of the process that looks after a repository.
+#[derive(Debug, clap::Args)]
+pub struct UpkeepArgs {
+    /// The mount point of the volume
+    pub dir: PathBuf,
+    /// The repository
+    pub repository: PathBuf,
+    /// Verify backups, instead of updating the inventory
+    #[arg(long)]
+    pub verify: bool,
+}
+
 fn parse_switch<T: FromStr<Err: Into<anyhow::Error>>>(text: &str) -> Result<Switch<T>> {
     if text == OFF { Ok(Switch::Off) } else { text.parse().map(Switch::On).map_err(Into::into) }
 }
@@ -154,6 +172,8 @@ impl PolicyArgs {
             backup: self.backup.clone(),
             backup_minute: self.backup_at,
             backup_keep_days: self.backup_keep,
+            backup_chain_days: self.backup_chain,
+            verify_budget: self.backup_verify,
             compress: (self.compress || self.no_compress).then_some(self.compress),
             replication: (!self.replicate.is_empty()).then(|| if is_off { Switch::Off } else { Switch::On(self.replicate.clone()) }),
             interval: self.every,

@@ -7,7 +7,8 @@ mod text;
 
 use crate::output::print_json;
 use anyhow::{Result, ensure};
-use args::{JobArgs, ProtectArgs};
+use args::{JobArgs, ProtectArgs, UpkeepArgs};
+use luna_backup::repository::Repository;
 use luna_client::escape::escaped;
 use luna_client::jobs::{JobKind, JobStore};
 use luna_client::local_time::now_ms;
@@ -18,7 +19,25 @@ use luna_client::{mounts, progress};
 use luna_protect::change::{self, Settings};
 use luna_protect::report::Report;
 use luna_protect::service;
+use luna_protect::upkeep::{self, Chore, publish_after};
 use luna_protect::worker::{self, Urgency};
+use std::path::Path;
+
+fn apply_change(args: &ProtectArgs, store: &JobStore, directory: &Path, settings: &Settings) -> Result<()> {
+    match &args.disk {
+        Some(label) if args.exclude => change::exclude_disk(store, directory, label),
+        Some(label) => change::remove(store, &directory.join(label)),
+        None if args.exclude => change::exclude(store, directory),
+        None if args.remove => change::remove(store, directory),
+        None if args.forget => {
+            if change::forget(store, directory, now_ms())? == 0 {
+                progress::notice(format!("there is nothing to forget in {}; for a disk, specify its VM", escaped(directory)));
+            }
+            Ok(())
+        }
+        None => change::set(store, directory, settings),
+    }
+}
 
 /// Runs the command.
 pub fn run(args: &ProtectArgs) -> Result<()> {
@@ -31,23 +50,9 @@ pub fn run(args: &ProtectArgs) -> Result<()> {
     let _lun = require_lun_of(&given, None)?;
     let (store, directory) = JobStore::holding(&given)?;
     let settings = args.policy.settings()?;
-    let mut is_change = true;
-    if let Some(label) = args.disk.as_ref().filter(|_| args.exclude) {
-        change::exclude_disk(&store, &directory, label)?;
-    } else if let Some(label) = &args.disk {
-        change::remove(&store, &directory.join(label))?;
-    } else if args.exclude {
-        change::exclude(&store, &directory)?;
-    } else if args.remove {
-        change::remove(&store, &directory)?;
-    } else if args.forget {
-        if change::forget(&store, &directory, now_ms())? == 0 {
-            progress::notice(format!("there is nothing to forget in {}; for a disk, specify its VM", escaped(&given)));
-        }
-    } else if settings != Settings::default() {
-        change::set(&store, &directory, &settings)?;
-    } else {
-        is_change = false;
+    let is_change = args.exclude || args.remove || args.forget || settings != Settings::default();
+    if is_change {
+        publish_after(&store, || apply_change(args, &store, &directory, &settings))?;
     }
     // An image stands for its VM from here on.
     let directory = if directory.is_file() && (args.exclude || args.remove) {
@@ -76,4 +81,10 @@ pub fn run_job(args: &JobArgs) -> Result<()> {
         progress::notice(format!("{}: new {}", escaped(&args.dir), args.kind.product()));
     }
     Ok(())
+}
+
+/// Runs the process that looks after a repository.
+pub fn run_upkeep(args: &UpkeepArgs) -> Result<()> {
+    let (store, _) = JobStore::holding(&args.dir)?;
+    upkeep::run(&store, &Repository::at(&args.repository)?, if args.verify { Chore::Verify } else { Chore::Publish })
 }

@@ -45,6 +45,7 @@ fn options(policy: &Policy) -> Vec<String> {
         let minute = backup.start_minute;
         options.push(format!("--backup {} --backup-at {:02}:{:02}", paste::word(&backup.repository), minute / 60, minute % 60));
         options.extend(backup.keep_days.map(|days| format!("--backup-keep {days}")));
+        options.extend(backup.chain_days.map(|days| format!("--backup-chain {days}")));
         options.extend(backup.compress.then(|| "--compress".to_owned()));
     }
     if let Some(replication) = &policy.replication {

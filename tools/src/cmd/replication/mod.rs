@@ -1,6 +1,7 @@
-//! `luna send`, `luna receive` and `luna restore`: asynchronous replication to a second site. [`luna_replication`] does the work.
+//! `luna send`, `luna receive` and `luna replica`: asynchronous replication to a second site. [`luna_replication`] does the work.
 
 pub mod exit;
 pub mod receive;
+pub mod replica;
 pub mod restore;
 pub mod send;

@@ -1,4 +1,4 @@
-//! `luna restore`: lists recovery points, or turns one into disk images.
+//! Lists or prunes recovery points, or turns one into disk images: the work of `luna replica`, and its earlier form `luna restore`.
 
 use crate::cmd::patience::Patience;
 use crate::output::print_json;
@@ -19,8 +19,9 @@ use std::path::{Path, PathBuf};
 
 /// Arguments of `luna restore`.
 #[derive(Debug, clap::Args)]
-#[command(
-    after_help = "Creates the images of the newest recovery point instantly, as clones. They get the paths that they had on the other site, \
+#[command(after_help = "This is the earlier form of 'luna replica'.
+
+Creates the images of the newest recovery point instantly, as clones. They get the paths that they had on the other site, \
 relative to the mount point. This site becomes the primary one, and refuses further recovery points from the other site. For a test that leaves \
 replication running, use --into.
 
@@ -30,8 +31,7 @@ Examples:
   luna restore /srv/vms/replica/100 --list
   luna restore /srv/vms/replica/100 --into /srv/vms/test
   luna restore /srv/vms/replica/100 --at '2026-12-22 10:15' --replace
-  luna restore /srv/vms/replica --all"
-)]
+  luna restore /srv/vms/replica --all")]
 pub struct RestoreArgs {
     /// The replica directory
     pub dir: PathBuf,
@@ -41,6 +41,9 @@ pub struct RestoreArgs {
     /// Only free space: delete the recovery points before the one that --at would select, except for last good copies
     #[arg(long, value_name = "TIME", value_parser = At::parse, conflicts_with_all = ["list", "at", "into", "replace", "force"])]
     pub prune: Option<At>,
+    /// With --prune: show what would be deleted, and change nothing
+    #[arg(long, requires = "prune")]
+    pub dry_run: bool,
     /// List the recovery points, and change nothing
     #[arg(long, conflicts_with_all = ["at", "into", "replace", "force"])]
     pub list: bool,
@@ -56,6 +59,9 @@ pub struct RestoreArgs {
     /// Restore even if the other site may have newer data, paths are new to the set, files are missing, or --into has other files
     #[arg(long)]
     pub force: bool,
+    /// Only `luna replica failover` has this option.
+    #[arg(skip)]
+    pub register: bool,
     /// Print JSON
     #[arg(long)]
     pub json: bool,
@@ -68,6 +74,7 @@ struct RestoredJson<'a> {
     recovery_point: &'a str,
     time: Option<String>,
     images: &'a [RestoredImage],
+    guests: &'a [luna_guests::Registration],
     defects: &'a [String],
     departed: &'a [String],
 }
@@ -106,7 +113,7 @@ impl<'a> PointJson<'a> {
 /// What the command has done with one set.
 enum Outcome {
     Listed { history: History, lag_seconds: Option<u64> },
-    Pruned(Pruned),
+    Pruned { pruned: Pruned, dry_run: bool },
     Restored(Restored),
 }
 
@@ -114,7 +121,7 @@ enum Outcome {
 #[serde(untagged)]
 enum OutcomeJson<'a> {
     Listed(HistoryJson<'a>),
-    Pruned { deleted: Vec<&'a str>, spared: Vec<&'a str> },
+    Pruned { deleted: Vec<&'a str>, spared: Vec<&'a str>, dry_run: bool },
     Restored(RestoredJson<'a>),
 }
 
@@ -134,9 +141,11 @@ impl Outcome {
                 let recovery_points = points.iter().map(PointJson::new).collect();
                 OutcomeJson::Listed(HistoryJson { role: *role, lag_seconds: *lag_seconds, recovery_points, defects, departed })
             }
-            Self::Pruned(Pruned { deleted, spared }) => OutcomeJson::Pruned { deleted: names(deleted), spared: names(spared) },
-            Self::Restored(Restored { point, images, defects, departed }) => {
-                OutcomeJson::Restored(RestoredJson { recovery_point: &point.name, time: rfc3339(point), images, defects, departed })
+            Self::Pruned { pruned: Pruned { deleted, spared }, dry_run } => {
+                OutcomeJson::Pruned { deleted: names(deleted), spared: names(spared), dry_run: *dry_run }
+            }
+            Self::Restored(Restored { point, images, guests, defects, departed }) => {
+                OutcomeJson::Restored(RestoredJson { recovery_point: &point.name, time: rfc3339(point), images, guests, defects, departed })
             }
         }
     }
@@ -144,8 +153,8 @@ impl Outcome {
     fn print(&self) {
         match self {
             Self::Listed { history, .. } => print_history(history),
-            Self::Pruned(Pruned { deleted, spared }) => {
-                println!("Recovery points deleted: {}.", deleted.len());
+            Self::Pruned { pruned: Pruned { deleted, spared }, dry_run } => {
+                println!("Recovery points {}: {}.", if *dry_run { "that would be deleted" } else { "deleted" }, deleted.len());
                 spared
                     .iter()
                     .for_each(|point| println!("Kept {}, because it is a last good copy, still needed, or immutable.", point.name));
@@ -176,7 +185,14 @@ impl RestoreArgs {
     }
 
     fn options(&self, dir: &Path) -> RestoreOptions {
-        RestoreOptions { dir: dir.to_owned(), at: self.at.clone(), into: self.into.clone(), replace: self.replace, force: self.force }
+        RestoreOptions {
+            dir: dir.to_owned(),
+            at: self.at.clone(),
+            into: self.into.clone(),
+            replace: self.replace,
+            force: self.force,
+            registers: self.register,
+        }
     }
 }
 
@@ -198,7 +214,7 @@ pub fn run(args: &RestoreArgs) -> Result<()> {
 
 fn run_one(args: &RestoreArgs, dir: &Path) -> Result<Outcome> {
     if let Some(oldest_kept) = &args.prune {
-        return prune(dir, oldest_kept).map(Outcome::Pruned);
+        return prune(dir, oldest_kept, args.dry_run).map(|pruned| Outcome::Pruned { pruned, dry_run: args.dry_run });
     }
     if !args.list {
         return restore(&args.options(dir)).map(Outcome::Restored);
@@ -264,7 +280,7 @@ fn print_next_step<'a>(args: &RestoreArgs, outcomes: impl IntoIterator<Item = &'
     }
 }
 
-fn print_restored(Restored { point, images, defects, departed }: &Restored) {
+fn print_restored(Restored { point, images, guests, defects, departed }: &Restored) {
     let (time, age) = time_and_age(point);
     println!("Restored the recovery point {}, taken at {time} ({age} ago):", point.name);
     for restored in images {
@@ -275,6 +291,7 @@ fn print_restored(Restored { point, images, defects, departed }: &Restored) {
         };
         println!("  {}: {note}", escaped(&restored.image));
     }
+    guests.iter().for_each(|guest| println!("  {guest}"));
     defects.iter().for_each(|defect| println!("Incomplete: {}.", escaped(defect)));
     departed.iter().for_each(|path| println!("A disk has left the set: {}.", escaped(path)));
 }

@@ -15,7 +15,7 @@ use std::{io::Write, path::PathBuf, time::Duration};
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Takes a crash-consistent recovery point of the images, and sends it to a Luna volume on another site over ssh. After the \
-first copy, only changes are sent, and an interrupted transfer resumes. Run 'luna restore' on the other site to fail over.
+first copy, only changes are sent, and an interrupted transfer resumes. Run 'luna replica failover' on the other site to fail over.
 
 With --every, start the same command on all hosts: one of them sends, and another takes over if it fails.
 
@@ -121,8 +121,12 @@ pub fn run(args: &SendArgs) -> Result<()> {
     {
         print_failure(args, error, "");
     }
+    if result.is_ok() && args.is_final {
+        // Only root can read the policies, and their next round would find out too.
+        let _ = luna_protect::handover::note_final_send(&args.images[0]);
+    }
     if result.is_ok() && args.is_final && !args.json {
-        println!("This site is no longer the primary one. Keep the VM off here, and run 'luna restore' at the other site.");
+        println!("This site is no longer the primary one. Keep the VM off here, and run 'luna replica failover' at the other site.");
     }
     result
 }

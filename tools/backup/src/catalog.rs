@@ -1,0 +1,111 @@
+//! Everything that a repository holds: the sets of all volumes, and how those volumes are related.
+
+use super::inventory::{Inventory, Predecessor, Presence};
+use super::repository::Repository;
+use super::set::BackupSet;
+use anyhow::Result;
+use luna_client::failure::one_line;
+use luna_client::jobs::JobStore;
+use luna_client::local_time::from_unix_ms;
+use luna_client::progress;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// A volume that has backups in the repository, or that is being filled from them.
+#[derive(Debug, Default)]
+struct Volume {
+    inventory: Inventory,
+    last_backup_ms: Option<i64>,
+}
+
+/// The content of a repository when it was read.
+#[derive(Debug)]
+pub struct Catalog {
+    /// Where it is.
+    pub repository: Repository,
+    pub(crate) sets: Vec<BackupSet>,
+    volumes: BTreeMap<String, Volume>,
+}
+
+impl Catalog {
+    /// Reads all manifests and inventories.
+    pub fn read(repository: Repository) -> Result<Self> {
+        let sets = repository.sets()?;
+        let mut volumes = BTreeMap::<String, Volume>::new();
+        for newest in sets.iter().filter(|set| !set.is_from_script).filter_map(|set| set.backups.last()) {
+            let volume = volumes.entry(newest.volume.clone()).or_default();
+            volume.last_backup_ms = volume.last_backup_ms.max(Some(newest.time_ms));
+        }
+        for (uuid, volume) in &mut volumes {
+            match Inventory::read(&repository, uuid) {
+                Ok(inventory) => volume.inventory = inventory.unwrap_or_default(),
+                Err(error) => progress::warn(format!("{}; all VMs of that volume count as current", one_line(&error))),
+            }
+        }
+        Ok(Self { repository, sets, volumes })
+    }
+
+    /// Adds what a volume knows about its predecessor, which reaches the repository only with its first backups.
+    pub(crate) fn consult(&mut self, volume: &str, store: &JobStore) {
+        if let Ok(Some(predecessor)) = Predecessor::of(store) {
+            self.volumes.entry(volume.to_owned()).or_default().inventory.predecessor = Some(predecessor);
+        }
+    }
+
+    /// It is empty if only an earlier release has backed up the volume.
+    pub fn inventory(&self, volume: &str) -> Option<&Inventory> {
+        self.volumes.get(volume).map(|volume| &volume.inventory)
+    }
+
+    /// The label of a volume, if it is known.
+    pub fn label(&self, volume: &str) -> Option<&str> {
+        Some(self.inventory(volume)?.label.as_str()).filter(|label| !label.is_empty())
+    }
+
+    pub(crate) fn last_backup_ms(&self, volume: &str) -> Option<i64> {
+        self.volumes.get(volume)?.last_backup_ms
+    }
+
+    /// Whether the VM of a set still exists.
+    pub fn presence(&self, set: &BackupSet) -> Presence {
+        set.volume().and_then(|volume| self.inventory(volume)).map_or(Presence::Current, |inventory| inventory.presence(set))
+    }
+
+    fn predecessor(&self, volume: &str) -> Option<&str> {
+        let predecessor = self.inventory(volume)?.predecessor.as_ref()?;
+        let now = self.as_predecessor(&predecessor.volume)?;
+        (now.last_backup_ms <= predecessor.last_backup_ms && now.revision == predecessor.revision).then_some(&predecessor.volume)
+    }
+
+    /// The last signs of life of a volume.
+    pub(crate) fn as_predecessor(&self, volume: &str) -> Option<Predecessor> {
+        Some(Predecessor {
+            volume: volume.to_owned(),
+            last_backup_ms: self.last_backup_ms(volume)?,
+            revision: self.inventory(volume)?.revision,
+        })
+    }
+
+    /// A volume, the one that it has replaced, and so on.
+    pub(crate) fn lineage<'a>(&'a self, volume: &'a str) -> Vec<&'a str> {
+        let mut seen = BTreeSet::new();
+        std::iter::successors(Some(volume), |later| self.predecessor(later)).take_while(|volume| seen.insert(*volume)).collect()
+    }
+
+    /// Whether `later` has replaced `earlier`, directly or not.
+    pub(crate) fn succeeds(&self, later: &str, earlier: &str) -> bool {
+        later != earlier && self.lineage(later).contains(&earlier) && !self.lineage(earlier).contains(&later)
+    }
+
+    /// Those of these volumes that none of the others has replaced.
+    pub(crate) fn latest_of<'a>(&self, volumes: &BTreeSet<&'a str>) -> Vec<&'a str> {
+        volumes.iter().copied().filter(|volume| !volumes.iter().any(|other| self.succeeds(other, volume))).collect()
+    }
+
+    /// What helps an administrator to recognize a volume. It is not escaped.
+    pub fn describe(&self, volume: &str) -> String {
+        let mut facts: Vec<String> = self.label(volume).map(|label| format!("label {label}")).into_iter().collect();
+        facts.extend(self.last_backup_ms(volume).and_then(from_unix_ms).map(|time| format!("last backup {time}")));
+        facts.extend(self.predecessor(volume).map(|earlier| format!("restored from {earlier:.8}")));
+        facts.join(", ")
+    }
+}

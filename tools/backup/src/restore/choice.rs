@@ -1,0 +1,146 @@
+//! Which backup of a VM is used.
+//!
+//! The history of a VM can begin in other sets: on the volume that its own has replaced, or in the set of a directory that once counted as
+//! a single VM.
+
+use super::marks::Marks;
+use crate::catalog::Catalog;
+use crate::inventory::Presence;
+use crate::manifest::Manifest;
+use crate::set::{BackupSet, Placement};
+use anyhow::{Context, Result, bail, ensure};
+use luna_client::escape::escaped;
+use luna_client::images::vm::Role;
+use luna_client::local_time::{from_unix_ms, parse_local};
+use luna_client::progress;
+use luna_guests::{Host, Registration, RestoredFiles};
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+
+/// One backup, reduced to the files that are wanted.
+#[derive(Debug)]
+pub struct Choice {
+    /// Where it is stored.
+    pub set: BackupSet,
+    /// What it holds.
+    pub backup: Manifest,
+}
+
+/// The newest backup, the one with the name `at`, or the last one up to that time.
+pub fn choose<'a>(set: &'a BackupSet, at: Option<&str>) -> Result<&'a Manifest> {
+    let Some(at) = at else {
+        if let Some(unreadable) = set.unreadable.last().filter(|_| set.is_newest_unreadable()) {
+            bail!("{unreadable}; that may be the newest backup, so choose one with --at");
+        }
+        return set.backups.last().context("there is no backup");
+    };
+    if let Some(named) = set.backups.iter().find(|backup| backup.name == at) {
+        return Ok(named);
+    }
+    let limit = parse_local(at).with_context(|| format!("'{}' is neither a backup nor a time such as '2026-12-27 11:30'", escaped(at)))?;
+    let is_earlier = |backup: &&Manifest| backup.time_ms / 1000 <= limit.as_second();
+    let count = set.backups.iter().take_while(is_earlier).count();
+    if let Some(other) = set.backups[count..].iter().rfind(is_earlier) {
+        bail!(
+            "the clock was wrong for {} or for {}; give --at the name of a backup instead of a time",
+            set.backups[count].name,
+            other.name
+        );
+    }
+    let earlier = set.backups[..count].last();
+    earlier.with_context(|| format!("there is no backup from before {}", from_unix_ms(limit.as_millisecond()).unwrap_or_default()))
+}
+
+/// The set itself, and then the other sets that have its disks, the most recent first.
+fn history_of(catalog: &Catalog, set: &BackupSet) -> Vec<BackupSet> {
+    let mut history = vec![set.clone()];
+    let Some(volume) = set.volume().filter(|_| set.placement == Placement::Original) else { return history };
+    let lineage = catalog.lineage(volume);
+    let own_files = set.backups.iter().flat_map(|backup| &backup.files).filter(|file| file.role != Role::Dependency);
+    let paths: BTreeSet<&str> = own_files.map(|file| file.path.as_str()).collect();
+    for other in catalog.sets.iter().filter(|other| other.directory != set.directory && other.placement == Placement::Original) {
+        if other.volume().is_some_and(|volume| lineage.contains(&volume)) {
+            history.extend(if other.source == set.source { Some(other.clone()) } else { other.narrowed(&set.source, &paths) });
+        }
+    }
+    history[1..].sort_by_key(|earlier| Reverse(earlier.backups.last().map(|newest| newest.time_ms)));
+    history
+}
+
+impl Choice {
+    /// Like [`choose`], but it also looks at the earlier history of the VM.
+    fn find(catalog: &Catalog, set: &BackupSet, at: Option<&str>) -> Result<Self> {
+        let is_covered = |set: &BackupSet| {
+            let Some(at) = at else { return true };
+            let limit = parse_local(at).map(|time| time.as_second());
+            set.backups.iter().any(|backup| backup.name == at || Some(backup.time_ms / 1000) <= limit)
+        };
+        let earlier = if is_covered(set) { None } else { history_of(catalog, set).into_iter().find(is_covered) };
+        let set = earlier.unwrap_or_else(|| set.clone());
+        Ok(Self { backup: choose(&set, at)?.clone(), set })
+    }
+
+    /// Only the name of another backup overrides the choice of an interrupted restore.
+    pub(super) fn find_or_resume(catalog: &Catalog, set: &BackupSet, at: Option<&str>, into: &Path) -> Result<Self> {
+        let asked = Self::find(catalog, set, at);
+        let is_named = asked.as_ref().is_ok_and(|asked| at == Some(&asked.backup.name));
+        let Some(name) = Marks { set, into }.unfinished().filter(|_| !is_named) else {
+            return asked.inspect(Self::point_to_departed_disks);
+        };
+        let shown = escaped(&name);
+        let begun = Self::find(catalog, set, Some(&name)).ok();
+        let begun = begun
+            .with_context(|| format!("a restore of {shown} has begun, but that backup is not here; give --at the name of another one"))?;
+        if at.is_some() {
+            let chosen = asked?.backup.name;
+            ensure!(chosen == name, "a restore of {shown} has begun, but --at now means {chosen}; give --at one of these names");
+        }
+        progress::notice(format!("continuing the interrupted restore of the backup {name}"));
+        Ok(begun)
+    }
+
+    /// Compares the restored definitions with those of the platform on this host. With `registers`, it defines the guests that are unknown.
+    pub fn reconcile_guests(&self, into: &Path, has_replaced: bool, registers: bool) -> Result<Vec<Registration>> {
+        let paths: Vec<_> = self.backup.files.iter().map(|file| into.join(&file.path)).collect();
+        let read = |index: usize| {
+            let file = &self.backup.files[index];
+            luna_export::Reader::open(&self.set.top_of(file))?.read(0..file.size.min(luna_format::image::MIN_IMAGE_BYTES))
+        };
+        Host::default().reconcile(&RestoredFiles { paths: paths.iter().map(AsRef::as_ref).collect(), read: &read, has_replaced }, registers)
+    }
+
+    /// A disk may have been lost some nights before anybody noticed.
+    fn point_to_departed_disks(&self) {
+        let mut paths: BTreeSet<_> = self.backup.files.iter().map(|file| &file.path).collect();
+        let mut ids: BTreeSet<_> = self.backup.files.iter().map(|file| file.id).collect();
+        for earlier in self.set.backups.iter().rev().skip_while(|backup| backup.name != self.backup.name) {
+            for disk in earlier.disks().filter(|disk| paths.insert(&disk.path) & ids.insert(disk.id)) {
+                progress::notice(format!("{} is not in this backup; if the VM needs it, use --at {}", disk.path, earlier.name));
+            }
+        }
+    }
+}
+
+/// A set that has ended yields the files that later backups of other VMs have. Without a disk, it is left out.
+pub(super) fn drop_superseded_files(catalog: &Catalog, choices: &mut Vec<Choice>, at: Option<&str>) {
+    let volumes: BTreeSet<&str> = choices.iter().filter_map(|choice| choice.set.volume()).collect();
+    let mut last_copies = BTreeMap::<&str, &Manifest>::new();
+    let is_related = |set: &&BackupSet| set.placement == Placement::Original && set.volume().is_some_and(|volume| volumes.contains(volume));
+    for backup in catalog.sets.iter().filter(is_related).filter_map(|set| choose(set, at).ok()) {
+        for file in backup.files.iter().filter(|file| file.role != Role::Dependency) {
+            let last = last_copies.entry(&file.path).or_insert(backup);
+            *last = std::cmp::max_by_key(*last, backup, |backup| backup.time_ms);
+        }
+    }
+    choices.retain_mut(|Choice { set, backup }| {
+        let has_ended = catalog.presence(set) == Presence::Unscheduled;
+        let supersedes = |later: &&Manifest| {
+            let is_regrouped = backup.names.is_empty() && !later.names.is_empty();
+            later.time_ms > backup.time_ms && later.source != set.source && (has_ended || is_regrouped)
+        };
+        let count = backup.files.len();
+        backup.files.retain(|file| file.role == Role::Dependency || !last_copies.get(file.path.as_str()).is_some_and(supersedes));
+        backup.files.len() == count || backup.disks().next().is_some()
+    });
+}

@@ -1,0 +1,84 @@
+//! The directory that stands for the root of the volume in a restore.
+
+use crate::catalog::Catalog;
+use crate::manifest::Manifest;
+use crate::settings::QuotaLimits;
+use crate::share_files::sync_directory;
+use anyhow::{Context, Result, bail, ensure};
+use luna_client::escape::escaped;
+use luna_client::jobs::{JobStore, STORE_DIRECTORY};
+use luna_client::snapshots::attribute::volume_of;
+use luna_client::snapshots::names::dir_of;
+use rustix::fs::{Mode, OFlags};
+use std::fs::{self, DirBuilder, File};
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+
+/// The Luna volume that holds a destination.
+#[derive(Debug)]
+pub(crate) struct HostVolume {
+    pub uuid: String,
+    pub store: JobStore,
+}
+
+/// It need not exist yet.
+#[derive(Debug)]
+pub struct Destination {
+    /// Absolute, and without symbolic links.
+    pub path: PathBuf,
+    pub(crate) volume: Option<HostVolume>,
+}
+
+/// The path itself, or the nearest directory above it that exists.
+pub(super) fn nearest_existing(path: &Path) -> &Path {
+    path.ancestors().find(|above| above.exists()).unwrap_or(path)
+}
+
+impl Destination {
+    /// Changes nothing.
+    pub fn at(into: &Path) -> Result<Self> {
+        let absolute = std::path::absolute(into)?;
+        let existing = nearest_existing(&absolute);
+        let real = existing.canonicalize().with_context(|| format!("cannot read {}", escaped(existing)))?;
+        let volume = JobStore::holding(&real).and_then(|(store, _)| Ok(HostVolume { uuid: volume_of(&real)?, store })).ok();
+        Ok(Self { path: real.join(absolute.strip_prefix(existing)?).components().collect(), volume })
+    }
+
+    /// Adds to a catalog what the destination's volume knows about its own past.
+    pub fn inform(&self, catalog: &mut Catalog) {
+        self.volume.iter().for_each(|own| catalog.consult(&own.uuid, &own.store));
+    }
+
+    /// The store of the volume, if the files return to their real paths on it. Anywhere else, they are test copies.
+    pub fn in_place(&self) -> Option<&JobStore> {
+        self.volume.as_ref().map(|volume| &volume.store).filter(|store| store.root == self.path)
+    }
+
+    /// Where a file of a backup goes. Whoever can write to the share has chosen its path.
+    pub(super) fn resolve(&self, relative: &str) -> Result<PathBuf> {
+        let path = self.path.join(relative);
+        // A policy in Luna's own directory would make root run its commands.
+        ensure!(!relative.split('/').any(|name| name == STORE_DIRECTORY), "{} would be among Luna's own files", escaped(&path));
+        if let Some(link) = dir_of(&path).ancestors().find(|above| above.is_symlink()) {
+            bail!("{} is a symbolic link; choose another directory with --into", escaped(link));
+        }
+        Ok(path)
+    }
+
+    /// Creates the missing directories above a file.
+    pub(super) fn create_directories(&self, backup: &Manifest, file: &str) -> Result<()> {
+        fs::create_dir_all(&self.path).with_context(|| format!("cannot create {}", escaped(&self.path)))?;
+        for relative in file.match_indices('/').map(|(end, _)| &file[..end]).filter(|relative| !self.path.join(relative).exists()) {
+            let directory = self.path.join(relative);
+            DirBuilder::new().mode(0o700).create(&directory).with_context(|| format!("cannot create {}", escaped(&directory)))?;
+            if self.volume.is_some() && backup.quotas.contains_key(relative) {
+                // A missing quota is reported at the end of the restore.
+                let _ = QuotaLimits::prepare(&directory);
+            }
+            let opened = File::from(rustix::fs::open(&directory, OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty())?);
+            backup.directories.get(relative).map_or(Ok(()), |rights| rights.apply(&opened))?;
+            sync_directory(dir_of(&directory))?;
+        }
+        Ok(())
+    }
+}

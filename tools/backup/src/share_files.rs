@@ -1,0 +1,42 @@
+//! Small files in a repository. Whoever can write to the share may have put a symbolic link, a FIFO or a huge file in their place.
+
+use anyhow::{Context, Result, ensure};
+use luna_client::escape::escaped;
+use luna_client::progress;
+use luna_client::snapshots::names::dir_of;
+use serde::Serialize;
+use std::fs::{self, File};
+use std::io::{self, ErrorKind, Read, Write};
+use std::path::Path;
+
+const MAX_FILE_BYTES: u64 = 16 << 20;
+
+pub(crate) fn sync_directory(directory: &Path) -> io::Result<()> {
+    match File::open(directory)?.sync_all() {
+        // Some network file systems cannot sync a directory.
+        Err(error) if matches!(error.kind(), ErrorKind::InvalidInput | ErrorKind::Unsupported) => Ok(()),
+        other => other,
+    }
+}
+
+pub(crate) fn read(path: &Path) -> Result<Vec<u8>> {
+    ensure!(path.metadata()?.is_file(), "it is not a regular file");
+    let mut bytes = Vec::new();
+    File::open(path)?.take(MAX_FILE_BYTES).read_to_end(&mut bytes)?;
+    progress::note_step();
+    Ok(bytes)
+}
+
+/// Creates or replaces a file, atomically and durably. The caller has a lock that keeps others from using the same `draft` name.
+pub(crate) fn write_json(path: &Path, draft: &str, value: &impl Serialize) -> Result<()> {
+    let hidden = path.with_file_name(format!(".{draft}.part"));
+    let write = || -> io::Result<()> {
+        let _ = fs::remove_file(&hidden);
+        let mut file = File::create_new(&hidden)?;
+        file.write_all(&serde_json::to_vec_pretty(value)?)?;
+        file.sync_all()?;
+        fs::rename(&hidden, path)?;
+        sync_directory(dir_of(path))
+    };
+    write().with_context(|| format!("cannot write {}", escaped(path)))
+}

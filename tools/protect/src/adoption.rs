@@ -1,0 +1,57 @@
+//! Gives a restored volume the policies of the volume that it replaces.
+//!
+//! Invariant: whoever can write to the share cannot make root run a command, or send data anywhere but to that share. So replication and
+//! backups to other repositories are only named.
+
+use super::policy::Policies;
+use anyhow::{Context, Result};
+use luna_backup::catalog::Catalog;
+use luna_client::jobs::JobStore;
+use luna_client::snapshots::attribute::volume_of;
+use luna_client::{paste, progress};
+use std::path::{Component, Path};
+
+/// Does nothing if the volume has policies, or is the one that the backups come from.
+pub fn adopt_policies(store: &JobStore, catalog: &Catalog, lost_volume: &str) -> Result<()> {
+    let volume = volume_of(&store.root)?;
+    let _lock = store.try_lock("policies")?.context("another command is changing them")?;
+    if volume == lost_volume || !Policies::read(store)?.policies.is_empty() {
+        return Ok(());
+    }
+    if luna_backup::selector::is_mounted(lost_volume) {
+        progress::notice("the original volume still exists, so this copy does not get its policies");
+        return Ok(());
+    }
+    let inventory =
+        catalog.inventory(lost_volume).filter(|found| !found.policies.is_null()).context("the repository does not have them")?;
+    let mut all: Policies = serde_json::from_value(inventory.policies.clone())?;
+    all.require_known_format(&catalog.repository.path)?;
+    // A policy whose VMs have failed to come back stays, and the report then names its missing directory.
+    all.policies.retain(|policy| {
+        let directory = store.absolute(&policy.directory);
+        Path::new(&policy.directory).components().all(|part| matches!(part, Component::Normal(_)))
+            && !directory.ancestors().any(Path::is_symlink)
+    });
+    for policy in &mut all.policies {
+        policy.volume.clone_from(&volume);
+        let command = format!("luna protect {}", paste::path(&store.absolute(&policy.directory)));
+        if let Some(replication) = policy.replication.take() {
+            progress::warn(format!(
+                "replication to {} is off; to set it up again, use '{command} --replicate'",
+                replication.targets.join(", ")
+            ));
+        }
+        if let Some(other) = policy.backup.take_if(|backup| backup.repository != inventory.repository) {
+            progress::warn(format!("backups to {} are off; to set them up again, use '{command} --backup'", other.repository));
+        }
+        if let Some(backup) = &mut policy.backup {
+            backup.repository = catalog.repository.target();
+        }
+    }
+    all.policies.retain(|policy| policy.snapshots.is_some() || policy.backup.is_some());
+    if !all.policies.is_empty() {
+        all.write(store)?;
+        progress::notice(format!("the policies are restored too; check them with 'luna protect {}'", paste::path(&store.root)));
+    }
+    Ok(())
+}

@@ -1,0 +1,123 @@
+//! The first half of a planned failover: sends the last recovery point of each VM, and gives up the primary role for it.
+//!
+//! Invariant: no VM is handed over while any of the selected ones is running or is known to lack a file.
+
+use super::definitions::Saving;
+use super::policy::{Policies, Policy, Scope};
+use super::report::OTHER_VOLUME;
+use super::survey::Survey;
+use super::worker::{send_options, wait_for_any};
+use anyhow::{Context, Result, ensure};
+use luna_client::concurrent;
+use luna_client::escape::escaped;
+use luna_client::failure::one_line;
+use luna_client::jobs::{Job, JobKind, JobStore};
+use luna_client::local_time::now_ms;
+use luna_client::progress::{self, Progress};
+use luna_client::snapshots::attribute::volume_of;
+use luna_client::snapshots::users::require_unused;
+use luna_replication::send::{Event, SendOptions, send_for_policy};
+use serde::Serialize;
+use std::cell::Cell;
+use std::path::{Path, PathBuf};
+
+/// What has happened to one VM.
+#[derive(Debug, Serialize)]
+pub struct HandedOver {
+    /// Its path within the volume.
+    pub vm: String,
+    /// The last one. `None` after a failure, or if the VM had been handed over before.
+    pub recovery_point: Option<String>,
+    /// Why this site is still its primary one.
+    pub error: Option<String>,
+}
+
+struct Replicated<'a> {
+    source: &'a PathBuf,
+    policy: &'a Policy,
+    job: Job,
+}
+
+/// `directory` may hold the VMs, or their replica directories.
+fn select<'a>(survey: &'a Survey<'_>, directory: &Path, name: Option<&str>) -> Result<Vec<Replicated<'a>>> {
+    let store = survey.store;
+    let mut selected = Vec::new();
+    for (source, files) in &survey.vms {
+        let vm = store.relative(source);
+        let Scope::Covered(policy) = survey.policies.scope(&vm) else { continue };
+        let is_inside =
+            source.starts_with(directory) || policy.own_replica(&vm).is_some_and(|own| store.absolute(&own).starts_with(directory));
+        let is_called = |name: &str| source.ends_with(name) || files.as_ref().is_ok_and(|files| files.names.iter().any(|own| own == name));
+        if !is_inside || !name.is_none_or(is_called) {
+            continue;
+        }
+        match policy.job(&vm, JobKind::Replication).filter(|_| !files.as_ref().is_ok_and(|files| files.is_all_excluded())) {
+            Some(job) => selected.push(Replicated { source, policy, job }),
+            None => progress::warn(format!("{vm} is not replicated, so it stays at this site")),
+        }
+    }
+    ensure!(
+        !selected.is_empty(),
+        "no policy replicates such a VM in {}; run this at the site where the VMs are, or use 'luna send --final'",
+        escaped(directory)
+    );
+    ensure!(name.is_none() || selected.len() == 1, "several VMs have that name; specify the path of one");
+    Ok(selected)
+}
+
+impl Replicated<'_> {
+    fn require_ready(&self, survey: &Survey<'_>) -> Result<()> {
+        ensure!(self.policy.volume == volume_of(&survey.store.root)?, OTHER_VOLUME);
+        let files = survey.inventory.vm(self.source, JobKind::Replication)?;
+        ensure!(files.missing.is_empty(), "{}", files.missing.join("; "));
+        files.disks().try_for_each(|disk| require_unused(&disk.path))
+    }
+
+    fn send_last_point(&self, store: &JobStore) -> Result<Option<String>> {
+        let _lock = wait_for_any(store, &[self.job.key()])?;
+        let point = Cell::new(None);
+        send_for_policy(&SendOptions { is_final: true, ..send_options(store, self.policy, self.source)? }, &|event| match event {
+            Event::Delivered(delivered) => point.set(Some(delivered.point.name)),
+            Event::Failed(error, _) => progress::warn(format!("{}: {}", self.job.source, one_line(error))),
+        })?;
+        mark_as_ended(store, &self.job);
+        Ok(point.take())
+    }
+}
+
+/// Hands over the VMs in and below a directory, or the one with this ID or name. It can be repeated.
+pub fn hand_over(store: &JobStore, directory: &Path, name: Option<&str>) -> Result<Vec<HandedOver>> {
+    Saving::of_policies(store, &Survey::of_policies(store, &store.root)?.inventory.catalog).finish();
+    let survey = Survey::of_policies(store, &store.root)?;
+    let vms = select(&survey, directory, name)?;
+    let check = |vm: &Replicated<'_>| vm.require_ready(&survey).with_context(|| escaped(&vm.job.source)).err();
+    let obstacles: Vec<_> = concurrent::map(vms.iter().filter(|vm| !survey.is_standby(vm.source)), check).into_iter().flatten().collect();
+    obstacles.iter().for_each(|obstacle| progress::warn(one_line(obstacle)));
+    ensure!(obstacles.is_empty(), "nothing was handed over, because {} of {} VMs are not ready; see above", obstacles.len(), vms.len());
+    let progress = Progress::begin("handing over", vms.len() as u64);
+    Ok(concurrent::map(&vms, |vm| {
+        let sent = if survey.is_standby(vm.source) { Ok(None) } else { vm.send_last_point(store) };
+        progress.advance(1);
+        HandedOver { vm: vm.job.source.clone(), error: sent.as_ref().err().map(one_line), recovery_point: sent.ok().flatten() }
+    }))
+}
+
+/// Tells the policy of a VM, if it has one, that `luna send --final` has handed it over.
+pub fn note_final_send(source: &Path) -> Result<()> {
+    let (store, source) = JobStore::holding(source)?;
+    let vm = store.relative(&source);
+    if let Scope::Covered(policy) = Policies::read(&store)?.scope(&vm)
+        && let Some(job) = policy.job(&vm, JobKind::Replication).filter(|job| store.record(job).newest.is_some())
+    {
+        let _lock = store.lock_job(&job)?;
+        mark_as_ended(&store, &job);
+    }
+    Ok(())
+}
+
+/// A survey looks at the role of a set only if its job has failed. Otherwise the next round finds out.
+fn mark_as_ended(store: &JobStore, job: &Job) {
+    let mut record = store.record(job);
+    record.fail("it was handed over to the other site".into(), now_ms());
+    store.save(&record).unwrap_or_else(|error| progress::warn(one_line(&error)));
+}

@@ -1,0 +1,171 @@
+//! The work that concerns a repository as a whole: keeping its inventory of this volume current, and verifying the stored backups.
+//!
+//! Invariant: the service leaves both to processes of their own, because the share may hang.
+
+use super::policy::Policies;
+use super::stall;
+use super::survey::Survey;
+use anyhow::{Context, Result};
+use luna_backup::inventory::Inventory;
+use luna_backup::repository::{NotMounted, Repository};
+use luna_backup::scrub;
+use luna_client::failure::one_line;
+use luna_client::jobs::{Job, JobKind, JobStore};
+use luna_client::limited::own_command;
+use luna_client::progress;
+use luna_client::snapshots::attribute::volume_of;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+use std::process::{Child, Stdio};
+use std::time::{Duration, Instant};
+
+/// The hidden command that calls [`run`].
+pub const COMMAND: &str = "protect-repository";
+/// A failed chore is repeated after this time, and so is an inventory that has not changed.
+const REPEAT_INTERVAL: Duration = Duration::from_secs(3600);
+/// A command waits this long for a share.
+const MAX_PUBLISH_WAIT: Duration = Duration::from_secs(15);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// One kind of work.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Chore {
+    /// Update the inventory.
+    Publish,
+    /// Use today's budget for verification.
+    Verify,
+}
+
+/// The backup jobs already report a share that is not mounted.
+fn warn_unless_unmounted(result: Result<()>) {
+    if let Some(error) = result.err().filter(|error| !error.is::<NotMounted>()) {
+        progress::warn(one_line(&error));
+    }
+}
+
+/// Updates the inventory in this process. The backups do not depend on it, so a failure is only a warning.
+pub fn publish(store: &JobStore, repository: &Repository) {
+    let published = Policies::read(store).and_then(|mut all| {
+        // The command may contain a password.
+        all.policies.iter_mut().filter_map(|policy| policy.replication.as_mut()).for_each(|replication| replication.via = None);
+        Inventory::publish(store, repository, serde_json::to_value(all)?)
+    });
+    warn_unless_unmounted(published.with_context(|| format!("cannot update the list of VMs in {}", repository.target())));
+}
+
+/// The main function of a process.
+pub fn run(store: &JobStore, repository: &Repository, chore: Chore) -> Result<()> {
+    rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::TERM))?;
+    stall::watch(repository.target(), |error| progress::warn(format!("the upkeep of a repository has failed: {error}")))?;
+    match chore {
+        Chore::Publish => publish(store, repository),
+        Chore::Verify => {
+            let verified = scrub::run(store, repository, Policies::read(store)?.verify_budget());
+            warn_unless_unmounted(verified.with_context(|| format!("cannot verify the backups in {}", repository.target())));
+        }
+    }
+    Ok(())
+}
+
+fn spawn(store: &JobStore, repository: &str, chore: Chore) -> Result<Child> {
+    let mut command = own_command(COMMAND);
+    command.arg(&store.root).arg(repository).args((chore == Chore::Verify).then_some("--verify"));
+    command.current_dir("/").stdin(Stdio::null()).stdout(Stdio::null()).spawn().context("cannot start a worker process")
+}
+
+/// A copy of the volume does not use the repositories of its original.
+fn repositories_of(store: &JobStore, policies: &Policies) -> Result<BTreeSet<String>> {
+    let volume = volume_of(&store.root)?;
+    let own = policies.policies.iter().filter(|policy| policy.volume == volume);
+    Ok(own.filter_map(|policy| Some(policy.backup.as_ref()?.repository.clone())).collect())
+}
+
+fn is_verification_due(store: &JobStore, policies: &Policies, repository: &str) -> bool {
+    Repository::at(repository.as_ref()).is_ok_and(|repository| scrub::is_due(store, &repository, policies.verify_budget()))
+}
+
+/// Returns whether the share has answered in time.
+fn publish_with_time_limit(store: &JobStore, repository: &str) -> Result<bool> {
+    let mut child = spawn(store, repository, Chore::Publish)?;
+    let deadline = Instant::now() + MAX_PUBLISH_WAIT;
+    while child.try_wait()?.is_none() {
+        if Instant::now() >= deadline {
+            progress::warn(format!("{repository} is slow to answer, so its list of VMs is left to the service"));
+            child.kill()?;
+            return Ok(false);
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+    Ok(true)
+}
+
+/// Does the chores that are due for the repositories of the VMs in and below a directory, and waits for them.
+pub(crate) fn run_once(store: &JobStore, policies: &Policies, directory: &Path, verifies: bool) -> Result<()> {
+    let mut applying = policies.clone();
+    applying.policies.retain(|policy| {
+        let tree = store.absolute(&policy.directory);
+        tree.starts_with(directory) || directory.starts_with(tree)
+    });
+    for repository in repositories_of(store, &applying)? {
+        if publish_with_time_limit(store, &repository)? && verifies && is_verification_due(store, policies, &repository) {
+            spawn(store, &repository, Chore::Verify)?.wait()?;
+        }
+    }
+    Ok(())
+}
+
+/// Makes a change to the policies or the records, and then tells the repositories that have backups of this volume.
+pub fn publish_after<T>(store: &JobStore, change: impl FnOnce() -> Result<T>) -> Result<T> {
+    let backups = store.records()?.into_iter().filter(|record| record.job.kind == JobKind::Backup && record.newest.is_some());
+    let repositories: BTreeSet<String> = backups.map(|record| record.job.target).collect();
+    let changed = change()?;
+    for repository in repositories {
+        publish_with_time_limit(store, &repository)?;
+    }
+    Ok(changed)
+}
+
+/// What an inventory is made from.
+#[derive(Clone, PartialEq)]
+struct Facts {
+    policies: Policies,
+    /// Whether the VM of each job with a backup has been removed.
+    jobs: BTreeMap<Job, bool>,
+}
+
+struct Attempt {
+    process: Child,
+    begun: Instant,
+    facts: Facts,
+}
+
+/// The chores of a service.
+#[derive(Default)]
+pub(crate) struct Upkeep {
+    attempts: BTreeMap<(String, Chore), Attempt>,
+}
+
+impl Upkeep {
+    /// Starts the chores that are due, and never blocks. Verification waits until this host has no backups to make.
+    pub(crate) fn advance(&mut self, survey: &Survey<'_>, has_backups_to_make: bool) -> Result<()> {
+        let Survey { store, policies, .. } = survey;
+        let backups = survey.records.values().filter(|record| record.job.kind == JobKind::Backup && record.newest.is_some());
+        let facts = Facts {
+            policies: policies.clone(),
+            jobs: backups.map(|record| (record.job.clone(), survey.is_removed(&record.job))).collect(),
+        };
+        self.attempts.retain(|(_, chore), attempt| {
+            let is_outdated = attempt.begun.elapsed() >= REPEAT_INTERVAL || *chore == Chore::Publish && attempt.facts != facts;
+            matches!(attempt.process.try_wait(), Ok(None)) || !is_outdated
+        });
+        for repository in repositories_of(store, policies)? {
+            let verifies = !has_backups_to_make && !facts.jobs.is_empty() && is_verification_due(store, policies, &repository);
+            for chore in [Chore::Publish].into_iter().chain(verifies.then_some(Chore::Verify)) {
+                if let std::collections::btree_map::Entry::Vacant(free) = self.attempts.entry((repository.clone(), chore)) {
+                    free.insert(Attempt { process: spawn(store, &repository, chore)?, begun: Instant::now(), facts: facts.clone() });
+                }
+            }
+        }
+        Ok(())
+    }
+}

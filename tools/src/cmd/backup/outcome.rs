@@ -1,0 +1,46 @@
+//! Prints what a command has done with each VM.
+
+use crate::output::print_json;
+use anyhow::{Result, ensure};
+use luna_client::escape::escaped;
+use luna_client::failure::one_line;
+use serde::Serialize;
+
+/// The outcome for one VM.
+pub(super) trait Outcome: Serialize {
+    fn text(&self) -> String;
+
+    /// What the VM lacks, which counts as a failure.
+    fn missing(&self) -> &[String] {
+        &[]
+    }
+}
+
+#[derive(Serialize)]
+struct VmJson<T> {
+    vm: String,
+    #[serde(flatten)]
+    outcome: Option<T>,
+    error: Option<String>,
+}
+
+/// Prints the outcomes as they arrive, or as one JSON array.
+pub(super) fn report<T: Outcome>(results: impl Iterator<Item = (String, Result<T>)>, is_json: bool) -> Result<()> {
+    let mut all = Vec::new();
+    for (vm, result) in results {
+        let error = match &result {
+            Ok(outcome) if outcome.missing().is_empty() => None,
+            Ok(outcome) => Some(escaped(format!("the backup of {vm} is incomplete: {}", outcome.missing().join("; ")))),
+            Err(error) => Some(one_line(error)),
+        };
+        result.iter().filter(|_| !is_json).for_each(|outcome| println!("{}: {}", escaped(&vm), outcome.text()));
+        error.iter().for_each(|error| eprintln!("luna: {error}"));
+        all.push(VmJson { vm, outcome: result.ok(), error });
+    }
+    if is_json {
+        print_json(&all);
+    }
+    let failed = all.iter().filter(|vm| vm.error.is_some()).count();
+    ensure!(failed == 0, "the command has failed for {failed} of {} VMs", all.len());
+    Ok(())
+}

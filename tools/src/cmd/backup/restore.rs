@@ -1,0 +1,126 @@
+//! `luna backup restore`.
+
+use super::args::RestoreArgs;
+use super::outcome::{Outcome, report};
+use anyhow::{Context, Result, ensure};
+use luna_backup::restore::choice::Choice;
+use luna_backup::restore::destination::Destination;
+use luna_backup::restore::{Overrides, Restore, RestoredFile, Wanted};
+use luna_client::escape::escaped;
+use luna_client::failure::one_line;
+use luna_client::local_time::from_unix_ms;
+use luna_client::lun_check::require_lun_of;
+use luna_client::progress;
+use luna_client::size::human;
+use luna_guests::Registration;
+use serde::Serialize;
+
+#[derive(Serialize)]
+struct Restored {
+    backup: String,
+    volume: String,
+    time_ms: i64,
+    needed_bytes: u64,
+    dry_run: bool,
+    skipped: bool,
+    files: Vec<RestoredFile>,
+    guests: Vec<Registration>,
+    missing: Vec<String>,
+}
+
+impl Outcome for Restored {
+    fn text(&self) -> String {
+        let verb = if self.dry_run { "would restore" } else { "restored" };
+        let mut text = if self.skipped {
+            "was restored earlier, and is left as it is".to_owned()
+        } else {
+            format!("{verb} the backup {}, taken at {}", escaped(&self.backup), from_unix_ms(self.time_ms).unwrap_or_default())
+        };
+        for file in &self.files {
+            let action = match &file.kept_as {
+                Some(kept) => format!("replaced; its old content is in {}", escaped(kept.file_name().unwrap_or_default())),
+                None if file.replaced => "to be replaced".to_owned(),
+                None if file.created && self.dry_run => "to be created".to_owned(),
+                None if file.created => "created".to_owned(),
+                None => "unchanged".to_owned(),
+            };
+            text += &format!("\n  {}: {action}", escaped(&file.path));
+        }
+        self.guests.iter().fold(text, |text, guest| format!("{text}\n  {guest}"))
+    }
+
+    fn missing(&self) -> &[String] {
+        &self.missing
+    }
+}
+
+fn restore_vm(args: &RestoreArgs, restore: &Restore<'_>, destination: &Destination, choice: &Choice) -> Result<Restored> {
+    let backup = &choice.backup;
+    let skipped = restore.skip_if_finished(choice);
+    let files = match (skipped, args.dry_run) {
+        (true, _) => Vec::new(),
+        (false, true) => restore.preview(choice)?,
+        (false, false) => restore.run(choice)?,
+    };
+    let mut guests = Vec::new();
+    if destination.in_place().is_some() && !args.dry_run {
+        match choice.reconcile_guests(&destination.path, files.iter().any(|file| file.replaced), args.register) {
+            Err(error) if !args.register => progress::warn(one_line(&error)),
+            other => guests = other.context("its files are back, but it is not registered")?,
+        }
+    }
+    Ok(Restored {
+        skipped,
+        files,
+        guests,
+        backup: backup.name.clone(),
+        volume: backup.volume.clone(),
+        time_ms: backup.time_ms,
+        needed_bytes: restore.needed_bytes(choice),
+        dry_run: args.dry_run,
+        missing: backup.missing.clone(),
+    })
+}
+
+pub(super) fn run(args: &RestoreArgs) -> Result<()> {
+    let selection = &args.selection;
+    let mut catalog = selection.catalog()?;
+    let into = args.into.clone().map_or_else(|| selection.selector(&catalog).home(), Ok)?;
+    let _lun = require_lun_of(&into, None)?;
+    let destination = Destination::at(&into)?;
+    ensure!(
+        !args.register || destination.in_place().is_some(),
+        "--register needs the mount point as --into, because the definition of a test copy names the real disks"
+    );
+    destination.inform(&mut catalog);
+    let Wanted { choices, failures } = Wanted::find(&selection.selector(&catalog), &destination, args.at.as_deref(), args.removed_vms)?;
+    let overrides = Overrides {
+        replaces: args.replace,
+        replaces_from_other_volume: selection.volume.is_some(),
+        accepts_damage: args.force,
+        ignores_space: args.ignore_space,
+    };
+    let restore = Restore::plan(&catalog, choices, &destination, overrides);
+    restore.announce_source();
+    restore.require_space()?;
+    if args.dry_run || restore.choices.len() > 1 {
+        progress::notice(format!("the restore needs about {} of space in {}", human(restore.total_bytes()), escaped(&destination.path)));
+    }
+    if !args.dry_run {
+        restore.begin(selection.vm.is_none());
+    }
+    let restored = restore.choices.iter().map(|choice| (choice.set.source.clone(), restore_vm(args, &restore, &destination, choice)));
+    let results = failures.into_iter().map(|(vm, error)| (vm, Err(error))).chain(restored);
+    let reported = report(results.map(|(vm, result)| (vm.clone(), result.with_context(|| format!("cannot restore {vm}")))), selection.json);
+    if args.dry_run {
+        return reported;
+    }
+    restore.finish(selection.vm.is_none() && reported.is_ok());
+    if let Some(store) = destination.in_place().filter(|_| selection.vm.is_none())
+        && let Some(volume) = restore.source_volume()
+        && let Err(error) = luna_protect::adoption::adopt_policies(store, &catalog, volume)
+    {
+        progress::warn(format!("cannot restore the policies: {}; set them with 'luna protect'", one_line(&error)));
+    }
+    reported
+}

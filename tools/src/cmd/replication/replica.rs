@@ -1,0 +1,161 @@
+//! `luna replica`: one subcommand for each thing that can be done with recovery points.
+
+use super::restore::{self, RestoreArgs};
+use crate::cmd::patience::Patience;
+use crate::output::print_json;
+use anyhow::{Result, ensure};
+use luna_client::escape::escaped;
+use luna_client::jobs::JobStore;
+use luna_client::lun_check::require_lun_of;
+use luna_replication::list::{self, At};
+use std::path::PathBuf;
+
+/// Arguments of `luna replica`.
+#[derive(Debug, clap::Args)]
+#[command(
+    after_help = "'luna protect --replicate' sends recovery points to a second site. These commands work on them there, for all VMs \
+in a directory or for one. If a command is interrupted, run it again.
+
+Exit status: 0 on success, 1 on failure, 3 if an administrator must decide.
+
+Examples:
+  luna replica list /srv/vms/replica
+  luna replica test /srv/vms/replica 100 --into /srv/vms/test
+  luna replica failover /srv/vms/replica --register
+  luna replica prune /srv/vms/replica --before 2026-12-01 --dry-run"
+)]
+pub struct ReplicaArgs {
+    #[command(subcommand)]
+    action: Action,
+}
+
+#[derive(Debug, clap::Subcommand)]
+enum Action {
+    /// List the recovery points
+    List(Selection),
+    /// Create instant test copies, while replication continues
+    Test {
+        #[command(flatten)]
+        selection: Selection,
+        /// An empty or new directory. It stands for the root of the volume, unless DIR is the replica directory of one VM
+        #[arg(long, value_name = "TEST_DIR")]
+        into: PathBuf,
+        #[command(flatten)]
+        point: PointArgs,
+    },
+    /// Create the images at their real paths, and make this site the primary one
+    Failover {
+        #[command(flatten)]
+        selection: Selection,
+        #[command(flatten)]
+        point: PointArgs,
+        /// Define the guests in Proxmox VE or libvirt on this host, unless they are defined already
+        #[arg(long)]
+        register: bool,
+    },
+    /// Begin a planned failover at the primary site: send the last recovery points of the stopped VMs
+    Handover(Selection),
+    /// Delete old recovery points, except for last good copies
+    Prune {
+        #[command(flatten)]
+        selection: Selection,
+        /// Delete what a failover to this time or recovery point, or to a later one, does not need
+        #[arg(long, value_name = "TIME", value_parser = At::parse)]
+        before: At,
+        /// Show what would be deleted, and change nothing
+        #[arg(long)]
+        dry_run: bool,
+    },
+}
+
+#[derive(Debug, clap::Args)]
+struct Selection {
+    /// The directory to which the VMs are replicated, or the replica directory of one VM
+    dir: PathBuf,
+    /// The ID or name of one VM in it [default: all]
+    vm: Option<String>,
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    patience: Patience,
+}
+
+#[derive(Debug, clap::Args)]
+struct PointArgs {
+    /// The name of a recovery point, a time such as '2026-12-27 11:30', or a day [default: the newest]
+    #[arg(long, value_name = "TIME", value_parser = At::parse)]
+    at: Option<At>,
+    /// Replace existing images, and keep the content of each as a snapshot IMAGE@before-NAME
+    #[arg(long)]
+    replace: bool,
+    /// Go on even if the other site may have newer data, paths are new to the set, files are missing, or --into has other files
+    #[arg(long)]
+    force: bool,
+}
+
+impl Selection {
+    fn resolve(&self) -> Result<RestoreArgs> {
+        let _lun = require_lun_of(&self.dir, Some(self.patience.into()))?;
+        let dir = self.vm.as_ref().map_or_else(|| Ok(self.dir.clone()), |vm| list::set_of_vm(&self.dir, vm))?;
+        Ok(RestoreArgs {
+            all: list::sets_below(&dir)? != [dir.canonicalize()?],
+            dir,
+            prune: None,
+            dry_run: false,
+            list: false,
+            at: None,
+            into: None,
+            replace: false,
+            force: false,
+            register: false,
+            json: self.json,
+            patience: self.patience,
+        })
+    }
+
+    fn resolve_at(&self, point: &PointArgs) -> Result<RestoreArgs> {
+        Ok(RestoreArgs { at: point.at.clone(), replace: point.replace, force: point.force, ..self.resolve()? })
+    }
+}
+
+fn hand_over(selection: &Selection) -> Result<()> {
+    ensure!(rustix::process::geteuid().is_root(), "only root can hand over the VMs of a policy");
+    let _lun = require_lun_of(&selection.dir, Some(selection.patience.into()))?;
+    let (store, directory) = JobStore::holding(&selection.dir)?;
+    let vms = luna_protect::handover::hand_over(&store, &directory, selection.vm.as_deref())?;
+    let failed = vms.iter().filter(|vm| vm.error.is_some()).count();
+    if selection.json {
+        print_json(&vms);
+    } else {
+        for vm in &vms {
+            let outcome = match (&vm.error, &vm.recovery_point) {
+                (Some(error), _) => format!("failed: {error}"),
+                (None, Some(point)) => format!("sent the last recovery point, {point}"),
+                (None, None) => "already handed over".to_owned(),
+            };
+            println!("{}: {outcome}", escaped(&vm.vm));
+        }
+        if failed == 0 {
+            println!("Keep these VMs off here, and run 'luna replica failover' at the other site.");
+        }
+    }
+    ensure!(failed == 0, "{failed} of {} VMs were not handed over; run the command again before you fail over", vms.len());
+    Ok(())
+}
+
+/// Runs the command.
+pub fn run(args: &ReplicaArgs) -> Result<()> {
+    restore::run(&match &args.action {
+        Action::List(selection) => RestoreArgs { list: true, ..selection.resolve()? },
+        Action::Test { selection, into, point } => {
+            let resolved = selection.resolve_at(point)?;
+            RestoreArgs { into: Some(into.clone()), all: resolved.all || selection.vm.is_some(), ..resolved }
+        }
+        Action::Failover { selection, point, register } => RestoreArgs { register: *register, ..selection.resolve_at(point)? },
+        Action::Handover(selection) => return hand_over(selection),
+        Action::Prune { selection, before, dry_run } => {
+            RestoreArgs { prune: Some(before.clone()), dry_run: *dry_run, ..selection.resolve()? }
+        }
+    })
+}
