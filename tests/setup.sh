@@ -268,7 +268,7 @@ if [ "$what" = test-all ]; then
     unpack nbd-server bin/nbd-server "it is tested as a target"
 fi
 # The SAN guest: its packages are unpacked below target/san, not installed.
-if [ "$what" = test-all ] && { [ ! -x target/san/pkg/usr/sbin/tgtd ] || [ ! target/san/bin/hammer -nt tests/san/load.c ]; }; then
+if [ "$what" = test-all ] && { [ ! -x target/san/pkg/usr/sbin/exportfs ] || [ ! target/san/bin/hammer -nt tests/san/load.c ]; }; then
     say "unpacking the SAN guest into target/san (not installed)"
     SAN=$PWD/target/san tests/san/san.sh setup >&2 || { rm -rf target/san/pkg; lacks "cannot set up the SAN guest, in which fencing is tested"; }
 fi

@@ -8,7 +8,8 @@ set -euo pipefail
 LAB=$(cd "$(dirname "$0")" && pwd) SAN=${SAN:-/tmp/san}
 PACKAGES="user-mode-linux kmod libkmod2 sg3-utils libsgutils2-1.46-2 open-iscsi libopeniscsiusr libisns0 multipath-tools kpartx liburcu8 dmsetup
     libdevmapper1.02.1 iproute2 udev libudev1 libsystemd-shared libsystemd0 fio
-    tgt libaio1 libibverbs1 librdmacm1 libnl-3-200 libnl-route-3-200"
+    tgt libaio1 libibverbs1 librdmacm1 libnl-3-200 libnl-route-3-200
+    nfs-kernel-server nfs-common libtirpc3 libtirpc-common libwrap0 libnsl2"
 
 setup() {
     rm -rf "$SAN/deb" "$SAN/pkg" "$SAN/x"; mkdir -p "$SAN/deb" "$SAN/x" "$SAN/bin"

@@ -124,12 +124,32 @@ fn run_page(layer: &Path, way: &str, other: &str) -> Result {
     let start = records(&clone)?;
     wait_until("records of the clone", Duration::from_secs(60), || has(&clone, start.last + 3))?;
     hosts.page.run("Protect the VMs")?;
+    guest_is_restored_by_its_name(&machines)?;
     hot_plugged_disks_are_noticed(&machines)?;
     hosts.page.finish()?;
     for machine in &machines.all {
         machine.sh("for vm in $(virsh list --name); do virsh destroy $vm; done; virsh pool-destroy vms")?.ok("switching off")?;
     }
     machines.finish("/srv/vms")
+}
+
+/// The running clone is backed up, and then loses its disk and its definition. Its neighbor in the pool keeps running.
+fn guest_is_restored_by_its_name(machines: &Machines) -> Result {
+    let host =
+        machines.all.iter().find(|host| host.sh("virsh domstate vm2").is_ok_and(|state| state.code == 0)).context("no host has vm2")?;
+    let script = "mkdir /tmp/backups
+luna backup run /srv/vms --to /tmp/backups
+virsh destroy vm2
+virsh undefine vm2
+rm /srv/vms/vm2.*
+luna backup restore /tmp/backups vm2 --register";
+    host.sh(script)?.ok("the restore")?;
+    let disk = host.path("/srv/vms/vm2.raw");
+    let restored = records(&disk)?;
+    host.sh("virsh start vm2")?.ok("starting the restored guest")?;
+    wait_until("records of the restored guest", Duration::from_secs(60), || has(&disk, restored.last + 3))?;
+    ensure!(records(&disk)?.boots == restored.boots + 1, "the guest has not booted from its restored disk");
+    Ok(())
 }
 
 /// Only the live XML has such a disk, and only one host knows the domain.

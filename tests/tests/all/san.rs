@@ -312,3 +312,8 @@ fn a_machine_that_leaves_vmware_outlives_a_killed_command_and_its_host() -> Resu
 fn a_machine_that_leaves_vmware_outlives_its_host_at_each_step_of_the_switch() -> Result {
     vmfs_case("vmfs-faults", "killed_switch")
 }
+
+#[test]
+fn a_lost_volume_comes_back_from_an_nfs_share_twice_in_a_row() -> Result {
+    case(1, "drill", &[("SAN_size", "256M")])
+}

@@ -24,6 +24,7 @@ fn replication_is_as_listed() -> Result {
     }
 
     let mut lists = vec![observer.json("luna restore TARGET --list")?, observer.json("luna restore OWN --list")?];
+    observer.record_keys("replica list", &[observer.json("luna replica list TARGET")?]);
     let pruned = observer.json("luna restore TARGET --prune 2001-01-01")?;
     observer.record_keys("restore --prune", &[pruned]);
     observer.define("COPIES", target.path(0, "copies"));

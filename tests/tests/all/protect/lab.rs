@@ -70,10 +70,23 @@ impl Lab {
         word.replace("REMOTE", &remote).replace("RECEIVER", &format!("'{}' receive", text(luna_bin())))
     }
 
-    pub(crate) fn run(&self, line: &str) -> Result<Output> {
+    fn command(&self, line: &str) -> Command {
         let mut command = Command::new("faketime");
         command.args(["-m", "-f", &format!("{:+}d", self.day.get())]).arg(luna_bin()).args(line.split(' ').map(|word| self.expand(word)));
         command.env("NO_FAKE_STAT", "1").env("DONT_FAKE_MONOTONIC", "1").env("TZ", "UTC");
+        command
+    }
+
+    /// Runs this shell code whenever the command starts `qemu-img`.
+    pub(crate) fn run_with_qemu_img_hook(&self, line: &str, hook: &str) -> Result<Output> {
+        let wrapper = self.cluster.dir.join("qemu-img");
+        fs::write(&wrapper, format!("#!/bin/sh\n{hook}\nPATH=${{PATH#*:}} exec qemu-img \"$@\"\n"))?;
+        tool("chmod", &["+x", &text(wrapper)])?;
+        self.cluster.command(self.command(line).env("PATH", format!("{}:{}", text(&self.cluster.dir), std::env::var("PATH")?)))
+    }
+
+    pub(crate) fn run(&self, line: &str) -> Result<Output> {
+        let mut command = self.command(line);
         let mut output = self.cluster.command(&mut command)?;
         // `luna status` stops reading the volume after three seconds, which a busy machine can exceed.
         for _ in 0..20 {

@@ -69,6 +69,10 @@ fn opennebula_has_symbolic_links_to_overlays_without_an_extension() -> Result {
     for layer in ["100/5/disk.0.snap/0", "100/5/disk.0.snap/1", "100/5/disk.1.snap/0"] {
         ensure!(fs::read(lab.path(layer))? == fs::read(lab.expand(&format!("REMOTE/{layer}")))?, "{layer} differs");
     }
+    lab.ok("backup restore SHARE one-5 --into VOLUME/test")?;
+    for copy in ["REMOTE/100/5/disk.0", "VOLUME/test/100/5/disk.0"] {
+        compare(lab.expand(copy).as_ref(), &lab.path("100/5/disk.0"))?;
+    }
     lab.finish()
 }
 

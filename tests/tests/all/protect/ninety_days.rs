@@ -28,12 +28,27 @@ enum Event {
     MissingShare,
     ClockJump,
     HostDies,
+    InterruptedRestore,
     Nothing,
 }
 
-const EVENTS: [Event; 12] = {
+const EVENTS: [Event; 13] = {
     use Event::*;
-    [Create, Clone, Overlay, OverlayOnOtherVm, Rename, MoveAway, Destroy, FullShare, MissingShare, ClockJump, HostDies, Nothing]
+    [
+        Create,
+        Clone,
+        Overlay,
+        OverlayOnOtherVm,
+        Rename,
+        MoveAway,
+        Destroy,
+        FullShare,
+        MissingShare,
+        ClockJump,
+        HostDies,
+        InterruptedRestore,
+        Nothing,
+    ]
 };
 
 struct History {
@@ -110,9 +125,40 @@ impl History {
                 self.vms.retain(|_, disks| !disks.is_empty());
             }
             Event::Destroy => self.destroy(id)?,
+            Event::InterruptedRestore => self.restore_with_interruption()?,
             _ => return Ok(()),
         }
         self.check().map(drop)
+    }
+
+    /// A VM gets a second disk, and loses both. Its restore is killed between the two, and the jobs run before it is repeated.
+    fn restore_with_interruption(&mut self) -> Result {
+        let id = IDS[self.rng.usize(..IDS.len())];
+        let disks = [self.replace(id, "disk.raw")?, format!("images/{id}/second.raw")];
+        self.vms.insert(id, disks.to_vec());
+        let lab = &self.lab;
+        disks.iter().try_for_each(|disk| scribble(&lab.path(disk), 0, DISK_BYTES, self.rng.u64(..)))?;
+        let read_disks = || disks.iter().map(|disk| fs::read(lab.path(disk))).collect::<std::io::Result<Vec<_>>>();
+        let content = read_disks()?;
+        lab.run("protect VOLUME --now")?;
+        fs::remove_file(lab.path(&disks[0]))?;
+        scribble(&lab.path(&disks[1]), 0, DISK_BYTES, self.rng.u64(..))?;
+        let restore = format!("backup restore SHARE VOLUME/images/{id} --replace");
+        let killed = lab.run_with_qemu_img_hook(&restore, r#"case "$*" in convert*second.raw*) kill -KILL $PPID; exit 1;; esac"#)?;
+        ensure!(killed.code != 0 && lab.path(&disks[0]).exists(), "the restore was not interrupted halfway: {killed:?}");
+        lab.fails(&format!("protect VOLUME/images/{id} --now"), "its restore has not finished")?;
+        lab.ok(&restore)?;
+        ensure!(read_disks()? == content, "the repeated restore has brought other content");
+        lab.run(RUN).map(drop)
+    }
+
+    /// Another volume has a VM with the same path on the same share. Returns how many backups that has.
+    fn back_up_neighbor(&self) -> Result<usize> {
+        let backups = self
+            .lab
+            .json("backup run REMOTE/images --to SHARE --full --keep 365")
+            .and_then(|_| self.lab.json("backup list SHARE --volume REMOTE"))?;
+        Ok(backups.as_array().map_or(0, Vec::len))
     }
 
     /// The administrator destroys the VMs that have lost their backing files.
@@ -161,11 +207,11 @@ impl History {
             return Ok(0);
         }
         // This fails for the other VMs.
-        let failover = lab.run("restore REMOTE/replica --all --into REMOTE/test")?;
+        let failover = lab.run("replica test REMOTE/replica --into REMOTE/test")?;
         let replica = lab.expand("REMOTE/test");
         let restored = lab.cluster.dir.join("restored");
         for id in &protected {
-            lab.ok(&format!("backup restore SHARE images/{id} --into {}", text(&restored)))?;
+            lab.ok(&format!("backup restore SHARE {id} --volume VOLUME --into {}", text(&restored)))?;
             for disk in self.vms.get(id).context("a VM that does not exist is protected")? {
                 compare(&restored.join(disk), &lab.path(disk)).context("the backup")?;
                 compare(&Path::new(&replica).join(disk), &lab.path(disk)).with_context(|| format!("the replica: {failover:?}"))?;
@@ -211,6 +257,8 @@ fn live_for(days: i64) -> Result {
     let lab = Lab::new("protect-days", 2)?.with_second_site()?;
     lab.ok("protect VOLUME/images --snapshots daily=3 --backup SHARE --backup-keep 5 --compress")?;
     lab.ok("protect VOLUME/images --replicate REMOTE/replica --via RECEIVER --every 12h")?;
+    fs::create_dir_all(lab.expand("REMOTE/images/100"))?;
+    scribble(lab.expand("REMOTE/images/100/neighbor.raw").as_ref(), 0, 8192, seed)?;
     let mut history = History { lab, rng: Rng::with_seed(seed), vms: BTreeMap::new(), restores: 0 };
     let mut events = vec![Event::Create];
     for day in 0..days {
@@ -218,6 +266,7 @@ fn live_for(days: i64) -> Result {
             events = EVENTS.into();
             history.rng.shuffle(&mut events);
         }
+        ensure!(day % 7 != 0 || history.back_up_neighbor()? as i64 == day / 7 + 1, "the other volume has lost backups");
         let event = events.remove(0);
         println!("day {day}: {event:?} with {:?}", history.vms.values());
         let lived = history.live_for_a_day(day, event);
@@ -231,5 +280,6 @@ fn live_for(days: i64) -> Result {
     println!("{} VMs were restored twice each", history.restores);
     ensure!(history.restores >= days as usize, "too few VMs were protected");
     history.lab.ok("backup verify SHARE")?;
+    history.lab.ok("backup restore SHARE --volume REMOTE")?;
     history.lab.finish()
 }

@@ -83,3 +83,19 @@ fn a_hidden_tree_is_restored_but_the_share_decides_nothing_outside_it() -> Resul
     ensure!(!lab.path("outside").exists());
     lab.finish()
 }
+
+#[test]
+fn a_restore_needs_no_locks_on_the_share() -> Result {
+    let lab = Lab::new("restore-locks", 1)?;
+    lab.new_vm(100)?;
+    (0..2).try_for_each(|_| lab.ok("backup run VOLUME/images --to SHARE").map(drop))?;
+    let list = lab.json("backup list SHARE")?;
+    let mut locked = Vec::new();
+    for backup in [&list[0], &list[1]] {
+        let export = fs::File::options().write(true).open(backup["files"][0]["export"].as_str().context("no export")?)?;
+        ensure!(luna_tests::posix::file_lock(&export, luna_tests::posix::Mode::Exclusive, (0, 0))?);
+        locked.push(export);
+    }
+    (0..2).try_for_each(|_| lab.ok("backup restore SHARE --into VOLUME/test").map(drop))?;
+    lab.finish()
+}

@@ -1,0 +1,102 @@
+//! Guests come back by their names and with their definitions, from backups and from replicas.
+
+use super::lab::{Lab, compare, scribble};
+use super::platform::{Platform, create_images, disk};
+use anyhow::ensure;
+use luna_tests::Result;
+use std::fs::{self, File};
+
+const CONFIGURATION: &str = "etc/pve/qemu-server/100.conf";
+const BOOTABLE: &str = "name: web\nscsi0: vms:100/disk.raw\n";
+
+#[test]
+fn a_hibernated_proxmox_guest_is_registered_without_its_saved_memory() -> Result {
+    const GENERATION: &str = "vmgenid: 11111111-2222-3333-4444-555555555555\n";
+    let lab = Lab::new("guests-register", 1)?;
+    let host = Platform::new(&lab, "host")?;
+    lab.new_vm(100)?;
+    let stale = "lock: suspended\nparent: old\nrunningcpu: kvm64\nvmstate: vms:100/vm-100-state-suspend.raw\n[old]\nmemory: 1\n";
+    host.write(CONFIGURATION, &[BOOTABLE, GENERATION, stale].concat())?;
+    host.protect("VOLUME/images --backup SHARE --run", &["images/100 protected"])?;
+    let installed = || fs::read_to_string(host.root.join(CONFIGURATION));
+
+    host.write(CONFIGURATION, &[BOOTABLE, "bios: ovmf\n"].concat())?;
+    host.protect("VOLUME/images --run", &["images/100 protected"])?;
+    fs::remove_file(lab.path("images/100/disk.raw"))?;
+    let said = host.run("backup restore SHARE web --register")?.ok("restore")?.out;
+    ensure!(said.contains("keeps its current definition") && installed()?.contains("ovmf"), "{said}");
+    ensure!(fs::read_to_string(lab.path("images/100/.restored-100.conf"))? == [BOOTABLE, GENERATION].concat());
+
+    fs::remove_file(host.root.join(CONFIGURATION))?;
+    lab.fails("backup restore SHARE web --register --into VOLUME/test", "names the real disks")?;
+    host.run("backup restore SHARE web --register")?.ok("restore")?;
+    let installed = installed()?;
+    ensure!(installed.strip_prefix(BOOTABLE).is_some_and(|rest| rest != GENERATION && rest.len() == GENERATION.len()), "{installed}");
+    lab.finish()
+}
+
+#[test]
+fn a_guest_keeps_the_history_that_it_had_as_part_of_a_directory() -> Result {
+    let lab = Lab::new("guests-history", 1)?.with_second_site()?;
+    let host = Platform::new(&lab, "host")?;
+    create_images(&lab, &["images/web.raw", "images/db.raw"])?;
+    let old_content = fs::read(lab.path("images/web.raw"))?;
+    lab.day.set(-1);
+    lab.ok("protect VOLUME/images --backup SHARE --replicate REMOTE/replica --via RECEIVER --run")?;
+    lab.day.set(0);
+    scribble(&lab.path("images/web.raw"), 0, 4096, 1)?;
+    ["web", "db"].iter().try_for_each(|name| host.define(name, "", &[disk("vda", "raw", &format!("VOLUME/images/{name}.raw"))]))?;
+    host.protect("VOLUME/images --run", &["images/db protected", "images/web protected"])?;
+    lab.ok("backup restore SHARE web --at yesterday --into VOLUME/old")?;
+    ensure!(fs::read(lab.path("old/images/web.raw"))? == old_content && lab.path("old/images").read_dir()?.count() == 1);
+    lab.ok("backup restore SHARE --into VOLUME/all")?;
+    lab.ok("replica failover REMOTE/replica")?;
+    for copy in ["VOLUME/all/images/web.raw", "REMOTE/images/web.raw"] {
+        compare(lab.expand(copy).as_ref(), &lab.path("images/web.raw"))?;
+    }
+    lab.finish()
+}
+
+#[test]
+fn a_planned_failover_moves_all_vms_or_none_and_brings_them_back() -> Result {
+    let lab = Lab::new("guests-handover", 1)?.with_second_site()?;
+    let host = Platform::new(&lab, "host")?;
+    let other_host = Platform::new(&lab, "other")?;
+    fs::create_dir(other_host.root.join("etc/pve/qemu-server"))?;
+    let image = lab.new_vm(100)?;
+    lab.new_vm(900)?;
+    lab.qemu_img("create -f qcow2 -F raw -b ../900/disk.raw VOLUME/images/100/overlay.qcow2")?;
+    host.write(CONFIGURATION, BOOTABLE)?;
+    host.run("protect VOLUME/images --replicate REMOTE/replica --via RECEIVER --run")?.ok("the policy")?;
+    lab.ok("replica test REMOTE/replica web --into REMOTE/test")?;
+    compare(lab.expand("REMOTE/test/images/100/overlay.qcow2").as_ref(), &lab.path("images/900/disk.raw"))?;
+
+    let guest = File::options().write(true).open(&image)?;
+    lab.fails("replica handover VOLUME/images", "nothing was handed over")?;
+    lab.expect_states(&["100 protected", "900 protected"])?;
+    scribble(&image, 0, 4096, 1)?;
+    drop(guest);
+    lab.day.set(1);
+    (0..2).try_for_each(|_| lab.ok("replica handover VOLUME/images").map(drop))?;
+    lab.expect_states(&["100 standby", "900 standby"])?;
+    for (option, remaining) in [(" --dry-run", 2), ("", 1)] {
+        ensure!(lab.json(&format!("replica prune REMOTE/replica 100 --before 2999-01-01{option}"))?["deleted"][0].is_string());
+        ensure!(lab.json("replica list REMOTE/replica 100")?["recovery_points"].as_array().map(Vec::len) == Some(remaining));
+    }
+    let failover = other_host.run("replica failover REMOTE/replica --register")?.ok("failover")?;
+    ensure!(
+        !failover.err.contains("not replicated") && fs::read_to_string(other_host.root.join(CONFIGURATION))? == BOOTABLE,
+        "{failover:?}"
+    );
+    let moved = lab.expand("REMOTE/images/100/disk.raw");
+    compare(moved.as_ref(), &image)?;
+
+    scribble(moved.as_ref(), 0, 4096, 2)?;
+    lab.ok("protect REMOTE/images --replicate VOLUME/replica --via RECEIVER")?;
+    lab.ok("replica handover REMOTE/replica")?;
+    lab.ok("replica failover VOLUME/replica --replace")?;
+    compare(moved.as_ref(), &image)?;
+    lab.ok("protect VOLUME --run")?;
+    lab.expect_states(&["100 protected", "900 protected"])?;
+    lab.finish()
+}
