@@ -62,7 +62,7 @@ impl fmt::Display for Registration {
         write!(f, "guest {} ", escaped(&self.guest))?;
         match self.state {
             Standing::Unknown => write!(f, "is not defined on this host; its definition is {definition}, which --register installs"),
-            Standing::Registered => f.write_str("is now defined on this host, and can be started"),
+            Standing::Registered => f.write_str("is now defined on this host"),
             Standing::Unchanged => f.write_str("already has the restored definition"),
             Standing::Different => write!(f, "keeps its current definition, which differs from the restored one in {definition}"),
         }

@@ -21,6 +21,8 @@ use serde::Serialize;
 use std::cell::Cell;
 use std::path::{Path, PathBuf};
 
+const HANDED_OVER: &str = "it was handed over to the other site";
+
 /// What has happened to one VM.
 #[derive(Debug, Serialize)]
 pub struct HandedOver {
@@ -58,7 +60,7 @@ fn select<'a>(survey: &'a Survey<'_>, directory: &Path, name: Option<&str>) -> R
     }
     ensure!(
         !selected.is_empty(),
-        "no policy replicates such a VM in {}; run this at the site where the VMs are, or use 'luna send --final'",
+        "no policy replicates such a VM in {}; at the site where the VMs are, set one with 'luna protect --replicate' first",
         escaped(directory)
     );
     ensure!(name.is_none() || selected.len() == 1, "several VMs have that name; specify the path of one");
@@ -76,12 +78,13 @@ impl Replicated<'_> {
     fn send_last_point(&self, store: &JobStore) -> Result<Option<String>> {
         let _lock = wait_for_any(store, &[self.job.key()])?;
         let point = Cell::new(None);
-        send_for_policy(&SendOptions { is_final: true, ..send_options(store, self.policy, self.source)? }, &|event| match event {
-            Event::Delivered(delivered) => point.set(Some(delivered.point.name)),
-            Event::Failed(error, _) => progress::warn(format!("{}: {}", self.job.source, one_line(error))),
-        })?;
-        mark_as_ended(store, &self.job);
-        Ok(point.take())
+        let sent =
+            send_for_policy(&SendOptions { is_final: true, ..send_options(store, self.policy, self.source)? }, &|event| match event {
+                Event::Delivered(delivered) => point.set(Some(delivered.point.name)),
+                Event::Failed(error, _) => progress::warn(format!("{}: {}", self.job.source, one_line(error))),
+            });
+        record_failure(store, &self.job, sent.as_ref().map_or_else(one_line, |()| HANDED_OVER.into()));
+        sent.map(|()| point.take())
     }
 }
 
@@ -110,14 +113,14 @@ pub fn note_final_send(source: &Path) -> Result<()> {
         && let Some(job) = policy.job(&vm, JobKind::Replication).filter(|job| store.record(job).newest.is_some())
     {
         let _lock = store.lock_job(&job)?;
-        mark_as_ended(&store, &job);
+        record_failure(&store, &job, HANDED_OVER.into());
     }
     Ok(())
 }
 
 /// A survey looks at the role of a set only if its job has failed. Otherwise the next round finds out.
-fn mark_as_ended(store: &JobStore, job: &Job) {
+fn record_failure(store: &JobStore, job: &Job, reason: String) {
     let mut record = store.record(job);
-    record.fail("it was handed over to the other site".into(), now_ms());
+    record.fail(reason, now_ms());
     store.save(&record).unwrap_or_else(|error| progress::warn(one_line(&error)));
 }

@@ -17,7 +17,7 @@ use std::path::Path;
 
 pub(crate) const OTHER_VOLUME: &str = "the policy was set for another volume, of which this one is a copy; set it again, or remove it";
 const MAX_UNCHECKED_MS: i64 = 86_400_000;
-const FAILED_OVER: &str = "it has failed over to the other site, so no copies are made here";
+const FAILED_OVER: &str = "it has failed over to the other site, or awaits 'luna replica failover', so no copies are made here";
 const NO_SERVICE: &str = "no host runs the service; run 'systemctl enable --now luna-protect' on every host";
 
 /// The verdict on a VM, in the order of a report.

@@ -186,11 +186,11 @@ pub fn set_of_vm(root: &Path, vm: &str) -> Result<PathBuf> {
     })
 }
 
-/// What the platform calls the VM in the newest recovery point.
+/// What the platform calls the VM in the newest recovery point, and its path.
 fn guest_names(set: &Path) -> Option<Vec<String>> {
     let store = Store::open(set).ok()?;
     let newest = Catalog::default().points(&store).ok()?.into_iter().rfind(|point| point.is_complete)?;
     let saved = newest.manifest.images.iter().find(|image| is_description(image.path.as_ref()) && image.size < MIN_IMAGE_BYTES)?;
     let description: Description = serde_json::from_reader(BufReader::new(newest.open(&store, &saved.name).ok()??)).ok()?;
-    Some(description.names)
+    Some(description.names.into_iter().chain([description.source.display().to_string()]).collect())
 }

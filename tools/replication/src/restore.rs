@@ -112,10 +112,26 @@ pub struct RestoredImage {
 
 /// Creates the images of a recovery point as clones. Unless they are test copies, this site becomes the primary one.
 pub fn restore(options: &RestoreOptions) -> Result<Restored> {
+    if options.registers && !options.replace && options.at.is_none() && is_own(&options.dir, false).unwrap_or(false) {
+        return register_only(&options.dir);
+    }
     let layout = options.into.as_deref().map_or(Layout::Failover, Layout::Flat);
     require_no_other_files(options, layout, std::slice::from_ref(&options.dir))?;
     let (point, images) = restore_set(options, layout, &options.dir)?;
     complete(options, layout, &options.dir, &point, images)
+}
+
+/// Defines the guests of a set that has already failed over. Its images may have newer data by now, so they are left alone.
+fn register_only(set: &Path) -> Result<Restored> {
+    let store = Store::open(set)?;
+    let points = Catalog::default().points(&store)?;
+    let point = list::choose(&store, &points, None)?;
+    let root = whole_mount(&store)?;
+    let paths: Vec<PathBuf> = point.paths().map(|path| root.join(path)).collect();
+    let read = |index: usize| read_definition(&paths[index]);
+    let guests = Host::default()
+        .reconcile(&RestoredFiles { paths: paths.iter().map(AsRef::as_ref).collect(), read: &read, has_replaced: false }, true)?;
+    Ok(Restored { point: RecoveryPoint::of(point), images: Vec::new(), defects: Vec::new(), departed: Vec::new(), guests })
 }
 
 /// Restores every set in and below the directory, and continues after a failure. Test copies keep their paths, below [`RestoreOptions::into`].
@@ -123,7 +139,7 @@ pub fn restore_all(options: &RestoreOptions) -> Result<Vec<(PathBuf, Result<Rest
     let layout = options.into.as_deref().map_or(Layout::Failover, Layout::Tree);
     // Only --at repeats a failover. The VM may have run here since.
     let is_repeatable = options.at.is_some() || options.into.is_some();
-    let (own, mut sets): (Vec<PathBuf>, Vec<PathBuf>) =
+    let (mut own, mut sets): (Vec<PathBuf>, Vec<PathBuf>) =
         list::sets_below(&options.dir)?.into_iter().partition(|set| is_own(set, is_repeatable).unwrap_or(false));
     // Before its files were regrouped, such a set is the only one that has them.
     let claimed: Vec<String> = sets.iter().chain(&own).flat_map(|set| paths_to_restore(options, set).unwrap_or_default()).collect();
@@ -133,9 +149,15 @@ pub fn restore_all(options: &RestoreOptions) -> Result<Vec<(PathBuf, Result<Rest
     for set in sets.extract_if(.., |set| has_rival(set) && regrouping::is_regrouped_set(set)) {
         progress::notice(format!("skipping {}, because its disks now belong to other VMs", escaped(set)));
     }
-    let all_own =
-        || format!("this is already the primary site of all sets in {}; run the command at the other site", escaped(&options.dir));
-    ensure!(!sets.is_empty(), NeedsDecision(all_own()));
+    let taken_over = own.extract_if(.., |set| options.registers && is_own(set, true).is_ok_and(|has_sent| !has_sent));
+    let mut all: Vec<_> = taken_over.map(|set| (set.clone(), register_only(&set))).collect();
+    let all_own = || {
+        format!(
+            "this is already the primary site of all sets in {}; to fail over from here, run the command at the other site",
+            escaped(&options.dir)
+        )
+    };
+    ensure!(!sets.is_empty() || !all.is_empty(), NeedsDecision(all_own()));
     own.iter().for_each(|set| progress::notice(format!("skipping {}, because this is its primary site", escaped(set))));
     require_no_other_files(options, layout, &sets)?;
     // A clone can be judged only after its template has been restored.
@@ -145,11 +167,10 @@ pub fn restore_all(options: &RestoreOptions) -> Result<Vec<(PathBuf, Result<Rest
         if let Some((other, _)) = rivals.next() {
             bail!(NeedsDecision(format!("{} has the same images; restore the right set by itself", escaped(other))));
         }
-        require_known_images(options, set, paths)?;
+        require_known_images(options, set)?;
         restore_set(options, layout, set)
     };
     let results: Vec<_> = sets.iter().zip(&claims).map(restore_one).collect();
-    let mut all = Vec::new();
     for (set, result) in sets.into_iter().zip(results) {
         let restored = result.and_then(|(point, images)| complete(options, layout, &set, &point, images));
         all.push((set, restored));
@@ -164,12 +185,13 @@ fn paths_to_restore(options: &RestoreOptions, set: &Path) -> Result<Vec<String>>
 }
 
 /// Anybody with the sender's key can create a set that names the images of this site's own VMs.
-fn require_known_images(options: &RestoreOptions, set: &Path, paths: &[String]) -> Result<()> {
+fn require_known_images(options: &RestoreOptions, set: &Path) -> Result<()> {
     let store = Store::open(set)?;
     let is_new_here = || read_state(&store, &[]).ok().flatten().is_none_or(|state| state.disks.is_empty() && !state.is_restoring);
     if options.replace && !options.force && options.into.is_none() && is_new_here() {
-        let root = whole_mount(&store)?;
-        if let Some(image) = paths.iter().map(|path| root.join(path)).find(|image| image.exists()) {
+        let points = Catalog::default().points(&store)?;
+        let steps = plan(options, Layout::Failover, &store, list::choose(&store, &points, options.at.as_ref())?)?;
+        if let Some(RestoredImage { image, .. }) = steps.iter().find(|step| step.action == Action::Replaced) {
             bail!(NeedsDecision(format!("{} may belong to another VM; check that, and restore this set by itself", escaped(image))));
         }
     }
@@ -191,6 +213,9 @@ fn is_own(directory: &Path, only_if_sent: bool) -> Result<bool> {
 fn require_no_other_files(options: &RestoreOptions, layout: Layout<'_>, sets: &[PathBuf]) -> Result<()> {
     let Some(directory) = options.into.as_ref().filter(|directory| !options.force && directory.is_dir()) else { return Ok(()) };
     let mut copies = HashSet::new();
+    // An earlier test may have had all VMs.
+    let parents: HashSet<&Path> = sets.iter().filter_map(|set| set.parent()).filter(|_| matches!(layout, Layout::Tree(_))).collect();
+    let sets: HashSet<PathBuf> = parents.into_iter().flat_map(list::sets_below).flatten().chain(sets.iter().cloned()).collect();
     for point in sets.iter().filter_map(|set| Catalog::default().points(&Store::open(set).ok()?).ok()).flatten() {
         match layout {
             Layout::Flat(_) => copies.extend(point.manifest.images.iter().map(|image| image.name.clone())),
@@ -260,12 +285,16 @@ fn restore_link(options: &RestoreOptions, layout: Layout<'_>, store: &Store, poi
     make_durable(&path)
 }
 
+fn read_definition(path: &Path) -> Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    File::open(path)
+        .and_then(|file| file.take(MIN_IMAGE_BYTES).read_to_end(&mut bytes))
+        .with_context(|| format!("cannot read {}", escaped(path)))?;
+    Ok(bytes)
+}
+
 fn reconcile_guests(images: &[RestoredImage], registers: bool) -> Result<Vec<Registration>> {
-    let read = |index: usize| {
-        let mut bytes = Vec::new();
-        File::open(&images[index].snapshot)?.take(MIN_IMAGE_BYTES).read_to_end(&mut bytes)?;
-        Ok(bytes)
-    };
+    let read = |index: usize| read_definition(&images[index].snapshot);
     let paths = images.iter().map(|restored| restored.image.as_path()).collect();
     let has_replaced = images.iter().any(|restored| restored.action == Action::Replaced);
     Host::default().reconcile(&RestoredFiles { paths, read: &read, has_replaced }, registers)

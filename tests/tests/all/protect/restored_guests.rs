@@ -68,6 +68,9 @@ fn a_planned_failover_moves_all_vms_or_none_and_brings_them_back() -> Result {
     lab.qemu_img("create -f qcow2 -F raw -b ../900/disk.raw VOLUME/images/100/overlay.qcow2")?;
     host.write(CONFIGURATION, BOOTABLE)?;
     host.run("protect VOLUME/images --replicate REMOTE/replica --via RECEIVER --run")?.ok("the policy")?;
+    lab.ok("replica test REMOTE/replica --into REMOTE/test")?;
+    lab.ok("replica test REMOTE/replica 900 --into REMOTE/test")?;
+    fs::remove_dir_all(lab.expand("REMOTE/test"))?;
     lab.ok("replica test REMOTE/replica web --into REMOTE/test")?;
     compare(lab.expand("REMOTE/test/images/100/overlay.qcow2").as_ref(), &lab.path("images/900/disk.raw"))?;
 
@@ -83,7 +86,9 @@ fn a_planned_failover_moves_all_vms_or_none_and_brings_them_back() -> Result {
         ensure!(lab.json(&format!("replica prune REMOTE/replica 100 --before 2999-01-01{option}"))?["deleted"][0].is_string());
         ensure!(lab.json("replica list REMOTE/replica 100")?["recovery_points"].as_array().map(Vec::len) == Some(remaining));
     }
-    let failover = other_host.run("replica failover REMOTE/replica --register")?.ok("failover")?;
+    // The overlay brings its template along, and is registered only afterwards.
+    lab.ok("replica failover REMOTE/replica web")?;
+    let failover = other_host.run("replica failover REMOTE/replica --replace --register")?.ok("failover")?;
     ensure!(
         !failover.err.contains("not replicated") && fs::read_to_string(other_host.root.join(CONFIGURATION))? == BOOTABLE,
         "{failover:?}"

@@ -49,7 +49,10 @@ pub fn choose<'a>(set: &'a BackupSet, at: Option<&str>) -> Result<&'a Manifest> 
         );
     }
     let earlier = set.backups[..count].last();
-    earlier.with_context(|| format!("there is no backup from before {}", from_unix_ms(limit.as_millisecond()).unwrap_or_default()))
+    let oldest = set.backups.first().and_then(|oldest| from_unix_ms(oldest.time_ms)).unwrap_or_default();
+    earlier.with_context(|| {
+        format!("there is no backup from before {}; the oldest is from {oldest}", from_unix_ms(limit.as_millisecond()).unwrap_or_default())
+    })
 }
 
 /// The set itself, and then the other sets that have its disks, the most recent first.

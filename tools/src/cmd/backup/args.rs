@@ -62,7 +62,7 @@ pub enum Action {
 
 #[derive(Debug, clap::Args)]
 pub struct RunArgs {
-    /// Directories, in and below which each directory with images is one VM; or the images of one VM
+    /// VMs, directories with VMs, or the images of one VM
     #[arg(required = true, value_name = "PATH")]
     pub paths: Vec<PathBuf>,
     /// The repository

@@ -90,7 +90,8 @@ pub(super) fn run(args: &RestoreArgs) -> Result<()> {
     let destination = Destination::at(&into)?;
     ensure!(
         !args.register || destination.in_place().is_some(),
-        "--register needs the mount point as --into, because the definition of a test copy names the real disks"
+        "no Luna volume is mounted on {}; mount it first. A test copy cannot be registered, because its definition names the real disks",
+        escaped(&into)
     );
     destination.inform(&mut catalog);
     let Wanted { choices, failures } = Wanted::find(&selection.selector(&catalog), &destination, args.at.as_deref(), args.removed_vms)?;

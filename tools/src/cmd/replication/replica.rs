@@ -70,7 +70,7 @@ enum Action {
 
 #[derive(Debug, clap::Args)]
 struct Selection {
-    /// The directory to which the VMs are replicated, or the replica directory of one VM
+    /// The directory to which the VMs are replicated, or the replica directory of one VM; 'handover' also takes that of the VMs
     dir: PathBuf,
     /// The ID or name of one VM in it [default: all]
     vm: Option<String>,
@@ -89,7 +89,7 @@ struct PointArgs {
     /// Replace existing images, and keep the content of each as a snapshot IMAGE@before-NAME
     #[arg(long)]
     replace: bool,
-    /// Go on even if the other site may have newer data, paths are new to the set, files are missing, or --into has other files
+    /// Go on even if the other site may have newer data, paths are new to the set, files are missing, or a test directory has other files
     #[arg(long)]
     force: bool,
 }
@@ -137,10 +137,10 @@ fn hand_over(selection: &Selection) -> Result<()> {
             println!("{}: {outcome}", escaped(&vm.vm));
         }
         if failed == 0 {
-            println!("Keep these VMs off here, and run 'luna replica failover' at the other site.");
+            println!("Keep these VMs off here, and run 'luna replica failover --replace --register' at the other site.");
         }
     }
-    ensure!(failed == 0, "{failed} of {} VMs were not handed over; run the command again before you fail over", vms.len());
+    ensure!(failed == 0, "{failed} of {} VMs were not handed over; do not fail those over until this command has succeeded", vms.len());
     Ok(())
 }
 

@@ -276,13 +276,17 @@ fn print_next_step<'a>(args: &RestoreArgs, outcomes: impl IntoIterator<Item = &'
             "This site is now the primary one of the restored sets. Start their VMs, and replicate them when the other site is available."
         );
     } else {
-        println!("This site is now the primary one. Start the VM, and run 'luna send' here when the other site is available.");
+        println!("This site is now the primary one. Start the VM, and replicate it when the other site is available.");
     }
 }
 
 fn print_restored(Restored { point, images, guests, defects, departed }: &Restored) {
     let (time, age) = time_and_age(point);
-    println!("Restored the recovery point {}, taken at {time} ({age} ago):", point.name);
+    if images.is_empty() {
+        println!("This site is already the primary one, so the images stay as they are.");
+    } else {
+        println!("Restored the recovery point {}, taken at {time} ({age} ago):", point.name);
+    }
     for restored in images {
         let note = match (&restored.kept_as, restored.action) {
             (Some(kept), _) => format!("replaced; its old content is in {}", escaped(kept.file_name().unwrap_or_default())),
