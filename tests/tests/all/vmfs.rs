@@ -1,6 +1,6 @@
 //! `luna import vmfs:LUN`: the list of the machines on a datastore, and the copy of one that is off.
 //!
-//! The datastores are made by `luna_vmfs::sample`. One test reads volumes that ESXi has made, if `$LUNA_VMFS` or `../shared/vmfs` has them.
+//! The datastores are made by `luna_vmfs::sample`. One test reads volumes that ESXi has made, if `$LUNA_VMFS` has them.
 
 mod owners;
 mod speed;

@@ -3,7 +3,7 @@
 use super::lab::{Lab, compare, scribble};
 use super::platform::{Platform, create_images, disk};
 use anyhow::ensure;
-use luna_tests::Result;
+use luna_tests::{Result, luna_bin, tool};
 use std::fs::{self, File};
 
 const CONFIGURATION: &str = "etc/pve/qemu-server/100.conf";
@@ -103,5 +103,24 @@ fn a_planned_failover_moves_all_vms_or_none_and_brings_them_back() -> Result {
     compare(moved.as_ref(), &image)?;
     lab.ok("protect VOLUME --run")?;
     lab.expect_states(&["100 protected", "900 protected"])?;
+    lab.finish()
+}
+
+#[test]
+fn the_manual_moves_a_vm_to_another_volume_without_multiplying_it() -> Result {
+    let lab = Lab::new("guests-move", 1)?.with_second_site()?;
+    let image = lab.new_vm(100)?;
+    lab.ok("protect VOLUME/images --snapshots daily=3 --run")?;
+    let page = fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/snapshots.md"))?;
+    for (index, line) in page.lines().filter(|line| line.contains("/srv/fast/moving")).enumerate() {
+        if line.contains("--final") {
+            scribble(&image, 0, 4096, index as u64)?;
+        }
+        let line =
+            line.replace("luna ", &format!("{} ", luna_bin().display())).replace("/srv/vms", "VOLUME").replace("/srv/fast", "REMOTE");
+        tool("sh", &["-c", &lab.expand(&line)])?;
+    }
+    compare(lab.expand("REMOTE/images/100/disk.raw").as_ref(), &image)?;
+    ensure!(fs::read_dir(lab.expand("REMOTE/images/100"))?.count() == 1 && lab.json("status REMOTE")?["health"] == "OK");
     lab.finish()
 }
