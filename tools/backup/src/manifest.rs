@@ -39,6 +39,9 @@ pub struct Manifest {
     pub directories: BTreeMap<String, Rights>,
     /// A sentence for each file that the VM needs, but the backup lacks.
     pub missing: Vec<String>,
+    /// A sentence for each thing that was left out on purpose, or is uncertain.
+    #[serde(default)]
+    pub notes: Vec<String>,
     /// What its platform calls the VM.
     #[serde(default)]
     pub names: Vec<String>,

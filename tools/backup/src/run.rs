@@ -259,6 +259,7 @@ impl Backup<'_> {
     fn save(&self, set: &BackupSet, vm: &VmFiles, empty: &Manifest, chain: ChainLength) -> Result<Manifest> {
         let mut manifest = empty.clone();
         manifest.missing.extend(vm.missing.iter().cloned());
+        manifest.notes.clone_from(&vm.notes);
         manifest.names.clone_from(&vm.names);
         manifest.links = vm.links.iter().map(|(path, target)| (self.store.relative(path), target.to_string_lossy().into_owned())).collect();
         let paths = vm.files.iter().map(|file| &file.path).chain(vm.links.keys());

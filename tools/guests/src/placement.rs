@@ -102,7 +102,7 @@ pub(crate) fn assign(volume: &Volume, guests: &mut [Description], is_due: impl F
         let exists = |path: &Path| volume.root.join(path).symlink_metadata().is_ok();
         if owns_home {
             guest.source = home;
-        } else if is_new || guest.source == home || exists(&guest.source) {
+        } else if is_new || guest.source == home || volume.root.join(&guest.source).symlink_metadata().is_ok_and(|found| !found.is_dir()) {
             guest.source = home.join(guest.name());
             while taken.contains(&guest.source) || exists(&guest.source) {
                 guest.source.as_mut_os_string().push(SOURCE_SUFFIX);

@@ -96,6 +96,14 @@ pub(crate) fn parse(id: GuestId, bytes: &[u8], storages: &Storages) -> Option<Gu
     is_guest.then(|| Guest { title, freeze_obstacle, ..Guest::new(id, bytes, disks) })
 }
 
+/// Whether two configurations have different SMBIOS UUIDs.
+pub(crate) fn are_other_guests(one: &[u8], other: &[u8]) -> bool {
+    let uuid = |bytes| {
+        String::from_utf8_lossy(bytes).lines().find_map(|line| option(line.strip_prefix("smbios1:")?.trim(), "uuid").map(String::from))
+    };
+    uuid(one).zip(uuid(other)).is_some_and(|(one, other)| one != other)
+}
+
 pub(crate) fn agent_socket(host: &Host, id: u32) -> PathBuf {
     host.root.join(format!("run/qemu-server/{id}.qga"))
 }

@@ -157,6 +157,12 @@ impl Host {
         let may_be_overwritten = state == Standing::Different || files.has_replaced;
         let needs_copy = state != Standing::Unchanged && (may_be_overwritten || read_file(path)?.as_ref() != Some(&content));
         let definition = if needs_copy { keep_copy(path, &content)? } else { path.to_owned() };
+        let shares_disk = |current: &Guest| current.disks.iter().any(|disk| guest.disks.iter().any(|own| own.source == disk.source));
+        ensure!(
+            !registers || current.as_ref().is_none_or(shares_disk),
+            "a guest with that ID or name exists, but uses other disks; define this one yourself from {}",
+            escaped(&definition)
+        );
         self.restore_firmware(guest, path, files, registers && state != Standing::Different)?;
         if state == Standing::Registered {
             errors.into_iter().try_for_each(Err)?;

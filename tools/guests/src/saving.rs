@@ -13,7 +13,7 @@ use crate::host::{Host, modified, read_file};
 use crate::libvirt::{View, definition_file};
 use crate::placement;
 use crate::platforms::{self, Volume};
-use crate::proxmox::Storages;
+use crate::proxmox::{self, Storages};
 use anyhow::{Context, Error, Result, ensure};
 use luna_client::concurrent;
 use luna_client::escape::escaped;
@@ -158,6 +158,12 @@ impl Saver<'_> {
             escaped(self.path(&description.path()))
         );
         let content = read_file(&path);
+        // After a failover, this site may have a guest of its own with the same ID.
+        if description.disks.iter().all(|disk| disk.path.is_none())
+            && matches!(&content, Ok(Some(saved)) if proxmox::are_other_guests(saved, &guest.configuration))
+        {
+            return Ok(None);
+        }
         let is_unchanged = matches!(&content, Ok(Some(bytes)) if *bytes == guest.configuration);
         let is_free = is_unchanged || matches!(content, Ok(None)) || self.host.read_configuration(&path, &Storages::default()).is_some();
         ensure!(is_free, "{} is something else; rename it", escaped(&path));

@@ -72,6 +72,7 @@ impl Replicated<'_> {
         ensure!(self.policy.volume == volume_of(&survey.store.root)?, OTHER_VOLUME);
         let files = survey.inventory.vm(self.source, JobKind::Replication)?;
         ensure!(files.missing.is_empty(), "{}", files.missing.join("; "));
+        files.notes.iter().for_each(|note| progress::warn(format!("{}: {note}", self.job.source)));
         files.disks().try_for_each(|disk| require_unused(&disk.path))
     }
 

@@ -150,6 +150,23 @@ impl Policies {
 }
 
 impl Policy {
+    /// Whether it makes at least the copies of this kind that another policy asks for.
+    pub(crate) fn fulfills(&self, other: &Self, kind: JobKind) -> bool {
+        let counts = |policy: &Self| policy.snapshots.as_ref()?.parse::<luna_schedule::Policy>().ok();
+        let days = |backup: &BackupPolicy| backup.keep_days.unwrap_or(luna_backup::run::DEFAULT_KEEP_DAYS);
+        match kind {
+            JobKind::Snapshot => counts(other).is_none_or(|asked| counts(self).is_some_and(|own| own.union(asked) == own)),
+            JobKind::Backup => other
+                .backup
+                .as_ref()
+                .is_none_or(|asked| self.backup.as_ref().is_some_and(|own| own.repository == asked.repository && days(own) >= days(asked))),
+            JobKind::Replication => other
+                .replication
+                .as_ref()
+                .is_none_or(|asked| self.replication.as_ref().is_some_and(|own| own.interval_seconds <= asked.interval_seconds)),
+        }
+    }
+
     pub(crate) fn job(&self, vm: &str, kind: JobKind) -> Option<Job> {
         let target = match kind {
             JobKind::Snapshot => self.snapshots.as_ref().map(|_| SCHEDULE.to_owned())?,

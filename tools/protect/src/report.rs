@@ -133,14 +133,13 @@ impl VmReport {
     }
 
     /// The policy of the VM applies to all its disks. One that lies under another policy must not lose copies by that unnoticed.
-    fn compare_policies_of_disks(&mut self, survey: &Survey<'_>, files: &VmFiles) {
-        let own_kinds = survey.policies.job_kinds(&self.vm);
+    fn compare_policies_of_disks(&mut self, survey: &Survey<'_>, own: &Policy, files: &VmFiles) {
         for disk in files.disks().map(|disk| survey.store.relative(&disk.path)) {
             if let Scope::Covered(other) = survey.policies.scope(&disk)
                 && !Path::new(&self.vm).starts_with(&other.directory)
-                && let Some(kind) = survey.policies.job_kinds(&disk).into_iter().find(|kind| !own_kinds.contains(kind))
+                && let Some(kind) = JobKind::ALL.into_iter().find(|kind| !own.fulfills(other, *kind))
             {
-                let reason = format!("the policy above its disk {disk} asks for a {}; add that to the policy of the VM", kind.product());
+                let reason = format!("the policy above its disk {disk} asks for a {} on other terms; set those for the VM", kind.product());
                 self.add_reason(State::Unprotected, reason);
             }
         }
@@ -172,7 +171,7 @@ impl VmReport {
                     .then_some(kind.product()),
             );
         }
-        self.compare_policies_of_disks(survey, files);
+        self.compare_policies_of_disks(survey, policy, files);
         self.notes.sort();
         self.notes.dedup();
         files.missing.iter().for_each(|missing| self.add_reason(State::Unprotected, missing.clone()));
@@ -228,6 +227,12 @@ impl Report {
                 vm.add_reason(State::Unprotected, NO_SERVICE.into());
             }
             report.vms.push(vm);
+        }
+        for policy in report.policies.iter().filter(|policy| store.absolute(&policy.directory).starts_with(directory)) {
+            let tree = store.absolute(&policy.directory);
+            if !survey.vms.keys().any(|source| source.starts_with(&tree)) {
+                report.notes.push(format!("no VM is listed below {}, so its policy copies nothing", tree.display()));
+            }
         }
         report.add_unclaimed(survey, directory)?;
         let mut removed = BTreeMap::new();

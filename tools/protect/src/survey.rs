@@ -127,9 +127,23 @@ impl<'a> Survey<'a> {
         let record = policy.job(&vm, JobKind::Replication).and_then(|job| self.records.get(&job));
         let is_sending = record.is_some_and(|record| record.error.is_none() && record.newest.is_some());
         let replica = policy.own_replica(&vm).filter(|_| !is_sending).map(|replica| self.store.absolute(&replica));
+        let Some(replica) = replica else { return false };
         // An image that is written here is the data of a running VM, which must not go without copies unnoticed.
-        replica
-            .is_some_and(|replica| Report::read(&replica).is_ok_and(|set| set.role != Role::Primary && !set.concerns.has_writer_at_replica))
+        let has_failed_over =
+            |set: &Path| Report::read(set).is_ok_and(|set| set.role != Role::Primary && !set.concerns.has_writer_at_replica);
+        if replica.exists() { has_failed_over(&replica) } else { self.former_sets(directory).iter().any(|set| has_failed_over(set)) }
+    }
+
+    /// The replica directories in which the disks of a VM were sent while their whole directory counted as one VM.
+    fn former_sets(&self, source: &Path) -> Vec<PathBuf> {
+        let set_of = |disk: &Path| {
+            let directory = self.store.relative(disk.parent()?);
+            let Scope::Covered(policy) = self.policies.scope(&directory) else { return None };
+            let sent = self.store.record(&policy.job(&directory, JobKind::Replication)?).newest?;
+            let replica = policy.own_replica(&directory).filter(|_| sent.disks.iter().any(|own| self.store.absolute(&own.path) == disk))?;
+            Some(self.store.absolute(&replica))
+        };
+        self.vms.get(source).into_iter().flatten().flat_map(VmFiles::disks).filter_map(|disk| set_of(&disk.path)).collect()
     }
 
     /// Whether this job of a policy has lost its VM. A job whose source is an image was started by hand.

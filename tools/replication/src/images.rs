@@ -9,12 +9,12 @@ use anyhow::{Context, Result, bail, ensure};
 use luna_client::escape::escaped;
 use luna_client::images::vm::{FileId, Role, VmFile, VmFiles};
 use luna_client::images::{Kind, Policy, is_medium};
-use luna_client::jobs::{JobKind, JobStore};
+use luna_client::jobs::{JobKind, JobStore, Record};
 use luna_client::mounts;
 use luna_client::snapshots::attribute::is_snapshot;
 use luna_client::snapshots::names::dir_of;
 use luna_client::snapshots::source::Source;
-use luna_client::vms::Inventory;
+use luna_client::vms::{Catalog, Inventory};
 use rustix::fs::{AtFlags, CWD, FileType, StatxFlags};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -110,15 +110,29 @@ impl Selection {
         disk.id.is_some() && self.images.iter().any(|image| image.entry.id == disk.id)
     }
 
-    /// Whether a disk that has left the set was only excluded, or is now part of another VM.
+    /// Whether a disk that has left the set was only excluded, or has a recovery point as part of another VM.
     fn is_left_out(&self, disk: &Member) -> bool {
-        let Subject::Vm { store, .. } = &self.subject else { return false };
+        let Subject::Vm { store, source } = &self.subject else { return false };
         let path = store.absolute(&disk.path);
-        is_medium(&path) || !path.is_symlink() && FileId::of(&path).is_ok_and(|id| disk.id.is_none_or(|former| former == id))
+        let exists = !path.is_symlink() && FileId::of(&path).is_ok_and(|id| disk.id.is_none_or(|former| former == id));
+        let is_own = || Catalog::read(store).is_ok_and(|catalog| catalog.owner_of(&path).is_none_or(|owner| owner == source));
+        is_medium(&path) || exists && (is_own() || self.is_sent_by_other_vm(&disk.path))
+    }
+
+    /// Until then, this set has the only replica of the disk.
+    fn is_sent_by_other_vm(&self, path: &str) -> bool {
+        let Subject::Vm { store, source } = &self.subject else { return false };
+        let has_sent = |record: &Record| {
+            record.job.kind == JobKind::Replication
+                && store.absolute(&record.job.source) != *source
+                && record.newest.iter().flat_map(|newest| &newest.disks).any(|disk| disk.path == path)
+        };
+        store.absolute(path).symlink_metadata().is_ok() && store.records().is_ok_and(|records| records.iter().any(has_sent))
     }
 
     /// Updates the departed disks of a set that now consists of this selection.
     pub(crate) fn note_departures(&self, state: &mut SetState) {
+        state.departed.retain(|path| !self.is_sent_by_other_vm(path));
         for disk in &state.disks {
             let is_auxiliary = self.auxiliary.iter().any(|path| path == Path::new(&disk.path));
             if !self.has_file(disk) && !is_auxiliary && !self.is_left_out(disk) && !state.departed.contains(&disk.path) {

@@ -124,3 +124,36 @@ fn the_manual_moves_a_vm_to_another_volume_without_multiplying_it() -> Result {
     ensure!(fs::read_dir(lab.expand("REMOTE/images/100"))?.count() == 1 && lab.json("status REMOTE")?["health"] == "OK");
     lab.finish()
 }
+
+#[test]
+fn guests_of_a_directory_that_has_failed_over_stay_on_standby() -> Result {
+    let lab = Lab::new("guests-standby", 1)?.with_second_site()?;
+    let host = Platform::new(&lab, "host")?;
+    create_images(&lab, &["images/web.raw", "images/db.raw"])?;
+    lab.ok("protect VOLUME/images --replicate REMOTE/replica --via RECEIVER --run")?;
+    lab.ok("replica failover REMOTE/replica")?;
+    lab.ok("protect VOLUME --now")?;
+    ["web", "db"].iter().try_for_each(|name| host.define(name, "", &[disk("vda", "raw", &format!("VOLUME/images/{name}.raw"))]))?;
+    host.protect("VOLUME/images --run", &["images/db standby", "images/web standby"])?;
+    lab.finish()
+}
+
+#[test]
+fn a_regrouped_disk_keeps_its_last_replica_until_its_own_set_has_one() -> Result {
+    let lab = Lab::new("guests-window", 1)?.with_second_site()?;
+    let host = Platform::new(&lab, "host")?;
+    create_images(&lab, &["images/web.raw", "images/spare.raw"])?;
+    lab.ok("protect VOLUME/images --replicate REMOTE/replica --via RECEIVER --run")?;
+    host.define("web", "", &[disk("vda", "raw", "VOLUME/images/web.raw")])?;
+    let obstacle = lab.expand("REMOTE/replica/web");
+    fs::write(&obstacle, "")?;
+    host.run("protect VOLUME --run")?;
+    let pruned = lab.json("replica prune REMOTE/replica/images --before 2999-01-01")?;
+    ensure!(pruned["spared"][0].is_string(), "{pruned}");
+    fs::remove_file(obstacle)?;
+    fs::create_dir(lab.path("images/web"))?;
+    host.run("protect VOLUME --run")?;
+    host.protect("VOLUME --now", &["images protected", "images/web protected"])?;
+    ensure!(lab.json("status REMOTE")?["health"] == "OK");
+    lab.finish()
+}

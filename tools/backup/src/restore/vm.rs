@@ -154,6 +154,7 @@ impl VmRestore<'_> {
             }
         }
         result.and(marks.clear(&restored.iter().filter(|_| is_complete).map(|target| target.path.as_path()).collect()))?;
+        backup.notes.iter().for_each(|note| progress::warn(format!("{}: {note}", set.source)));
         warn_of_other_references(&restored);
         Ok(restored)
     }

@@ -83,7 +83,10 @@ impl Catalog {
     fn assign_owners(&self) -> HashMap<PathBuf, PathBuf> {
         let mut owners = HashMap::new();
         let mut user_counts = HashMap::<&Path, usize>::new();
-        for (source, description) in &self.descriptions {
+        // The owner of a shared disk must be one that has jobs.
+        let mut candidates = Vec::from_iter(&self.descriptions);
+        candidates.sort_by_key(|(source, _)| self.excluded.contains(*source));
+        for (source, description) in candidates {
             let named = description.images().map(Path::to_owned).chain(description.firmware.iter().cloned());
             for path in named.chain(description.saved_files()).chain(description.directories.iter().cloned()) {
                 let owner = owners.entry(self.root.join(&path)).or_insert_with(|| source.clone());
