@@ -3,15 +3,18 @@
 use anyhow::{Result, ensure};
 use luna_client::escape::escaped;
 use luna_client::jobs::{Job, JobKind, JobStore};
+use luna_client::vms::POLICIES_FILE;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::path::Path;
+use std::time::Duration;
 
-const FILE: &str = "policies.json";
 const FORMAT: u32 = 1;
 /// The snapshots are named `IMAGE@protect.TIME`.
 const SCHEDULE: &str = "protect";
 const DEFAULT_TRANSFERS: u8 = 2;
+const DEFAULT_VERIFY_SECONDS: u64 = 2 * 3600;
+const MAX_VERIFY_SECONDS: u64 = 86_400;
 
 pub(crate) fn schedule(counts: luna_schedule::Policy) -> luna_schedule::Schedule<'static> {
     luna_schedule::Schedule {
@@ -30,10 +33,12 @@ pub struct Policies {
     format: u32,
     /// The nearest one above a VM applies.
     pub policies: Vec<Policy>,
-    /// Trees that the policies above them do not cover.
+    /// The trees, VMs and disks that the policies above them do not cover. A disk is its file, or its label below the source of its VM.
     pub excluded: BTreeSet<String>,
     /// How many backups may run at a time on all hosts together, and likewise how many replications.
     pub transfers: u8,
+    /// How long stored backups are verified each day, in each repository. `None` means the default.
+    pub verify_seconds: Option<u64>,
 }
 
 /// What is done for each VM in a tree.
@@ -51,6 +56,11 @@ pub struct Policy {
     pub replication: Option<ReplicationPolicy>,
     /// Whether guests are frozen through their agents.
     pub freeze: bool,
+    /// Whether they are frozen for backups, even without [`Self::freeze`].
+    #[serde(default)]
+    pub freeze_backups: bool,
+    /// The options that do not follow the policy above. Earlier releases have not recorded them.
+    pub own_options: Option<BTreeSet<String>>,
 }
 
 /// Where and when backups are made.
@@ -64,6 +74,8 @@ pub struct BackupPolicy {
     pub keep_days: Option<u32>,
     /// Whether they are compressed.
     pub compress: bool,
+    /// The days from one full backup of a VM to the next. `None` means a week.
+    pub chain_days: Option<u16>,
 }
 
 /// Where and how often recovery points are sent.
@@ -92,14 +104,24 @@ pub(crate) enum Scope<'a> {
 impl Policies {
     /// Those of this volume, which may have none.
     pub fn read(store: &JobStore) -> Result<Self> {
-        let none = || Self { format: FORMAT, policies: Vec::new(), excluded: BTreeSet::new(), transfers: DEFAULT_TRANSFERS };
-        let all: Self = store.read(FILE)?.unwrap_or_else(none);
-        ensure!(all.format == FORMAT, "{} was written by a newer release; upgrade luna on this host", escaped(store.path(FILE)));
+        let none =
+            || Self { format: FORMAT, policies: Vec::new(), excluded: BTreeSet::new(), transfers: DEFAULT_TRANSFERS, verify_seconds: None };
+        let all: Self = store.read(POLICIES_FILE)?.unwrap_or_else(none);
+        all.require_known_format(&store.path(POLICIES_FILE))?;
         Ok(all)
     }
 
+    pub(crate) fn require_known_format(&self, origin: &Path) -> Result<()> {
+        ensure!(self.format == FORMAT, "{} was written by a newer release; upgrade luna on this host", escaped(origin));
+        Ok(())
+    }
+
+    pub(crate) fn verify_budget(&self) -> Duration {
+        Duration::from_secs(self.verify_seconds.unwrap_or(DEFAULT_VERIFY_SECONDS).min(MAX_VERIFY_SECONDS))
+    }
+
     pub(crate) fn write(&self, store: &JobStore) -> Result<()> {
-        store.write(FILE, self)
+        store.write(POLICIES_FILE, self)
     }
 
     pub(crate) fn scope(&self, directory: &str) -> Scope<'_> {
@@ -114,6 +136,12 @@ impl Policies {
         Scope::Unmanaged
     }
 
+    /// The jobs that a VM gets.
+    pub(crate) fn job_kinds(&self, vm: &str) -> Vec<JobKind> {
+        let Scope::Covered(policy) = self.scope(vm) else { return Vec::new() };
+        JobKind::ALL.into_iter().filter(|kind| policy.job(vm, *kind).is_some()).collect()
+    }
+
     /// The policy that runs this job, if any.
     pub(crate) fn owner_of(&self, job: &Job) -> Option<&Policy> {
         let Scope::Covered(policy) = self.scope(&job.source) else { return None };
@@ -122,6 +150,23 @@ impl Policies {
 }
 
 impl Policy {
+    /// Whether it makes at least the copies of this kind that another policy asks for.
+    pub(crate) fn fulfills(&self, other: &Self, kind: JobKind) -> bool {
+        let counts = |policy: &Self| policy.snapshots.as_ref()?.parse::<luna_schedule::Policy>().ok();
+        let days = |backup: &BackupPolicy| backup.keep_days.unwrap_or(luna_backup::run::DEFAULT_KEEP_DAYS);
+        match kind {
+            JobKind::Snapshot => counts(other).is_none_or(|asked| counts(self).is_some_and(|own| own.union(asked) == own)),
+            JobKind::Backup => other
+                .backup
+                .as_ref()
+                .is_none_or(|asked| self.backup.as_ref().is_some_and(|own| own.repository == asked.repository && days(own) >= days(asked))),
+            JobKind::Replication => other
+                .replication
+                .as_ref()
+                .is_none_or(|asked| self.replication.as_ref().is_some_and(|own| own.interval_seconds <= asked.interval_seconds)),
+        }
+    }
+
     pub(crate) fn job(&self, vm: &str, kind: JobKind) -> Option<Job> {
         let target = match kind {
             JobKind::Snapshot => self.snapshots.as_ref().map(|_| SCHEDULE.to_owned())?,
@@ -152,7 +197,13 @@ mod tests {
     #[test]
     fn the_nearest_policy_or_exclusion_applies() {
         let policies = ["", "images", "images/test/db"].map(|directory| Policy { directory: directory.into(), ..Policy::default() });
-        let all = Policies { format: FORMAT, policies: policies.into(), excluded: ["images/test".into()].into(), transfers: 1 };
+        let all = Policies {
+            format: FORMAT,
+            policies: policies.into(),
+            excluded: ["images/test".into()].into(),
+            transfers: 1,
+            verify_seconds: None,
+        };
         let replica = |vm| if let Scope::Covered(policy) = all.scope(vm) { policy.replica_below("b:/r", vm) } else { String::new() };
         let vms = ["images/100", "images/a/b", "images2", "images/test/web", "images/test/db", ""];
         assert_eq!(vms.map(replica), ["b:/r/100", "b:/r/a+b", "b:/r/images2", "", "b:/r/db", "b:/r/volume"]);

@@ -7,16 +7,37 @@ mod text;
 
 use crate::output::print_json;
 use anyhow::{Result, ensure};
-use args::{JobArgs, ProtectArgs};
+use args::{JobArgs, ProtectArgs, UpkeepArgs};
+use luna_backup::repository::Repository;
 use luna_client::escape::escaped;
 use luna_client::jobs::{JobKind, JobStore};
 use luna_client::local_time::now_ms;
 use luna_client::lun_check::require_lun_of;
+use luna_client::snapshots::names::dir_of;
+use luna_client::vms::Catalog;
 use luna_client::{mounts, progress};
 use luna_protect::change::{self, Settings};
 use luna_protect::report::Report;
 use luna_protect::service;
+use luna_protect::upkeep::{self, Chore, publish_after};
 use luna_protect::worker::{self, Urgency};
+use std::path::Path;
+
+fn apply_change(args: &ProtectArgs, store: &JobStore, directory: &Path, settings: &Settings) -> Result<()> {
+    match &args.disk {
+        Some(label) if args.exclude => change::exclude_disk(store, directory, label),
+        Some(label) => change::remove(store, &directory.join(label)),
+        None if args.exclude => change::exclude(store, directory),
+        None if args.remove => change::remove(store, directory),
+        None if args.forget => {
+            if change::forget(store, directory, now_ms())? == 0 {
+                progress::notice(format!("there is nothing to forget in {}; for a disk, specify its VM", escaped(directory)));
+            }
+            Ok(())
+        }
+        None => change::set(store, directory, settings),
+    }
+}
 
 /// Runs the command.
 pub fn run(args: &ProtectArgs) -> Result<()> {
@@ -29,24 +50,20 @@ pub fn run(args: &ProtectArgs) -> Result<()> {
     let _lun = require_lun_of(&given, None)?;
     let (store, directory) = JobStore::holding(&given)?;
     let settings = args.policy.settings()?;
-    let mut is_change = true;
-    if args.exclude {
-        change::exclude(&store, &directory)?;
-    } else if args.remove {
-        change::remove(&store, &directory)?;
-    } else if args.forget {
-        if change::forget(&store, &directory, now_ms())? == 0 {
-            progress::notice(format!("there is nothing to forget in {}; for a disk, specify the directory of its VM", escaped(&given)));
-        }
-    } else if settings != Settings::default() {
-        change::set(&store, &directory, &settings)?;
-    } else {
-        is_change = false;
+    let is_change = args.exclude || args.remove || args.forget || settings != Settings::default();
+    if is_change {
+        publish_after(&store, || apply_change(args, &store, &directory, &settings))?;
     }
+    // An image stands for its VM from here on.
+    let directory = if directory.is_file() && (args.exclude || args.remove) {
+        Catalog::read(&store)?.owner_of(&directory).unwrap_or(dir_of(&directory)).to_owned()
+    } else {
+        directory
+    };
     let failures = args.start.urgency().map(|urgency| service::run_once(&store, &directory, urgency)).transpose()?;
     let report = Report::of_tree(&store, &directory)?;
     let is_known = is_change || directory.exists() || !report.vms.is_empty() || !report.other_jobs.is_empty();
-    ensure!(is_known, "{} does not exist; specify the directory of a VM, or one above", escaped(&given));
+    ensure!(is_known, "{} does not exist; specify a VM as 'luna protect' lists it, or a directory above", escaped(&given));
     let judges = !is_change || failures.is_some();
     if args.json {
         print_json(&report);
@@ -64,4 +81,10 @@ pub fn run_job(args: &JobArgs) -> Result<()> {
         progress::notice(format!("{}: new {}", escaped(&args.dir), args.kind.product()));
     }
     Ok(())
+}
+
+/// Runs the process that looks after a repository.
+pub fn run_upkeep(args: &UpkeepArgs) -> Result<()> {
+    let (store, _) = JobStore::holding(&args.dir)?;
+    upkeep::run(&store, &Repository::at(&args.repository)?, if args.verify { Chore::Verify } else { Chore::Publish })
 }

@@ -1,0 +1,193 @@
+//! Restores a file, a VM or a whole volume below a directory that stands for the root of the volume.
+//!
+//! Invariants:
+//! - All backups are chosen and held, and the space is checked, before the first file is written.
+//! - A failure affects only its own VM.
+
+pub mod choice;
+mod content;
+pub mod destination;
+mod finished;
+mod marks;
+mod overlays;
+mod scope;
+mod sharing;
+mod sketch;
+mod vm;
+
+use super::catalog::Catalog;
+use super::holds;
+use super::selector::{Purpose, Selector, is_mounted};
+use anyhow::{Error, Result, ensure};
+use choice::Choice;
+use destination::Destination;
+use luna_client::escape::escaped;
+use luna_client::failure::one_line;
+use luna_client::progress;
+use luna_client::snapshots::names::dir_of;
+use luna_client::snapshots::new_file::remove_left;
+use marks::Marks;
+use overlays::Overlays;
+use sharing::Sharing;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+use vm::VmRestore;
+pub use vm::{Overrides, RestoredFile};
+
+/// The backups that a command has asked for.
+#[derive(Debug, Default)]
+pub struct Wanted {
+    /// One for each VM.
+    pub choices: Vec<Choice>,
+    /// The VMs without a usable one.
+    pub failures: Vec<(String, Error)>,
+}
+
+impl Wanted {
+    /// `at` is the name of a backup, or a time.
+    pub fn find(selector: &Selector<'_>, destination: &Destination, at: Option<&str>, includes_removed_vms: bool) -> Result<Self> {
+        let catalog = selector.catalog;
+        let mut sets = selector.select(Purpose::Restore)?;
+        ensure!(!sets.is_empty(), "{} has no backups yet", escaped(&catalog.repository.path));
+        scope::keep_one_volume(selector, &mut sets, destination)?;
+        let is_single_vm = sets.len() == 1;
+        if !includes_removed_vms {
+            scope::drop_removed_vms(catalog, &mut sets, destination, at);
+        }
+        let mut wanted = Self::default();
+        for set in &sets {
+            match scope::require_unambiguous(set, &sets).and_then(|()| Choice::find_or_resume(catalog, set, at, &destination.path)) {
+                Ok(choice) => wanted.choices.push(choice),
+                Err(error) => wanted.failures.push((set.source.clone(), error)),
+            }
+        }
+        if !is_single_vm {
+            choice::drop_superseded_files(catalog, &mut wanted.choices, at);
+        }
+        Ok(wanted)
+    }
+}
+
+/// A planned restore.
+pub struct Restore<'a> {
+    catalog: &'a Catalog,
+    destination: &'a Destination,
+    overrides: Overrides,
+    /// In the order in which they must be restored.
+    pub choices: Vec<Choice>,
+    sharing: Sharing,
+    overlays: Overlays,
+}
+
+impl<'a> Restore<'a> {
+    /// Reads the tables and a few blocks of each backup. It only removes the temporary files of killed commands.
+    pub fn plan(catalog: &'a Catalog, mut choices: Vec<Choice>, destination: &'a Destination, overrides: Overrides) -> Self {
+        let sharing = Sharing::plan(&mut choices, destination, overrides.replaces);
+        let files = choices.iter().flat_map(|choice| &choice.backup.files);
+        let paths: BTreeSet<PathBuf> = files.filter_map(|file| destination.resolve(&file.path).ok()).collect();
+        remove_left(paths.iter().map(|path| dir_of(path)));
+        let overlays =
+            if overrides.replaces && destination.volume.is_some() { overlays::find(&destination.path, &paths) } else { Overlays::new() };
+        Self { catalog, destination, overrides, choices, sharing, overlays }
+    }
+
+    /// An estimate of the space for all VMs.
+    pub fn total_bytes(&self) -> u64 {
+        self.sharing.needed_bytes(&self.destination.path)
+    }
+
+    /// An estimate for one VM, including the backing files that others need too.
+    pub fn needed_bytes(&self, choice: &Choice) -> u64 {
+        choice.backup.files.iter().map(|file| self.sharing.needed_bytes(&self.destination.path.join(&file.path))).sum()
+    }
+
+    /// Filling a volume would pause its running VMs. Another file system may compress the data, so there it is only a warning.
+    pub fn require_space(&self) -> Result<()> {
+        if let Err(error) = self.sharing.require_space(self.destination) {
+            ensure!(
+                self.destination.volume.is_none() || self.overrides.ignores_space,
+                "{error}; make room, restore fewer VMs, or try anyway with --ignore-space"
+            );
+            progress::warn(one_line(&error));
+        }
+        Ok(())
+    }
+
+    /// The volume whose VMs are restored, unless there are several.
+    pub fn source_volume(&self) -> Option<&str> {
+        let volumes: BTreeSet<&str> = self.choices.iter().filter_map(|choice| choice.set.volume()).collect();
+        if let [only] = self.catalog.latest_of(&volumes)[..] { Some(only) } else { None }
+    }
+
+    /// Says where the backups come from, unless that is the destination's own volume.
+    pub fn announce_source(&self) {
+        let own = self.destination.volume.as_ref();
+        if let Some(volume) = self.source_volume().filter(|volume| own.is_some_and(|own| own.uuid != *volume)) {
+            progress::notice(format!("using the backups of the volume {volume} ({})", self.catalog.describe(volume)));
+        }
+    }
+
+    /// Holds all backups, because the last VM may get its turn only days later. A new volume learns which lost one it replaces.
+    pub fn begin(&self, is_whole_volume: bool) {
+        self.choices.iter().for_each(|choice| holds::hold_for_restore(&choice.set, &choice.backup, &self.destination.path));
+        let mut disks = self.choices.iter().flat_map(|choice| choice.backup.disks());
+        if let Some(own) = self.destination.volume.as_ref().filter(|_| self.destination.in_place().is_some())
+            && (is_whole_volume
+                || self.catalog.last_backup_ms(&own.uuid).is_none() && !disks.any(|disk| own.store.absolute(&disk.path).exists()))
+            && self.catalog.lineage(&own.uuid).len() == 1
+            && let Some(lost) = self.source_volume().filter(|volume| *volume != own.uuid && !is_mounted(volume))
+            && let Some(Err(error)) = self.catalog.as_predecessor(lost).map(|predecessor| predecessor.save(&own.store))
+        {
+            progress::warn(format!("{}; later restores may need --volume", one_line(&error)));
+        }
+    }
+
+    fn of_vm<'s>(&'s self, choice: &'s Choice) -> VmRestore<'s> {
+        let Self { destination, sharing, overlays, .. } = self;
+        let volumes = destination.volume.as_ref().zip(choice.set.volume());
+        let is_from_other_volume = volumes.is_some_and(|(own, source)| !self.catalog.lineage(&own.uuid).contains(&source));
+        VmRestore { choice, destination, sharing, overlays, is_from_other_volume, overrides: self.overrides }
+    }
+
+    /// Whether an earlier command has brought back this one of several VMs. It is then left as it is, and its hold ends.
+    pub fn skip_if_finished(&self, choice: &Choice) -> bool {
+        let into = &self.destination.path;
+        let store = self.destination.in_place().filter(|_| self.choices.len() > 1 && !self.overrides.replaces);
+        let is_finished =
+            store.is_some_and(|store| finished::contains(store, choice)) && Marks { set: &choice.set, into }.unfinished().is_none();
+        if is_finished {
+            holds::end_restores(&choice.set, into, None);
+        }
+        is_finished
+    }
+
+    /// What [`Self::run`] would do.
+    pub fn preview(&self, choice: &Choice) -> Result<Vec<RestoredFile>> {
+        self.of_vm(choice).plan()
+    }
+
+    /// Restores one of the choices. Its hold ends, unless the VM is left incomplete.
+    pub fn run(&self, choice: &Choice) -> Result<Vec<RestoredFile>> {
+        let restored = self.of_vm(choice).run();
+        let into = &self.destination.path;
+        holds::end_restores(&choice.set, into, Marks { set: &choice.set, into }.unfinished().as_deref());
+        if let Some(store) =
+            self.destination.in_place().filter(|_| restored.as_ref().is_ok_and(|files| files.iter().any(|file| file.created)))
+        {
+            // Only root can record this.
+            let _ = finished::add(store, choice);
+        }
+        restored
+    }
+
+    /// Sets the limits of the quotas, each of which may cover several VMs.
+    pub fn finish(&self, is_volume_complete: bool) {
+        self.destination.in_place().filter(|_| is_volume_complete).into_iter().for_each(finished::clear);
+        let quotas: BTreeMap<_, _> = self.choices.iter().flat_map(|choice| &choice.backup.quotas).collect();
+        for (relative, limits) in quotas.into_iter().filter(|_| self.destination.volume.is_some()) {
+            if let Some(directory) = self.destination.resolve(relative).ok().filter(|directory| directory.exists()) {
+                limits.apply(&directory).unwrap_or_else(|error| progress::warn(one_line(&error)));
+            }
+        }
+    }
+}
