@@ -105,7 +105,7 @@ fn the_receiver_warns_and_then_leaves_the_last_space_to_vms(sites: &Sites) -> Re
     set.expect_health("low-space")?;
     leave_free(&filler, 3)?;
     set.write(A, "vm.raw", 0, BLOCK)?;
-    expect_exit(&set.try_send(A, &[])?, FAILED, "--prune")?;
+    expect_exit(&set.try_send(A, &[])?, FAILED, "luna replica prune")?;
     leave_free(&filler, 50)?;
     set.send(A)?;
     filler.set_len(0)?;
