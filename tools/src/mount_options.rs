@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result, bail, ensure};
 use luna_node::options::CacheBudget;
-use std::{fmt, net::SocketAddr, path::Path, path::PathBuf};
+use std::{net::SocketAddr, path::Path, path::PathBuf};
 
 /// Options that fstab, systemd and mount(8) use themselves, or that change nothing here.
 const IGNORED: &[&str] = &[
@@ -51,16 +51,9 @@ const IGNORED: &[&str] = &[
 const IGNORED_KEYS: &[&str] = &["comment", "user", "helper", "uhelper", "user_id", "group_id"];
 
 /// The error for an option that Luna does not know.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error("unknown mount option '{0}'; see 'luna mount --help'")]
 pub struct UnknownOption(String);
-
-impl fmt::Display for UnknownOption {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "unknown mount option '{}'; see 'luna mount --help'", self.0)
-    }
-}
-
-impl std::error::Error for UnknownOption {}
 
 /// The options of the daemon, from the command-line flags and `-o`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -65,7 +65,8 @@ const REASONS: [(Reason, &str, bool); 14] = [
 ];
 
 /// The error for a refused connection.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error("{text}")]
 pub struct Refused {
     /// The category, for the counters.
     pub reason: Reason,
@@ -84,14 +85,6 @@ impl Refused {
         io::Error::new(io::ErrorKind::InvalidData, self)
     }
 }
-
-impl fmt::Display for Refused {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.text)
-    }
-}
-
-impl std::error::Error for Refused {}
 
 impl From<io::Error> for Refused {
     fn from(e: io::Error) -> Self {

@@ -60,9 +60,9 @@ pub enum Packet {
     /// For the lock manager.
     Dlm(luna_dlm::Msg),
     /// For the file system: changes of the free space (`luna_fs::volume::apply_news`).
-    Space(#[serde(with = "bytes")] Vec<u8>),
+    Space(#[serde(with = "serde_bytes")] Vec<u8>),
     /// Which disk files the sender reads and writes (`activity`), or a message of an `exchange`.
-    Activity(#[serde(with = "bytes")] Vec<u8>),
+    Activity(#[serde(with = "serde_bytes")] Vec<u8>),
 }
 
 /// A received frame.
@@ -77,7 +77,7 @@ pub enum Frame {
         /// Number of the last message that the sender has received.
         ack: u64,
         /// An encoded [`Packet`].
-        #[serde(with = "bytes")]
+        #[serde(with = "serde_bytes")]
         payload: Vec<u8>,
     },
     /// Number of the last message that the sender has received. Also sent as a keepalive.
@@ -99,40 +99,13 @@ pub enum FrameRef<'a> {
         /// Number of the last message received.
         ack: u64,
         /// An encoded [`Packet`].
-        #[serde(serialize_with = "bytes::serialize")]
+        #[serde(serialize_with = "serde_bytes::serialize")]
         payload: &'a [u8],
     },
     /// See [`Frame::Ack`].
     Ack(u64),
     /// See [`Frame::GivingUp`].
     GivingUp,
-}
-
-/// Serializes byte vectors as a whole. The encoding is the same as that of a sequence of numbers, but faster.
-mod bytes {
-    use serde::de::{Deserializer, Error, Visitor};
-    use serde::ser::Serializer;
-    use std::fmt;
-
-    pub(super) fn serialize<S: Serializer>(b: &[u8], s: S) -> Result<S::Ok, S::Error> {
-        s.serialize_bytes(b)
-    }
-
-    pub(super) fn deserialize<'de, D: Deserializer<'de>>(d: D) -> Result<Vec<u8>, D::Error> {
-        struct Take;
-        impl Visitor<'_> for Take {
-            type Value = Vec<u8>;
-
-            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("bytes")
-            }
-
-            fn visit_bytes<E: Error>(self, b: &[u8]) -> Result<Vec<u8>, E> {
-                Ok(b.to_vec())
-            }
-        }
-        d.deserialize_bytes(Take)
-    }
 }
 
 /// Encodes a packet.

@@ -52,7 +52,8 @@ pub fn prompt_status(dir: &Path) -> Result<Reply<Status>> {
 }
 
 /// No daemon replies, because `luna restart` is replacing it.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error("the daemon of {} has been restarting for {} s; its I/O waits for the new daemon", escaped(.dir), .elapsed.as_secs())]
 pub struct Restarting {
     dir: std::path::PathBuf,
     elapsed: Duration,
@@ -68,19 +69,6 @@ impl Restarting {
         Some(Self { dir: dir.into(), elapsed: state.metadata().ok()?.modified().ok()?.elapsed().ok()? })
     }
 }
-
-impl std::fmt::Display for Restarting {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(
-            f,
-            "the daemon of {} has been restarting for {} s; its I/O waits for the new daemon",
-            escaped(&self.dir),
-            self.elapsed.as_secs()
-        )
-    }
-}
-
-impl std::error::Error for Restarting {}
 
 fn reject_if_restarting(dir: &Path) -> Result<()> {
     Restarting::find(dir).map_or(Ok(()), |restarting| Err(restarting.into()))

@@ -37,16 +37,9 @@ const CANNOT_RESUME: [i32; 2] = [33, 36];
 const PUBLIC_PARAMETERS: [&str; 2] = ["dsName=", "dcPath="];
 
 /// The server does not have the file.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
 struct NotFound(String);
-
-impl std::fmt::Display for NotFound {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(&self.0)
-    }
-}
-
-impl std::error::Error for NotFound {}
 
 /// `url` without anything that could be a credential, for messages and for the recorded source.
 pub(super) fn public(url: &str) -> String {
