@@ -17,6 +17,7 @@ mod help;
 mod helper;
 mod mount_options;
 mod output;
+mod values;
 mod version;
 
 // Cargo unifies the features of all packages in one build, so building the simulator together with this binary would enable them here too.

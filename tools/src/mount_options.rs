@@ -168,18 +168,17 @@ impl Settings {
             Some(("name", v)) => self.name = Some(v.into()),
             Some(("listen", v)) => self.listen = Some(v.into()),
             Some(("log", v)) => self.log = Some(v.into()),
-            Some(("metrics", v)) => {
-                self.metrics = Some(v.parse().with_context(|| format!("metrics={v}: expected ADDR:PORT, for example 127.0.0.1:9810"))?)
-            }
+            Some(("metrics", v)) => self.metrics = Some(crate::values::server_address(v, 9810).with_context(|| format!("metrics={v}"))?),
             Some(("cache", v)) => self.cache = cache_budget(v)?,
             Some(("on_evict", v)) => self.on_evict = Some(v.into()),
             Some(("fence_qmp", v)) => self.fence_qmp = Some(v.into()),
             Some(("fence_cmd", v)) => self.fence_cmd = Some(v.into()),
             Some(("fence", "lease")) => self.fence_lease = true,
             Some(("fence", "watchdog")) => self.fence_watchdog = true,
-            Some(("preempt_abort", "auto")) => self.preempt_abort = None,
-            Some(("preempt_abort", "yes")) => self.preempt_abort = Some(true),
-            Some(("preempt_abort", "no")) => self.preempt_abort = Some(false),
+            Some(("preempt_abort", v)) if v.eq_ignore_ascii_case("auto") => self.preempt_abort = None,
+            Some(("preempt_abort", v)) => {
+                self.preempt_abort = Some(luna_client::switch::parse(v).ok_or_else(|| UnknownOption(word.into()))?)
+            }
             Some((key, _)) if is_for_other_programs(key) || IGNORED_KEYS.contains(&key) => {}
             None => match word {
                 "ro" => self.read_only = true,
@@ -247,7 +246,7 @@ mod tests {
         let hardened = settings(&words("dev,suid,exec,symfollow,nodev,nosuid,noexec,nosymfollow")).expect("all known");
         assert_eq!(hardened, Settings { noexec: true, nosymfollow: true, ..Settings::default() }, "the last one counts");
         assert!(settings(&words("fence=lease")).expect("all known").fence_lease);
-        for bad in ["disc", "name", "size=3", "fence=none", "preempt_abort=1", "noacl", "context=", "comment=\"a"] {
+        for bad in ["disc", "name", "size=3", "fence=none", "preempt_abort=2", "noacl", "context=", "comment=\"a"] {
             assert!(settings(&words(bad)).is_err(), "{bad}");
         }
     }

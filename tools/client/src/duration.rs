@@ -4,7 +4,7 @@ use std::time::Duration;
 
 /// This text is not a duration.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("invalid time '{0}'; examples: 5ms, 1.5s, 2min, 1h30m")]
+#[error("invalid time '{0}'; examples: 30s, 15min, 1h30m, 7d, 2w")]
 pub struct InvalidTime(String);
 
 /// Parses a bare number as seconds, or one or more numbers with units, which are added up.
@@ -12,31 +12,50 @@ pub fn parse(text: &str) -> Result<Duration, InvalidTime> {
     total_seconds(text.trim()).and_then(|seconds| Duration::try_from_secs_f64(seconds).ok()).ok_or_else(|| InvalidTime(text.to_owned()))
 }
 
+/// Parses a bare number as days, or a time that is a whole number of days.
+pub fn parse_days(text: &str) -> Option<u64> {
+    let with_unit = || parse(text).ok().filter(|time| time.as_nanos().is_multiple_of(Duration::from_secs(86_400).as_nanos()));
+    if is_bare(text) { text.trim().parse().ok() } else { with_unit().map(|time| time.as_secs() / 86_400) }
+}
+
+/// Whether a time has no unit.
+pub fn is_bare(text: &str) -> bool {
+    !text.contains(char::is_alphabetic)
+}
+
 fn total_seconds(text: &str) -> Option<f64> {
     let is_numeric = |c: char| c.is_ascii_digit() || c == '.';
     if text.chars().all(is_numeric) {
         return text.parse().ok();
+    }
+    if let Some((_, unit)) = [("hourly", "h"), ("daily", "d"), ("weekly", "w")].iter().find(|(word, _)| text.eq_ignore_ascii_case(word)) {
+        return to_seconds(1.0, unit);
     }
     let mut total = 0.0;
     let mut rest = text;
     while !rest.is_empty() {
         let (number, after_number) = rest.split_at(rest.find(|c| !is_numeric(c)).unwrap_or(rest.len()));
         let (unit, after_unit) = after_number.split_at(after_number.find(is_numeric).unwrap_or(after_number.len()));
-        total += to_seconds(number.parse().ok()?, unit.trim())?;
+        total += to_seconds(number.parse().ok()?, unit.trim_matches([' ', '\t', ',']))?;
         rest = after_unit;
     }
     Some(total)
 }
 
-/// The unit names follow systemd.time(7).
+/// The unit names follow systemd.time(7), but months and years have whole days.
 fn to_seconds(value: f64, unit: &str) -> Option<f64> {
-    match unit {
+    match unit.to_ascii_lowercase().as_str() {
+        // This is a month for systemd, and a minute for others.
+        _ if unit == "M" => None,
         "us" | "usec" => Some(value / 1e6),
         "ms" | "msec" => Some(value / 1e3),
         "s" | "sec" | "secs" | "second" | "seconds" => Some(value),
         "m" | "min" | "mins" | "minute" | "minutes" => Some(value * 60.0),
-        "h" | "hr" | "hour" | "hours" => Some(value * 3600.0),
+        "h" | "hr" | "hrs" | "hour" | "hours" => Some(value * 3600.0),
         "d" | "day" | "days" => Some(value * 86_400.0),
+        "w" | "wk" | "week" | "weeks" => Some(value * 604_800.0),
+        "mo" | "month" | "months" => Some(value * 31.0 * 86_400.0),
+        "y" | "yr" | "year" | "years" => Some(value * 365.0 * 86_400.0),
         _ => None,
     }
 }
@@ -103,6 +122,12 @@ mod tests {
             assert_eq!(parse(text), Ok(Duration::from_secs(seconds)), "{text}");
         }
         assert_eq!(parse("0.5"), Ok(Duration::from_millis(500)));
+    }
+
+    #[test]
+    fn days_have_any_unit_in_any_letter_case() {
+        assert_eq!(["30", "30d", "2 Weeks", "48H", "1y", "Daily"].map(parse_days), [30, 30, 14, 2, 365, 1].map(Some));
+        assert_eq!(["36h", "6m", "6M", "1.5", ""].map(parse_days), [None; 5]);
     }
 
     #[test]

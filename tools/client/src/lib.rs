@@ -8,11 +8,12 @@
 //! | VMs and their recurring jobs | [`vms`], [`jobs`] |
 //! | volumes without a mount | [`luns`], [`events`] |
 //! | long operations | [`progress`], [`signals`], [`limited`], [`concurrent`], [`background_scan`] |
-//! | text | [`size`], [`duration`], [`local_time`], [`escape`], [`paste`], [`failure`], [`manual`], [`settings`] |
+//! | text | [`size`], [`duration`], [`local_time`], [`address`], [`switch`], [`escape`], [`paste`], [`failure`], [`manual`], [`settings`] |
 //!
 //! Invariant: nothing here parses a command line or prints. Notices reach the user through [`progress`].
 #![forbid(unsafe_code)]
 
+pub mod address;
 pub mod background_scan;
 pub mod concurrent;
 pub mod daemon;
@@ -46,6 +47,7 @@ pub mod settings;
 pub mod signals;
 pub mod size;
 pub mod snapshots;
+pub mod switch;
 pub mod temporary;
 pub mod vms;
 

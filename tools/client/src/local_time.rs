@@ -1,5 +1,7 @@
 //! The date format of `luna status`, `luna events`, `luna disks` and `luna dump`, and the wall clock.
 
+use crate::duration;
+use jiff::civil::{Date, Time};
 use jiff::{Timestamp, tz::TimeZone};
 
 /// The clocks of healthy hosts differ by less than this.
@@ -18,15 +20,51 @@ pub fn is_in_future(time_ms: i64, now_ms: i64) -> bool {
 /// Parses the latest time that `--at` admits, such as `2026-12-22 10:15`. Without an offset, it is in the time zone of this host. A date
 /// alone, `today` and `yesterday` stand for the end of that day.
 pub fn parse_local(text: &str) -> Option<Timestamp> {
-    let zone = TimeZone::system();
-    let today = zone.to_datetime(Timestamp::now()).date();
-    let day = match text {
-        "today" => today,
-        "yesterday" => today.yesterday().ok()?,
-        _ if text.contains([' ', 'T', 't']) => return text.parse().or_else(|_| zone.to_timestamp(text.parse()?)).ok(),
-        _ => text.parse().ok()?,
+    text.trim().parse().ok().or_else(|| parse_at(&text.trim().to_ascii_lowercase(), Timestamp::now(), TimeZone::system()))
+}
+
+fn parse_at(text: &str, now: Timestamp, zone: TimeZone) -> Option<Timestamp> {
+    if text == "now" {
+        return Some(now);
+    }
+    if let Some(age) = text.strip_suffix("ago").filter(|age| !duration::is_bare(age)) {
+        return Timestamp::from_second(now.as_second().checked_sub_unsigned(duration::parse(age).ok()?.as_secs())?).ok();
+    }
+    let (text, zone) = text.strip_suffix("utc").or(text.strip_suffix('z')).map_or((text, zone), |rest| (rest.trim_end(), TimeZone::UTC));
+    let today = zone.to_datetime(now).date();
+    let day_alone = || Some(parse_day(text, today)?.at(23, 59, 59, 0));
+    let day_and_time = || {
+        let (day, time) = text.split_once(' ').or(text.split_once(['t', '_']))?;
+        Some(parse_day(day, today)?.to_datetime(parse_time_of_day(time)?))
     };
-    zone.to_timestamp(day.at(23, 59, 59, 0)).ok()
+    let time_alone = || Some(today.to_datetime(parse_time_of_day(text)?));
+    zone.to_timestamp(day_alone().or_else(|| text.parse().ok()).or_else(day_and_time).or_else(time_alone)?).ok()
+}
+
+/// The year must come first, because 01/02/2026 means different days in different countries.
+fn parse_day(text: &str, today: Date) -> Option<Date> {
+    match text.split(['-', '/', '.']).collect::<Vec<_>>()[..] {
+        ["today"] => Some(today),
+        ["yesterday"] => today.yesterday().ok(),
+        [year, month, day] if year.len() == 4 => Date::new(year.parse().ok()?, month.parse().ok()?, day.parse().ok()?).ok(),
+        [digits] if digits.len() == 8 => digits.parse().ok(),
+        _ => None,
+    }
+}
+
+/// Parses `9:30`, `21:30:15` or `9pm`.
+pub fn parse_time_of_day(text: &str) -> Option<Time> {
+    let text = text.trim().to_ascii_lowercase();
+    let twelve_hour = text.strip_suffix("am").or(text.strip_suffix("pm"));
+    let numbers: Vec<i8> = twelve_hour.unwrap_or(&text).trim_end().split(':').map(|part| part.parse().ok()).collect::<Option<_>>()?;
+    let hour = match (twelve_hour, &numbers[..]) {
+        (_, [_, _, _, _, ..]) => return None,
+        (Some(_), [hour @ 1..=12, ..]) => hour % 12 + if text.ends_with("pm") { 12 } else { 0 },
+        (None, [hour, _, ..]) => *hour,
+        _ => return None,
+    };
+    let part = |index: usize| numbers.get(index).copied().unwrap_or(0);
+    Time::new(hour, part(1), part(2), 0).ok()
 }
 
 /// Formats milliseconds since the Unix epoch as `2026-12-20 21:40:10`, in the time zone of this host. `None` if the value is out of range.
@@ -38,4 +76,24 @@ pub fn from_unix_ms(ms: i64) -> Option<String> {
 /// The abbreviation of this host's time zone, such as `CET`.
 pub fn zone_name() -> String {
     Timestamp::now().to_zoned_datetime(TimeZone::system()).strftime("%Z").to_string()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn times_are_read_as_people_type_them() {
+        let now = "2026-03-05T12:00:00Z".parse().expect("a time");
+        let parsed = |text| parse_at(text, now, TimeZone::fixed(jiff::tz::offset(1))).map(|time| time.to_string());
+        for text in ["2026-03-05t09:30", "2026/3/5  9:30", "today 9:30 am", "9:30", "2026-03-05 8:30 utc", "3h 30min ago"] {
+            assert_eq!(parsed(text).as_deref(), Some("2026-03-05T08:30:00Z"), "{text}");
+        }
+        for text in ["2026-03-04", "20260304", "yesterday"] {
+            assert_eq!(parsed(text).as_deref(), Some("2026-03-04T22:59:59Z"), "{text}");
+        }
+        for text in ["", "7", "00001", "04/03/2026", "2026-02-30", "13pm", "25:00", "2 ago"] {
+            assert_eq!(parsed(text), None, "{text}");
+        }
+    }
 }

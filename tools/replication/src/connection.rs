@@ -30,13 +30,24 @@ pub struct Target {
 }
 
 impl Target {
-    /// Reads `[USER@]HOST:DIR`, or an absolute directory alone.
+    /// Reads `[USER@]HOST[:PORT]:DIR`, `ssh://[USER@]HOST[:PORT]/DIR`, or an absolute directory alone.
     pub fn parse(text: &str) -> Result<Self> {
         if text.starts_with('/') {
             return Ok(Self { host: None, directory: text.to_owned() });
         }
         let is_host = |host: &str| !host.is_empty() && !host.starts_with('-') && !host.contains(|c: char| c == '/' || c <= ' ');
-        match text.split_once(":/") {
+        let has_port = |host: &str| {
+            host.rsplit_once(':').is_some_and(|(name, port)| port.parse::<u16>().is_ok() && (name.ends_with(']') || !name.contains(':')))
+        };
+        let parts = match text.strip_prefix("ssh://") {
+            Some(url) => url.split_once('/').map(|(host, rest)| (host.trim_end_matches(':'), rest)),
+            None => text.split_once(":/"),
+        };
+        match parts {
+            // Only a URL gives ssh the port together with the host.
+            Some((host, rest)) if is_host(host) && has_port(host) => {
+                Ok(Self { host: Some(format!("ssh://{host}")), directory: format!("/{rest}") })
+            }
             // ssh takes an IPv6 address without brackets.
             Some((host, rest)) if is_host(host) => Ok(Self { host: Some(host.replace(['[', ']'], "")), directory: format!("/{rest}") }),
             _ => Err(anyhow!("expected [USER@]HOST:DIR with an absolute DIR, such as root@kvm-b1:/srv/vms/replica/100")),
@@ -148,6 +159,10 @@ mod tests {
         for (text, host, directory) in [
             ("root@b:/srv/a b:/c", Some("root@b"), "/srv/a b:/c"),
             ("backup@[fd00::2]:/srv", Some("backup@fd00::2"), "/srv"),
+            ("b:2222:/srv", Some("ssh://b:2222"), "/srv"),
+            ("ssh://b:2222:/srv", Some("ssh://b:2222"), "/srv"),
+            ("ssh://root@b/srv", Some("root@b"), "/srv"),
+            ("fd00::2:/srv", Some("fd00::2"), "/srv"),
             ("/srv/x:/y", None, "/srv/x:/y"),
         ] {
             assert_eq!(Target::parse(text).ok(), Some(Target { host: host.map(String::from), directory: directory.into() }));

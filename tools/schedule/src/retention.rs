@@ -63,8 +63,11 @@ impl FromStr for Policy {
 
     fn from_str(text: &str) -> Result<Self> {
         let mut counts = [None; PERIODS.len()];
-        for rule in text.split(',') {
+        let text = text.to_ascii_lowercase().split(['=', ':']).map(str::trim).collect::<Vec<_>>().join("=");
+        for rule in text.split([',', ';', ' ', '\t']).filter(|rule| !rule.is_empty()) {
             let (word, count) = rule.split_once('=').context("expected a list such as hourly=24,daily=7,weekly=4")?;
+            // Proxmox VE, restic and Borg spell the periods with this prefix.
+            let word = word.strip_prefix("keep-").unwrap_or(word);
             let index = PERIODS.iter().position(|(name, _)| *name == word);
             let index = index.with_context(|| format!("unknown period '{word}'; use hourly, daily, weekly or monthly"))?;
             let count = count.parse().map_err(|_| anyhow!("'{count}' is not a number of snapshots"))?;
@@ -271,7 +274,10 @@ mod tests {
 
     #[test]
     fn invalid_policies_are_refused() {
-        for text in ["", "7", "daily", "daily=", "daily=-1", "daily=0", "daily=1,", "daily=1,daily=2", "dayly=1", "daily=1e3"] {
+        for text in ["hourly=24, daily=7,", "Hourly = 24 Daily = 7", "keep-daily=7,keep-hourly=24"] {
+            assert_eq!(text.parse::<Policy>().expect(text).to_string(), "hourly=24,daily=7");
+        }
+        for text in ["", "7", "daily", "daily=", "daily=-1", "daily=0", "daily=1,daily=2", "dayly=1", "daily=1e3"] {
             assert!(text.parse::<Policy>().is_err(), "{text}");
         }
     }

@@ -50,6 +50,9 @@ pub struct AttachArgs {
     /// Only print the device, or nothing if the image is not attached on this host
     #[arg(long, conflicts_with_all = ["direct", "bypass_writes", "lock"])]
     pub show: bool,
+    /// Print JSON
+    #[arg(long)]
+    pub json: bool,
 }
 
 /// The value of `--lock`.
@@ -110,13 +113,29 @@ pub fn make_loop_device(args: &LoopDeviceArgs) {
     loop_path::serve(&loop_path::BackingFile { dir, path, file_system, ino: *ino, sector_bytes: *sector_bytes });
 }
 
+/// The output of `--json`.
+#[derive(serde::Serialize)]
+struct AttachJson<'a> {
+    format: u32,
+    image: &'a str,
+    device: Option<&'a str>,
+}
+
+fn print_device(args: &AttachArgs, device: Option<&str>) {
+    if args.json {
+        crate::output::print_json(&AttachJson { format: 1, image: &args.file.to_string_lossy(), device });
+    } else if let Some(device) = device {
+        println!("{device}");
+    }
+}
+
 /// Runs the command.
 pub fn run(args: &AttachArgs) -> Result<()> {
     let _lun = require_lun_of(&args.file, None)?;
     let disk = Disk::find(&args.file)?;
     if args.show {
         let disks = daemon::status(&disk.mount)?.fields.disks;
-        disks.iter().filter(|attached| inode_of(&attached.device) == Some(disk.ino)).for_each(|attached| println!("{}", attached.device));
+        print_device(args, disks.iter().map(|attached| attached.device.as_str()).find(|device| inode_of(device) == Some(disk.ino)));
         return Ok(());
     }
     let Disk { ino, path, .. } = disk;
@@ -134,7 +153,7 @@ pub fn run(args: &AttachArgs) -> Result<()> {
         match reply.fields {
             Some(Attachment::Done { device, warning, .. }) => {
                 bar.iter().for_each(ProgressBar::finish_and_clear);
-                println!("{device}");
+                print_device(args, Some(&device));
                 if let Some(warning) = warning {
                     eprintln!("luna: {}: {}", escaped(&args.file), escaped(warning));
                 }

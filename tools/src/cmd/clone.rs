@@ -1,6 +1,7 @@
 //! `luna clone`: new images with the content of an image or a snapshot. They share its blocks ([`luna_client::snapshots`]).
 
 use crate::cmd::patience::Patience;
+use crate::output::created;
 use anyhow::Result;
 use luna_client::lun_check::require_lun_of;
 use luna_client::snapshots::names::dir_of;
@@ -20,6 +21,12 @@ pub struct CloneArgs {
     /// The clones to create, on the same mount
     #[arg(required = true)]
     pub targets: Vec<PathBuf>,
+    /// Check the source and the names, and create nothing
+    #[arg(long)]
+    pub dry_run: bool,
+    /// Print JSON
+    #[arg(long)]
+    pub json: bool,
     #[command(flatten)]
     pub patience: Patience,
 }
@@ -28,18 +35,28 @@ pub struct CloneArgs {
 pub fn run(args: &CloneArgs) -> Result<()> {
     let _lun = args.targets.first().map(|target| require_lun_of(target, Some(args.patience.into()))).transpose()?;
     let source = Source::open(&args.source)?;
-    let mut last = None;
+    if args.dry_run {
+        source.token()?;
+        args.targets.iter().try_for_each(|target| NewFile::check(NewKind::Clone, &source, target))?;
+        let print = if args.json { created::print_json } else { created::print_lines };
+        print(&args.targets, true);
+        return Ok(());
+    }
+    let mut clones = Vec::new();
     let result = args.targets.iter().try_for_each(|target| {
         let mut file = NewFile::create(NewKind::Clone, &source, target.clone())?;
         file.fill(&source)?;
         file.give_rights(&source)?;
         file.publish()?;
-        last = Some(target);
+        clones.push(target.clone());
         NewFile::keep([file]);
         Ok(())
     });
     // If one clone failed, the earlier ones must still be made durable.
-    let result = last.map_or(Ok(()), |target| make_durable(target)).and(result);
+    let result = clones.last().map_or(Ok(()), |target| make_durable(target)).and(result);
     new_file::remove_left(args.targets.iter().map(|target| dir_of(target)));
+    if args.json {
+        created::print_json(&clones, false);
+    }
     result
 }

@@ -50,7 +50,7 @@ pub struct LimitArgs {
 
 /// Parses a rate; 0 and [`NONE`] are no limit.
 fn parse(text: &str) -> Result<u32> {
-    let number = if text == "none" { Some(NONE) } else { text.parse().ok().filter(|n| *n <= MAX_RATE) };
+    let number = if luna_client::switch::is_unlimited(text) { Some(NONE) } else { text.parse().ok().filter(|n| *n <= MAX_RATE) };
     number.with_context(|| format!("'{text}' is not a limit; examples: 500, none"))
 }
 

@@ -59,5 +59,5 @@ nbd://HOST[:PORT]/EXPORT or nbd+unix:///EXPORT?socket=PATH";
 
 /// Whether this answer to a question means yes.
 pub fn is_yes(answer: &str) -> bool {
-    matches!(answer, "y" | "Y" | "yes")
+    matches!(answer.to_ascii_lowercase().as_str(), "y" | "yes")
 }

@@ -58,12 +58,12 @@ pub struct QuotaArgs {
 
 /// Parses a size in bytes; `none`: no limit.
 fn parse_size(text: &str) -> Result<u64> {
-    if text == "none" { Ok(NONE) } else { size::parse(text).map_err(|e| anyhow!("{e}, none")) }
+    if luna_client::switch::is_unlimited(text) { Ok(NONE) } else { size::parse(text).map_err(|e| anyhow!("{e}, none")) }
 }
 
 /// Parses a number of files; `none`: no limit.
 fn parse_count(text: &str) -> Result<u64> {
-    let number = if text == "none" { Some(NONE) } else { text.parse().ok().filter(|n| *n < 1 << 48) };
+    let number = if luna_client::switch::is_unlimited(text) { Some(NONE) } else { text.parse().ok().filter(|n| *n < 1 << 48) };
     number.with_context(|| format!("'{text}' is not a number of files; examples: 1000, none"))
 }
 

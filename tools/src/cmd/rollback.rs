@@ -1,6 +1,7 @@
 //! `luna rollback`: reverts an image to one of its snapshots ([`luna_client::snapshots`]).
 
 use crate::cmd::patience::Patience;
+use crate::output::print_json;
 use anyhow::{Context, Result, bail, ensure};
 use luna_client::escape::escaped;
 use luna_client::lun_check::require_lun_of;
@@ -33,8 +34,20 @@ pub struct RollbackArgs {
     /// other hosts, and needs root
     #[arg(long)]
     pub dry_run: bool,
+    /// Print JSON
+    #[arg(long)]
+    pub json: bool,
     #[command(flatten)]
     pub patience: Patience,
+}
+
+/// The output of `--json`.
+#[derive(serde::Serialize)]
+struct RollbackJson<'a> {
+    format: u32,
+    dry_run: bool,
+    image: &'a str,
+    snapshot: &'a str,
 }
 
 /// Runs the command.
@@ -57,11 +70,21 @@ pub fn run(args: &RollbackArgs) -> Result<()> {
     ensure!(!is_snapshot_beside(disk, snapshot), "{shown} is a snapshot; the image comes first: luna rollback {swapped}");
     let token = source.token()?;
     source.require_mount_of(disk).with_context(context)?;
-    let done = if args.dry_run { dry_run(disk, snapshot, &token) } else { roll_back(disk, snapshot, &token) };
-    done.with_context(context)
+    let done = if args.dry_run { dry_run(disk, snapshot, &token, args.json) } else { roll_back(disk, snapshot, &token) };
+    done.with_context(context)?;
+    if args.json {
+        print_json(&RollbackJson {
+            format: 1,
+            dry_run: args.dry_run,
+            image: &disk.to_string_lossy(),
+            snapshot: &snapshot.to_string_lossy(),
+        });
+    }
+    Ok(())
 }
 
-fn dry_run(image: &Path, snapshot: &Path, token: &str) -> Result<()> {
+fn dry_run(image: &Path, snapshot: &Path, token: &str, is_json: bool) -> Result<()> {
+    let say = |line: String| if is_json { eprintln!("{line}") } else { println!("{line}") };
     let checked = change(image, MakeAction::CheckRollback(token));
     // A daemon of an earlier release rejects the check itself. Asking any other one for the users removes idle attachments, which a rollback
     // that fails anyway must not do.
@@ -80,13 +103,15 @@ fn dry_run(image: &Path, snapshot: &Path, token: &str) -> Result<()> {
     if is_unchecked {
         eprintln!("this host's daemon is of an earlier release of luna, so the rollback of {shown} could be checked only in part");
     } else if users.unknown_hosts.is_empty() {
-        println!("no other host has {shown} in use; any idle attachments there have been removed");
+        say(format!("no other host has {shown} in use; any idle attachments there have been removed"));
     } else {
         let hosts = users.unknown_hosts.join(" and ");
         eprintln!("no answer from {hosts} (probably an earlier release of luna); the rollback fails if {shown} is open or attached there");
     }
     if users.is_open_here {
-        println!("{shown} is open or attached on this host; the rollback removes an idle attachment, but fails if a process has it open");
+        say(format!(
+            "{shown} is open or attached on this host; the rollback removes an idle attachment, but fails if a process has it open"
+        ));
     }
     Ok(())
 }

@@ -60,7 +60,7 @@ pub struct ServeArgs {
 /// Runs the command.
 pub fn run(args: &ServeArgs) -> Result<()> {
     let listen = match (&args.listen, &args.socket) {
-        (Some(text), _) => Listen::Tcp(text.parse().ok().with_context(|| format!("--listen {text}: give ADDR:PORT, like 10.0.0.1:10809"))?),
+        (Some(text), _) => Listen::Tcp(crate::values::server_address(text, 10809).with_context(|| format!("--listen {text}"))?),
         (None, Some(path)) => Listen::Unix(luna_client::mounts::absolute(path)?),
         (None, None) => unreachable!("the command line requires one of the two"),
     };

@@ -2,7 +2,7 @@
 //! snapshot schedule ([`luna_schedule`]).
 
 use crate::cmd::patience::Patience;
-use crate::output::print_json;
+use crate::output::{created, print_json};
 use anyhow::{Result, ensure};
 use luna_client::escape::escaped;
 use luna_client::failure::one_line;
@@ -30,7 +30,8 @@ Snapshots of several images (up to 32) are taken atomically: they capture the sa
 
 With --keep, the command is one run of a snapshot schedule. It creates IMAGE@NAME.TIME unless the current period already has a snapshot, \
 and deletes the expired snapshots of this schedule, but never any others. A directory stands for all images in and below it. Run the \
-command every hour on any number of hosts, or enable luna-snapshot@NAME.timer. 'chattr +i' protects a snapshot from deletion.
+command every hour on any number of hosts, or let 'luna protect DIR --snapshots' or luna-snapshot@NAME.timer do that. \
+'chattr +i' protects a snapshot from deletion.
 
 Examples:
   luna snapshot /srv/vms/web.raw --name before-upgrade
@@ -53,11 +54,11 @@ pub struct SnapshotArgs {
     /// With --keep: apply it even if the schedule has had a longer retention so far, and delete the excess
     #[arg(long, requires = "keep")]
     pub shorten: bool,
-    /// With --keep: show what would be created and deleted, and change nothing
-    #[arg(long, requires = "keep")]
+    /// Show what would be created and deleted, and change nothing
+    #[arg(long)]
     pub dry_run: bool,
-    /// With --keep: print JSON
-    #[arg(long, requires = "keep")]
+    /// Print JSON
+    #[arg(long)]
     pub json: bool,
     #[command(flatten)]
     pub patience: Patience,
@@ -87,8 +88,13 @@ pub fn run(args: &SnapshotArgs) -> Result<()> {
     let count = args.disks.len();
     ensure!(count <= MAX_IMAGES, "cannot snapshot {count} images atomically: the limit is {MAX_IMAGES}");
     let _lun = args.disks.first().map(|disk| require_lun_of(disk, Some(args.patience.into()))).transpose()?;
+    let print = if args.json { created::print_json } else { created::print_lines };
+    if args.dry_run {
+        print(&create::plan(&open_sources(args, &name)?, &name, args.dir.as_deref())?, true);
+        return Ok(());
+    }
     let result = open_sources(args, &name).and_then(|sources| create::snapshots(sources, &name, args.dir.as_deref(), |_| Ok(())));
-    result.iter().flatten().for_each(|snapshot| println!("{}", escaped(snapshot)));
+    result.iter().for_each(|snapshots| print(snapshots, false));
     new_file::remove_left(args.disks.iter().map(|disk| args.dir.as_deref().unwrap_or(dir_of(disk))));
     result.map(drop)
 }

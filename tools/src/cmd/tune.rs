@@ -180,22 +180,25 @@ fn range(key: &str) -> String {
 /// Converts `KEY=VALUE` to the numbers that the daemon expects; times in milliseconds, but `undelete` in seconds.
 fn parse(text: &str) -> Result<(&str, u32)> {
     let (key, value) = text.split_once('=').with_context(|| format!("'{text}' is not KEY=VALUE"))?;
-    let number = match (key, value) {
+    let mut keys = Settings::KEYS.iter().map(|(known, ..)| *known).chain([RETENTION_KEY]);
+    let key = keys.find(|known| known.eq_ignore_ascii_case(key.trim())).unwrap_or(key);
+    let number = match (key, value.trim().to_ascii_lowercase().as_str()) {
         ("fence", "watchdog") => {
             bail!("fence=watchdog can be set only while no host has the volume mounted: luna mount -o fence=watchdog LUN DIR")
         }
         ("fence", "default") => FENCE_EXACT,
         ("fence", word) => FENCES.iter().find(|f| f.0 == word).with_context(|| format!("fence must be exact or lease, not '{word}'"))?.1,
         ("lease" | "failover" | "beat", "default") => 0,
-        ("lease" | "failover" | "beat", time) => {
-            let time = duration::parse(time).map_err(|_| anyhow::anyhow!("{key}: invalid time '{time}'; examples: 30s, 2min, default"))?;
+        ("lease" | "failover" | "beat", _) => {
+            let time =
+                duration::parse(value).map_err(|_| anyhow::anyhow!("{key}: invalid time '{value}'; examples: 30s, 2min, default"))?;
             u32::try_from(time.as_millis()).ok().filter(|ms| *ms > 0).with_context(|| range(key))?
         }
-        (RETENTION_KEY, "off" | "default" | "0") => 0,
-        (RETENTION_KEY, time) => {
-            let seconds = duration::parse(time).ok().and_then(|time| u32::try_from(time.as_secs()).ok());
+        (RETENTION_KEY, word) if word == "default" || luna_client::switch::is_off(word) => 0,
+        (RETENTION_KEY, _) => {
+            let seconds = crate::values::long_time(value).ok().and_then(|time| u32::try_from(time.as_secs()).ok());
             let valid = seconds.filter(|seconds| (1..=MAX_RETENTION_SECONDS).contains(seconds));
-            valid.with_context(|| format!("undelete must be off, or a time from 1s to 365d such as 24h, not '{time}'"))?
+            valid.with_context(|| format!("undelete must be off, or a time from 1s to 365d such as 24h, not '{value}'"))?
         }
         ("level", level) => level.parse().with_context(|| format!("level: '{level}' is not a number; example: 2"))?,
         _ => bail!("unknown setting '{key}'; the settings are fence, lease, failover, beat, undelete, level and label"),

@@ -53,6 +53,9 @@ pub struct UndeleteArgs {
     /// Free the selected images now instead of restoring or listing them. This cannot be undone
     #[arg(long, requires = "path")]
     pub purge: bool,
+    /// With --purge: list the images that would be freed, and free none
+    #[arg(long, requires = "purge")]
+    pub dry_run: bool,
     /// Print JSON, with sizes in bytes
     #[arg(long)]
     pub json: bool,
@@ -151,6 +154,11 @@ pub fn run(args: &UndeleteArgs) -> Result<()> {
         );
         Ok(())
     };
+    if args.dry_run {
+        retained.images.retain(|image| image.expires_ms.is_some());
+        list(&location, &retained, args.json);
+        return Ok(());
+    }
     if args.purge {
         require_writable()?;
         return purge(&location, &retained.images, args.json);

@@ -40,7 +40,7 @@ pub struct WebArgs {
 }
 
 fn parse_address(text: &str) -> Result<SocketAddr> {
-    text.parse().ok().context("specify an IP address and a port, such as 127.0.0.1:8470, 0.0.0.0:8470 or [::1]:8470")
+    Ok(luna_client::address::parse(text, DEFAULT_ADDRESS.parse::<SocketAddr>()?)?)
 }
 
 /// Runs the command until it is killed.

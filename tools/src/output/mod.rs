@@ -1,5 +1,6 @@
 //! What the commands share to present their results: JSON, errors, tables and progress bars.
 
+pub mod created;
 pub mod table;
 pub mod terminal;
 

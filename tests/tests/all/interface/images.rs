@@ -67,6 +67,7 @@ fn commands_for_disk_images_are_as_listed() -> Result {
     observer.define("IMAGE", cluster.path(0, "vm.raw"));
     observer.define("SNAPSHOT", cluster.path(0, "vm.raw@before"));
     observer.define("CLONE", cluster.path(0, "clone.raw"));
+    observer.define("PLANNED", cluster.path(0, "planned.raw"));
     observer.define("SUBDIR", cluster.path(0, "tenant"));
     fs::create_dir(cluster.path(0, "tenant"))?;
     let image = open_image(&cluster.path(0, "vm.raw"))?;
@@ -81,6 +82,10 @@ fn commands_for_disk_images_are_as_listed() -> Result {
     for (source, line) in [
         ("diff", "luna diff SNAPSHOT IMAGE"),
         ("disks --snapshots", "luna disks DIR --snapshots"),
+        ("snapshot", "luna snapshot IMAGE --dry-run"),
+        ("clone", "luna clone IMAGE PLANNED --dry-run"),
+        ("rollback", "luna rollback CLONE SNAPSHOT"),
+        ("attach", "luna attach IMAGE --show"),
         ("du", "luna du IMAGE SNAPSHOT"),
         ("du --total", "luna du IMAGE SNAPSHOT --total"),
         ("du --extents", "luna du IMAGE --extents"),

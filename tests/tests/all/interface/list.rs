@@ -56,6 +56,12 @@ const PREFIXES: &[(Part, &[&str])] = &[
         Part::Images,
         &[
             "json undelete",
+            "json attach:",
+            "json clone:",
+            "json rollback:",
+            "json snapshot:",
+            "json disks IMAGE:",
+            "json deleted in status:",
             "exit images:",
             "json defrag:",
             "json diff:",

@@ -30,7 +30,7 @@ fn a_token_and_a_known_name_are_required() -> Result {
     let taken = dashboard.url.trim_start_matches("http://").trim_end_matches('/');
     for (args, advice) in [
         (["web", &dir, "--listen", taken], "another address or port"),
-        (["web", &dir, "--listen", "8470"], "127.0.0.1:8470"),
+        (["web", &dir, "--listen", "84700"], "ADDR:PORT"),
         (["web", &dir, "--host", "luna.example.org"], "--token-file"),
         (["web", "/", "--listen", taken], "is not a Luna mount"),
     ] {

@@ -32,7 +32,7 @@ pub fn snapshots(
     let images: Vec<PathBuf> = sources.iter().map(|source| source.path.to_owned()).collect();
     let mut files = Vec::new();
     for source in sources {
-        let target = dir.or(source.path.parent()).unwrap_or(Path::new(".")).join(file_name(source.path, name)?);
+        let target = target_of(source.path, name, dir)?;
         let file = NewFile::create(NewKind::Snapshot, &source, target)?;
         let context = || format!("cannot create the snapshot {}", escaped(file.target()));
         prepare(file.file()).with_context(context)?;
@@ -52,6 +52,23 @@ pub fn snapshots(
     let names: Vec<PathBuf> = files.iter().map(|(file, _)| file.target().to_owned()).collect();
     NewFile::keep(files.into_iter().map(|(file, _)| file));
     Ok(names)
+}
+
+/// The paths that [`snapshots`] would create. Fails if one of them is taken or on another mount.
+pub fn plan(sources: &[Source<'_>], name: &OsStr, dir: Option<&Path>) -> Result<Vec<PathBuf>> {
+    let mut targets = Vec::new();
+    for source in sources {
+        let target = target_of(source.path, name, dir)?;
+        source.token()?;
+        sources[0].require_mount_of(source.path)?;
+        NewFile::check(NewKind::Snapshot, source, &target)?;
+        targets.push(target);
+    }
+    Ok(targets)
+}
+
+fn target_of(image: &Path, name: &OsStr, dir: Option<&Path>) -> Result<PathBuf> {
+    Ok(dir.or(image.parent()).unwrap_or(Path::new(".")).join(file_name(image, name)?))
 }
 
 /// `IMAGE@NAME`, without a directory.

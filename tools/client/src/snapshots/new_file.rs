@@ -44,6 +44,10 @@ impl std::fmt::Display for NewKind {
     }
 }
 
+fn cannot_create(kind: NewKind, source: &Path, target: &Path) -> String {
+    format!("cannot create the {kind} {} of {}", escaped(target), escaped(source))
+}
+
 /// The file. Dropping it removes it, unless it was kept.
 pub struct NewFile<'a> {
     kind: NewKind,
@@ -53,16 +57,22 @@ pub struct NewFile<'a> {
 }
 
 impl<'a> NewFile<'a> {
-    /// Creates the hidden, empty file. Fails if `target` exists, or is not on the mount of the source.
-    pub fn create(kind: NewKind, source: &Source<'a>, target: PathBuf) -> Result<Self> {
-        let mount = source.require_mount_of(dir_of(&target));
-        let source = source.path;
-        let context = format!("cannot create the {kind} {} of {}", escaped(&target), escaped(source));
-        mount.context(context.clone())?;
+    /// Fails if `target` exists, or is not on the mount of the source. Changes nothing.
+    pub fn check(kind: NewKind, source: &Source<'_>, target: &Path) -> Result<()> {
+        let context = cannot_create(kind, source.path, target);
+        source.require_mount_of(dir_of(target)).context(context.clone())?;
         // the name can still be taken by another process until the file gets it
         if target.symlink_metadata().is_ok() {
             bail!("{context}: it already exists; choose another name, or delete it with rm");
         }
+        Ok(())
+    }
+
+    /// Creates the hidden, empty file, after [`Self::check`].
+    pub fn create(kind: NewKind, source: &Source<'a>, target: PathBuf) -> Result<Self> {
+        Self::check(kind, source, &target)?;
+        let source = source.path;
+        let context = cannot_create(kind, source, &target);
         for _ in 0..ATTEMPTS {
             let hidden = target.with_file_name(hidden_name());
             if let Some(file) = Unfinished::create(hidden, 0o600).context(context.clone())? {
@@ -83,7 +93,7 @@ impl<'a> NewFile<'a> {
     }
 
     fn context(&self) -> String {
-        format!("cannot create the {} {} of {}", self.kind, escaped(&self.target), escaped(self.source))
+        cannot_create(self.kind, self.source, &self.target)
     }
 
     /// The open file, for example to set attributes before it is published.

@@ -1,5 +1,6 @@
 //! The command line of `luna backup`.
 
+use crate::values;
 use anyhow::Result;
 use luna_backup::catalog::Catalog;
 use luna_backup::repository::Repository;
@@ -9,7 +10,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 /// The longest retention: a century.
-pub const MAX_KEEP_DAYS: i64 = 36_500;
+pub const MAX_KEEP_DAYS: u32 = 36_500;
 
 /// Arguments of `luna backup`.
 #[derive(Debug, clap::Args)]
@@ -69,7 +70,7 @@ pub struct RunArgs {
     #[arg(long, value_name = "DIR")]
     pub to: PathBuf,
     /// Keep the backups of this many days; only 'prune' can lower it [default: unchanged, at first 28]
-    #[arg(long, value_name = "DAYS", value_parser = clap::value_parser!(u32).range(1..=MAX_KEEP_DAYS))]
+    #[arg(long, value_name = "DAYS", value_parser = |text: &str| values::days::<u32>(text, MAX_KEEP_DAYS))]
     pub keep: Option<u32>,
     /// Make a full backup after this many backups in a chain
     #[arg(long, value_name = "COUNT", default_value_t = DEFAULT_CHAIN_FILES as u16, value_parser = clap::value_parser!(u16).range(1..=366))]
@@ -81,7 +82,7 @@ pub struct RunArgs {
     #[arg(long)]
     pub compress: bool,
     /// How often you run this command, so that 'luna status' can report a late backup [default: unchanged, at first 1d]
-    #[arg(long, value_name = "TIME", value_parser = luna_client::duration::parse)]
+    #[arg(long, value_name = "TIME", value_parser = values::long_time)]
     pub expect_every: Option<Duration>,
     /// Print JSON
     #[arg(long)]
@@ -172,7 +173,7 @@ pub struct PruneArgs {
     #[command(flatten)]
     pub selection: Selection,
     /// Keep the backups of this many days from now on
-    #[arg(long, value_name = "DAYS", value_parser = clap::value_parser!(u32).range(1..=MAX_KEEP_DAYS))]
+    #[arg(long, value_name = "DAYS", value_parser = |text: &str| values::days::<u32>(text, MAX_KEEP_DAYS))]
     pub keep: Option<u32>,
     /// Also delete expired backups that hold the last copy of a disk that has left its VM
     #[arg(long)]

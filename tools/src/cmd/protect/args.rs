@@ -2,15 +2,15 @@
 
 use crate::cmd::backup::args::MAX_KEEP_DAYS;
 use crate::cmd::replication::send::parse_interval;
+use crate::values;
 use anyhow::{Context, Result, ensure};
 use luna_client::jobs::JobKind;
+use luna_client::{local_time, switch};
 use luna_protect::change::{Freezing, Settings, Switch};
 use luna_protect::worker::Urgency;
 use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::Duration;
-
-const OFF: &str = "off";
 
 /// Arguments of `luna protect`.
 #[derive(Debug, clap::Args)]
@@ -74,19 +74,19 @@ pub struct PolicyArgs {
     #[arg(long, requires = "snapshots")]
     shorten: bool,
     /// Back up daily to this directory, which all hosts have mounted, or 'off'
-    #[arg(long, value_name = "REPOSITORY", value_parser = parse_switch::<PathBuf>)]
+    #[arg(long, value_name = "REPOSITORY", value_parser = parse_repository)]
     backup: Option<Switch<PathBuf>>,
     /// When the backups start, in local time [at first: 01:00]
     #[arg(long, value_name = "HH:MM", value_parser = parse_minute_of_day)]
     backup_at: Option<u16>,
     /// Keep the backups of this many days; only 'luna backup prune' can lower it [at first: 28]
-    #[arg(long, value_name = "DAYS", value_parser = clap::value_parser!(u32).range(1..=MAX_KEEP_DAYS))]
+    #[arg(long, value_name = "DAYS", value_parser = |text: &str| values::days::<u32>(text, MAX_KEEP_DAYS))]
     backup_keep: Option<u32>,
     /// Make a full backup of each VM every so many days, on a day of its own [at first: 7]
-    #[arg(long, value_name = "DAYS", value_parser = clap::value_parser!(u16).range(1..=180))]
+    #[arg(long, value_name = "DAYS", value_parser = |text: &str| values::days::<u16>(text, 180))]
     backup_chain: Option<u16>,
     /// Verify the stored backups of this volume for this long each day, or 'off' [at first: 2h]
-    #[arg(long, value_name = "TIME", value_parser = |text: &str| if text == OFF { Ok(Duration::ZERO) } else { parse_interval(text) })]
+    #[arg(long, value_name = "TIME", value_parser = |text: &str| if switch::is_off(text) { Ok(Duration::ZERO) } else { parse_interval(text) })]
     backup_verify: Option<Duration>,
     /// Compress the backups
     #[arg(long)]
@@ -101,7 +101,7 @@ pub struct PolicyArgs {
     #[arg(long, value_name = "TIME", value_parser = parse_interval)]
     every: Option<Duration>,
     /// A shell command that leads to 'luna receive' instead of ssh, or 'off'
-    #[arg(long, value_name = "COMMAND", value_parser = parse_switch::<String>)]
+    #[arg(long, value_name = "COMMAND", value_parser = parse_command)]
     via: Option<Switch<String>>,
     /// Freeze the file systems of each guest for all its copies, through the QEMU guest agent
     #[arg(long)]
@@ -142,7 +142,17 @@ pub struct UpkeepArgs {
 }
 
 fn parse_switch<T: FromStr<Err: Into<anyhow::Error>>>(text: &str) -> Result<Switch<T>> {
-    if text == OFF { Ok(Switch::Off) } else { text.parse().map(Switch::On).map_err(Into::into) }
+    if switch::is_off(text) { Ok(Switch::Off) } else { text.parse().map(Switch::On).map_err(Into::into) }
+}
+
+/// A directory may be called `none` or `0`.
+fn parse_repository(text: &str) -> Result<Switch<PathBuf>> {
+    if text != "off" && PathBuf::from(text).is_dir() { Ok(Switch::On(text.into())) } else { parse_switch(text) }
+}
+
+/// `false` is a command.
+fn parse_command(text: &str) -> Result<Switch<String>> {
+    if text == "false" { Ok(Switch::On(text.into())) } else { parse_switch(text) }
 }
 
 fn parse_label(text: &str) -> Result<String> {
@@ -151,7 +161,7 @@ fn parse_label(text: &str) -> Result<String> {
 }
 
 fn parse_minute_of_day(text: &str) -> Result<u16> {
-    let time = jiff::civil::Time::strptime("%H:%M", text).context("expected a time of day such as 01:30")?;
+    let time = local_time::parse_time_of_day(text).context("expected a time of day such as 01:30")?;
     Ok(time.hour() as u16 * 60 + time.minute() as u16)
 }
 
@@ -163,8 +173,9 @@ impl StartArgs {
 
 impl PolicyArgs {
     pub fn settings(&self) -> Result<Settings> {
-        let is_off = self.replicate.iter().any(|target| target == OFF);
+        let is_off = self.replicate.iter().any(|target| switch::is_off(target));
         ensure!(!is_off || self.replicate.len() == 1, "'--replicate off' cannot be combined with a target");
+        let targets = self.replicate.iter().flat_map(|text| values::replication_targets(text)).collect();
         let freezing = [(self.freeze, Freezing::Always), (self.freeze_backups, Freezing::ForBackups), (self.no_freeze, Freezing::Never)];
         Ok(Settings {
             shortens: self.shorten,
@@ -175,7 +186,7 @@ impl PolicyArgs {
             backup_chain_days: self.backup_chain,
             verify_budget: self.backup_verify,
             compress: (self.compress || self.no_compress).then_some(self.compress),
-            replication: (!self.replicate.is_empty()).then(|| if is_off { Switch::Off } else { Switch::On(self.replicate.clone()) }),
+            replication: (!self.replicate.is_empty()).then(|| if is_off { Switch::Off } else { Switch::On(targets) }),
             interval: self.every,
             via: self.via.clone(),
             freeze: freezing.into_iter().find_map(|(is_given, freezing)| is_given.then_some(freezing)),

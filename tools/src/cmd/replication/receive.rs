@@ -1,6 +1,6 @@
 //! `luna receive`: the other end of `luna send`, which ssh starts.
 
-use super::send::keep_days_parser;
+use super::send::parse_keep_days;
 use anyhow::{Result, ensure};
 use luna_replication::receive::{ReceiveOptions, receive};
 use std::{
@@ -24,7 +24,7 @@ pub struct ReceiveArgs {
     #[arg(long, value_name = "DIR")]
     pub only: Option<PathBuf>,
     /// How many days of recovery points to keep [default: as the sender asks; with --only, it can only ask for more]
-    #[arg(long, value_name = "DAYS", value_parser = keep_days_parser())]
+    #[arg(long, value_name = "DAYS", value_parser = parse_keep_days)]
     pub keep: Option<u32>,
 }
 

@@ -1,6 +1,7 @@
 //! `luna send`: its arguments, signals and output.
 
 use crate::daemon::signals::act_as_daemon;
+use crate::values;
 use anyhow::{Result, anyhow};
 use luna_client::escape::{escaped, json_line};
 use luna_client::failure::one_line;
@@ -30,7 +31,7 @@ pub struct SendArgs {
     #[arg(required = true, value_name = "IMAGE")]
     pub images: Vec<PathBuf>,
     /// The replica directory on the other site. Repeat it for further hosts of that site, which are tried in turn
-    #[arg(long, required = true, value_name = "[USER@]HOST:DIR", value_parser = Target::parse)]
+    #[arg(long, required = true, value_name = "[USER@]HOST:DIR", value_parser = parse_target)]
     pub to: Vec<Target>,
     /// The replica directory on this volume [default: the same path as on the other site]
     #[arg(long)]
@@ -39,7 +40,7 @@ pub struct SendArgs {
     #[arg(long, value_name = "TIME", num_args = 0..=1, default_missing_value = "15min", value_parser = parse_interval)]
     pub every: Option<Duration>,
     /// How many days of recovery points the other site keeps from now on [default: unchanged; at first 7]
-    #[arg(long, value_name = "DAYS", value_parser = keep_days_parser())]
+    #[arg(long, value_name = "DAYS", value_parser = parse_keep_days)]
     pub keep: Option<u32>,
     /// A shell command that leads to 'luna receive', instead of ssh. Then --to is only the directory
     #[arg(long, value_name = "COMMAND")]
@@ -64,22 +65,29 @@ pub struct SendArgs {
     pub json: bool,
 }
 
-pub(super) fn keep_days_parser() -> clap::builder::RangedI64ValueParser<u32> {
-    clap::value_parser!(u32).range(1..=i64::from(MAX_KEEP_DAYS))
+pub(super) fn parse_keep_days(text: &str) -> Result<u32> {
+    values::days(text, MAX_KEEP_DAYS)
 }
 
-fn parse_up_to(text: &str, max_seconds: u64) -> Result<Duration> {
-    let time = luna_client::duration::parse(text)?;
+fn parse_target(text: &str) -> Result<Target> {
+    let targets = values::replication_targets(text);
+    if targets.len() > 1 {
+        luna_client::progress::warn(format!("{text} is taken as one target; for several, write --to {}", targets.join(" --to ")));
+    }
+    Target::parse(text)
+}
+
+fn at_most(time: Duration, max_seconds: u64) -> Result<Duration> {
     let is_in_range = (Duration::from_secs(1)..=Duration::from_secs(max_seconds)).contains(&time);
     if is_in_range { Ok(time) } else { Err(anyhow!("it must be between 1s and {}", luna_client::duration::in_whole_units(max_seconds))) }
 }
 
 pub fn parse_interval(text: &str) -> Result<Duration> {
-    parse_up_to(text, 86_400)
+    at_most(values::long_time(text)?, 86_400)
 }
 
 fn parse_timeout(text: &str) -> Result<Duration> {
-    parse_up_to(text, 3600)
+    at_most(luna_client::duration::parse(text)?, 3600)
 }
 
 /// Runs the command.
