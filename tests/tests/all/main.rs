@@ -29,6 +29,7 @@ mod fencing;
 mod file_names;
 mod foreign;
 mod freeze;
+mod fstab_check;
 mod full_target;
 mod full_volume;
 mod git;

@@ -47,7 +47,8 @@ pub fn mount_points() -> Result<Vec<PathBuf>> {
     Ok(read_text()?.split(|byte| *byte == b'\n').filter_map(mount_point).collect())
 }
 
-fn read_text() -> Result<Vec<u8>> {
+/// The content of the table; empty if there is none.
+pub fn read_text() -> Result<Vec<u8>> {
     let path = PathBuf::from(std::env::var_os("LIBMOUNT_FSTAB").unwrap_or_else(|| "/etc/fstab".into()));
     match std::fs::read(&path) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(Vec::new()),
@@ -69,6 +70,21 @@ pub fn parse(text: &[u8]) -> Vec<FstabEntry> {
         Some(FstabEntry { source: OsString::from_vec(source), dir, options })
     };
     text.split(|byte| *byte == b'\n').filter_map(parse_line).collect()
+}
+
+/// Why mount(8) and systemd would ignore or misread a line that is meant to mount a Luna volume. [`parse`] is more lenient.
+pub fn syntax_error(line: &str) -> Option<String> {
+    let fields: Vec<&str> = line.split_ascii_whitespace().collect();
+    let is_luna = |field: &&str| ["luna", "fuse.luna"].contains(&field.to_ascii_lowercase().as_str());
+    let mut meant = fields.iter().take_while(|field| !field.starts_with('#')).skip(1);
+    meant.find(|field| is_luna(field) || field.contains("x-luna."))?;
+    match fields.get(2).copied().unwrap_or_default() {
+        "luna" | "fuse.luna" => {
+            let stray = fields.iter().skip(4).take(2).find(|field| field.parse::<i32>().is_err())?;
+            Some(format!("'{stray}' stands where a number belongs, so the line is ignored; write the options without spaces, then 0 0"))
+        }
+        other => Some(format!("its third field is '{other}' instead of the type luna; a space in a path or label must be written \\040")),
+    }
 }
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
 //! `luna doctor`: prints the findings of [`luna_health::doctor`].
 
-use crate::cmd::predecessor;
+use crate::cmd::{fstab_check, predecessor};
 use anyhow::{Result, ensure};
 use clap::Args;
 use luna_certify::Remark;
@@ -37,7 +37,7 @@ pub struct DoctorArgs {
 /// Runs the command.
 pub fn run(args: &DoctorArgs) -> Result<()> {
     ensure!(rustix::process::geteuid().is_root(), "luna doctor needs root to query the daemons and the block devices");
-    let all = doctor::examine(args.target.as_deref(), held_volumes())?;
+    let all = doctor::examine(args.target.as_deref(), held_volumes(), fstab_check::failing_lines())?;
     if args.json {
         println!("{}", serde_json::to_string_pretty(&all)?);
     } else {

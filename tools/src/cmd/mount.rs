@@ -7,7 +7,7 @@
 //! Invariant: exit status 0 means that the directory is a usable mount. Otherwise nothing is mounted and no daemon is left.
 //! The work of the daemon is in the crate `node`.
 
-use super::{mount_args::MountArgs, predecessor, remount};
+use super::{mount_args::MountArgs, mount_checks, predecessor, remount};
 use crate::daemon::guard::Guard;
 use crate::daemon::log::LogFile;
 use crate::daemon::restart::predecessor::{Process, Restartable};
@@ -42,28 +42,7 @@ pub fn run(mut args: MountArgs) -> Result<()> {
     if settings.remount {
         return remount::run(&args);
     }
-    ensure!(!settings.bind, "the option 'bind' needs no LUN; use 'mount --bind DIR NEW_DIR'");
-    let name = settings.name.as_deref().unwrap_or_default();
-    ensure!(!name.is_empty() && name.len() <= 63, "invalid host name '{name}': it must be 1 to 63 bytes long; choose one with --name");
-    ensure!(
-        !name.chars().any(|c| c.is_control() || c.is_whitespace() || c == '#'),
-        "invalid host name '{name}': it contains a space, a control character or '#'; choose one with --name"
-    );
-    if let Some(program) = &settings.fence_cmd {
-        ensure!(program.is_absolute(), "fence_cmd={}: specify the absolute path of a program", program.display());
-        ensure!(program.is_file(), "fence_cmd={}: there is no such program", program.display());
-    }
-    if let Some(socket) = &settings.fence_qmp {
-        let shown = socket.display();
-        ensure!(
-            socket.is_absolute() && socket.exists(),
-            "fence_qmp={shown}: specify the absolute path of a qemu-storage-daemon's QMP socket"
-        );
-        ensure!(args.lun.starts_with("nbd"), "fence_qmp={shown}: the LUN must be an NBD export of that qemu-storage-daemon");
-    }
-    if let Some(listen) = &settings.listen {
-        ensure!(listen.parse::<std::net::SocketAddr>().is_ok(), "--listen {listen}: expected ADDR:PORT, for example 10.0.0.1:7000");
-    }
+    mount_checks::check(&args.lun, &settings)?;
     require_order(&args)?;
     args.lun = luna_client::luns::find::lun(&args.lun)?;
     // absolute, because the daemon changes its working directory
@@ -301,7 +280,7 @@ fn mount_options(args: &MountArgs, settings: &Settings, report: fn(&str)) -> Res
         options.name.clone_from(name);
     }
     if let Some(text) = &settings.listen {
-        options.listen = Some(text.parse().with_context(|| format!("'{text}' is not ADDR:PORT"))?);
+        options.listen = Some(crate::values::cluster_address(text).with_context(|| format!("'{text}' is not ADDR:PORT"))?);
     }
     options.read_only = settings.read_only;
     options.report = report;

@@ -58,7 +58,7 @@ fn fstab_lines(scene: &Scene) -> Vec<FstabLine> {
 
 /// Finds fstab lines that may mount the wrong volume, or mount it too late for the VMs.
 pub(super) fn fstab(scene: &Scene) -> Vec<Finding> {
-    let mut found = Vec::new();
+    let mut found = scene.failing_lines.clone();
     for line in fstab_lines(scene) {
         let mut warn = |problem: &str, why: &str, advice: &str| found.push(finding(State::Warn, &line.dir, problem, why, advice));
         // "/dev/vdata/lun" is a logical volume, whose name does not change

@@ -134,8 +134,8 @@ impl Scene {
 }
 
 /// Checks this host, and either the mount point or LUN `target` or all mounts. Returns at least one finding per check, the worst first. Needs
-/// root. The caller finds the `held_volumes`, because their daemons are recognized by their command lines.
-pub fn examine(target: Option<&Path>, held_volumes: Vec<HeldVolume>) -> Result<Vec<Finding>> {
+/// root. The caller finds the `held_volumes` and the `failing_lines` of fstab, because both need the parser of `luna mount`.
+pub fn examine(target: Option<&Path>, held_volumes: Vec<HeldVolume>, failing_lines: Vec<Finding>) -> Result<Vec<Finding>> {
     let mut dirs = Vec::new();
     let mut lun = None;
     match target {
@@ -148,7 +148,7 @@ pub fn examine(target: Option<&Path>, held_volumes: Vec<HeldVolume>) -> Result<V
             None => lun = Some(find::lun(target.to_str().with_context(|| format!("{target:?} is neither a Luna mount nor a LUN"))?)?),
         },
     }
-    let mut all = Scene { is_lun_given: lun.is_some(), held_volumes, ..this_host()? }.run(&[Group::Host]);
+    let mut all = Scene { is_lun_given: lun.is_some(), held_volumes, failing_lines, ..this_host()? }.run(&[Group::Host]);
     for dir in dirs {
         let mount = Mount::look_at(&dir);
         if mounts::at(&dir)?.is_some_and(|mount| mount.is_standalone()) {

@@ -55,6 +55,8 @@ pub(super) struct Scene {
     /// Mount points whose daemon has ended.
     pub(super) dead_mounts: Vec<PathBuf>,
     pub(super) held_volumes: Vec<HeldVolume>,
+    /// The lines of fstab that a mount would refuse.
+    pub(super) failing_lines: Vec<Finding>,
     /// Whether the command was given a LUN instead of a mount.
     pub(super) is_lun_given: bool,
     pub(super) lun: Option<SanDisk>,

@@ -1,0 +1,39 @@
+//! `luna doctor` finds the lines of fstab that would fail at the next boot.
+
+use anyhow::ensure;
+use luna_tests::{Cluster, Result, Setup, luna_bin};
+use std::process::Command;
+
+#[test]
+fn only_a_line_that_would_mount_the_volume_passes() -> Result {
+    let cluster = Cluster::with("fstab-check", Setup { hosts: 2, bytes: 1 << 30, slots: 4, ..Setup::default() })?;
+    let dir = &cluster.hosts[0].dir;
+    let table = cluster.dir.join("fstab");
+    let verdict = |text: &str| -> Result<String> {
+        std::fs::write(&table, text)?;
+        let output = Command::new(luna_bin()).arg("doctor").arg(dir).env("LIBMOUNT_FSTAB", &table).output()?;
+        Ok(String::from_utf8(output.stdout)?.lines().filter(|line| line.starts_with("bad   fstab")).collect())
+    };
+    let good = format!("{} {} luna _netdev,noauto,x-luna.wait", cluster.lun(), dir.display());
+    let found = verdict(&format!("# luna luna\n{good} 0 0 # VMs\n"))?;
+    ensure!(found.is_empty(), "{found}");
+    let other = cluster.dir.join("other.img").display().to_string();
+    std::fs::File::create(&other)?.set_len(1 << 30)?;
+    cluster.luna(&["mkfs", &other, "--yes", "-N", "2"])?.ok("luna mkfs")?;
+    for (text, reason) in [
+        (format!("{good},nointr"), "unknown mount option"),
+        (format!("{good}, discard 0 0"), "is ignored"),
+        (format!("{good},on_evict=/missing"), "no such program"),
+        (format!("{good},name=host-b"), "already called"),
+        (format!("{good},listen=7000,metrics=7000"), "used twice"),
+        (format!("{good},ro"), "read-only"),
+        (format!("{good}\n{good}"), "only the first"),
+        (good.replace(" luna ", " lunafs "), "third field"),
+        (good.replace(&cluster.lun(), "/dev/missing"), "no device"),
+        (good.replace(&cluster.lun(), &other), "another volume"),
+    ] {
+        let found = verdict(&text)?;
+        ensure!(found.contains(reason), "{text}: {found}");
+    }
+    cluster.finish()
+}

@@ -1,0 +1,199 @@
+//! Answers for `luna doctor` whether each line of `/etc/fstab` will mount its volume on this host, with the checks of `luna mount`.
+//!
+//! Invariant: nothing is mounted or written, and a LUN or directory that does not respond delays the answer only by [`TIMEOUT`].
+
+use super::{mount_args::MountArgs, mount_checks};
+use crate::daemon::on_evict;
+use crate::mount_options::{self, Settings};
+use anyhow::{Context, Result, bail, ensure};
+use luna_client::fstab::{self, FstabEntry};
+use luna_client::luns::find;
+use luna_client::{daemon, failure, mounts};
+use luna_control::{Status, state::MemberState};
+use luna_format::cluster::FENCE_EXACT;
+use luna_health::doctor::{Finding, State};
+use luna_lun::{LunSpec, device};
+use std::io::ErrorKind;
+use std::net::{SocketAddr, TcpListener};
+use std::path::Path;
+use std::sync::mpsc;
+use std::time::{Duration, Instant};
+
+const TIMEOUT: Duration = Duration::from_secs(8);
+
+/// One finding for each line that would fail.
+pub(super) fn failing_lines() -> Vec<Finding> {
+    let text = fstab::read_text().unwrap_or_default();
+    let mut findings = Vec::new();
+    let mut running = Vec::new();
+    for (number, line) in (1..).zip(text.split(|byte| *byte == b'\n')) {
+        let readable = String::from_utf8_lossy(line);
+        if let Some(error) = fstab::syntax_error(&readable) {
+            findings.push(finding(State::Bad, readable.split_ascii_whitespace().nth(1).unwrap_or_default(), number, &error));
+        } else if let Some(entry) = fstab::parse(line).pop() {
+            let (sender, outcome) = mpsc::channel();
+            let state = if mounts_at_boot(&entry) { State::Bad } else { State::Warn };
+            running.push((state, entry.dir.display().to_string(), number, outcome));
+            std::thread::spawn(move || sender.send(check(&entry)));
+        }
+    }
+    let deadline = Instant::now() + TIMEOUT;
+    for (state, dir, number, outcome) in running {
+        match outcome.recv_timeout(deadline.saturating_duration_since(Instant::now())) {
+            Ok(Ok(())) => {}
+            Ok(Err(error)) => findings.push(finding(state, &dir, number, &failure::one_line(&error))),
+            Err(_) => findings.push(Finding {
+                found: format!("line {number} of /etc/fstab could not be checked"),
+                advice: "check the address of the LUN and the paths to it".into(),
+                ..finding(State::Warn, &dir, number, "its LUN or its daemon does not respond")
+            }),
+        }
+    }
+    findings
+}
+
+fn finding(state: State, dir: &str, number: u32, reason: &str) -> Finding {
+    Finding {
+        check: "fstab",
+        state,
+        subject: dir.into(),
+        found: format!("line {number} of /etc/fstab will not mount this volume for its VMs"),
+        why: reason.into(),
+        advice: "correct this before the next boot, then run: systemctl daemon-reload".into(),
+    }
+}
+
+fn mounts_at_boot(entry: &FstabEntry) -> bool {
+    let options = entry.options.to_string_lossy();
+    options.contains("x-luna") || !options.split(',').any(|option| option == "noauto")
+}
+
+fn settings_of(entry: &FstabEntry) -> Result<Settings> {
+    let options = mount_options::split(&[entry.options.to_str().context("the options are not valid UTF-8")?.to_owned()])?;
+    if let Some(typo) = options.iter().find(|option| option.starts_with("x-luna") && *option != "x-luna.wait") {
+        bail!("the option '{typo}' has no effect; write x-luna.wait");
+    }
+    let mut settings = mount_options::settings(&options)?;
+    settings.name.get_or_insert_with(luna_node::options::host_name);
+    Ok(settings)
+}
+
+fn check(entry: &FstabEntry) -> Result<()> {
+    let source = entry.source.to_str().context("the LUN is not valid UTF-8")?;
+    let settings = settings_of(entry)?;
+    ensure!(!settings.remount, "the option 'remount' only changes an existing mount");
+    mount_checks::check(source, &settings)?;
+    let mount = mounts::at(&entry.dir).ok().flatten().filter(mounts::Mount::is_luna);
+    check_paths(&entry.dir, &settings, mount.is_some())?;
+    // The LUN of such a line need not be connected.
+    if !mounts_at_boot(entry) {
+        return Ok(());
+    }
+    check_other_lines(entry, &settings)?;
+    check_addresses(entry, &settings)?;
+    let status = mount.as_ref().and_then(|mount| daemon::status(&mount.dir).ok()).map(|reply| reply.fields);
+    if let Some((mount, status)) = mount.as_ref().zip(status.as_ref()) {
+        ensure!(
+            mount.is_read_only || !settings.read_only && !settings.standalone,
+            "it mounts read-only, but the present mount is writable"
+        );
+        check_cluster(&settings, status)?;
+    }
+    // The check `state` reports an outage, during which no source could be verified.
+    if status.as_ref().is_some_and(Status::is_lun_unreachable) {
+        return Ok(());
+    }
+    for lun in &settings.more_luns {
+        find::lun(lun)?.parse::<LunSpec>()?;
+    }
+    check_source(source, status.as_ref())
+}
+
+fn check_paths(dir: &Path, settings: &Settings, is_mounted: bool) -> Result<()> {
+    ensure!(dir.is_absolute(), "the mount point is not an absolute path");
+    // systemd creates a missing mount point.
+    ensure!(is_mounted || can_be_directory(dir), "the mount point is not a directory");
+    for path in [&settings.fence_cmd, &settings.fence_qmp].into_iter().flatten() {
+        ensure!(!path.starts_with(dir), "{} is on the volume itself; move it to a local file system", path.display());
+    }
+    if let Some(log) = settings.log.as_ref().filter(|log| !log.starts_with(dir)) {
+        ensure!(!log.is_dir() && log.parent().is_some_and(can_be_directory), "log={}: no file can be created there", log.display());
+    }
+    settings.on_evict.as_ref().map_or(Ok(()), |program| on_evict::check(program, dir))
+}
+
+fn can_be_directory(path: &Path) -> bool {
+    path.metadata().map_or_else(|error| error.kind() == ErrorKind::NotFound, |metadata| metadata.is_dir())
+}
+
+fn addresses(settings: &Settings) -> Vec<SocketAddr> {
+    let listen = settings.listen.as_deref().and_then(|text| crate::values::cluster_address(text).ok());
+    listen.into_iter().chain(settings.metrics).filter(|_| !settings.standalone).collect()
+}
+
+fn collide(one: &SocketAddr, other: &SocketAddr) -> bool {
+    one.port() != 0 && one.port() == other.port() && (one.ip() == other.ip() || one.ip().is_unspecified() || other.ip().is_unspecified())
+}
+
+fn check_other_lines(entry: &FstabEntry, settings: &Settings) -> Result<()> {
+    let lines = fstab::mount_points()?.iter().filter(|dir| **dir == entry.dir).count();
+    ensure!(lines <= 1, "{lines} lines have this mount point, and systemd uses only the first");
+    let others = fstab::read()?.into_iter().filter(|other| other.dir != entry.dir && mounts_at_boot(other));
+    let mut taken: Vec<SocketAddr> = others.filter_map(|other| settings_of(&other).ok()).flat_map(|other| addresses(&other)).collect();
+    for address in addresses(settings) {
+        ensure!(!taken.iter().any(|other| collide(other, &address)), "the port {} is used twice in /etc/fstab", address.port());
+        taken.push(address);
+    }
+    Ok(())
+}
+
+fn check_addresses(entry: &FstabEntry, settings: &Settings) -> Result<()> {
+    let present = daemon::daemon(&entry.dir).and_then(|daemon| MountArgs::of_daemon(daemon.pid().cast_unsigned())?.settings().ok());
+    let own = present.as_ref().map(addresses).unwrap_or_default();
+    for address in addresses(settings) {
+        let port = if own.iter().any(|other| collide(other, &address)) { 0 } else { address.port() };
+        let mut probe = address;
+        probe.set_port(port);
+        TcpListener::bind(probe).with_context(|| format!("this host cannot listen on {address}"))?;
+    }
+    Ok(())
+}
+
+fn check_cluster(settings: &Settings, status: &Status) -> Result<()> {
+    let mut others = status.members.iter().filter(|member| Some(member.slot) != status.slot && member.state == MemberState::Member);
+    if let Some(other) = others.find(|member| Some(&member.name) == settings.name.as_ref()) {
+        bail!("another host is already called '{}'; choose a name with name=", other.name);
+    }
+    let lacks_reservations = status.rung.as_ref().is_some_and(|method| method.name != "reservation")
+        && device::is_shared_disk(Path::new(status.volume.first_lun()));
+    let has_option = settings.fence_cmd.is_some() || settings.fence_lease || settings.fence_watchdog;
+    ensure!(
+        !lacks_reservations || has_option || status.setting("fence") != u64::from(FENCE_EXACT),
+        "the LUN has no persistent reservations, so the line needs fence_cmd="
+    );
+    Ok(())
+}
+
+/// `status` is that of the volume that is mounted in this place now.
+fn check_source(source: &str, status: Option<&Status>) -> Result<()> {
+    let lun = match source.split_once('=') {
+        // mount(8) resolves these tags itself.
+        Some((tag @ ("ID" | "PARTUUID" | "PARTLABEL"), value)) => format!("/dev/disk/by-{}/{value}", tag.to_ascii_lowercase()),
+        _ => find::lun(source)?,
+    };
+    let spec: LunSpec = lun.parse()?;
+    if status.is_some_and(|status| status.volume.addresses().contains(&spec.to_string())) {
+        return Ok(());
+    }
+    if let LunSpec::Path(path) = &spec {
+        ensure!(path.is_absolute() && path.exists(), "there is no device or file {lun}");
+        if device::is_shared_disk(path) {
+            device::check_not_single_path(path)?;
+        }
+    }
+    let disk = luna_label::luns::open(&spec).with_context(|| format!("cannot open {lun}"))?;
+    let (id, _) = luna_label::superblock::read_superblock(&*disk).with_context(|| format!("cannot read a volume on {lun}"))?;
+    let is_same = |status: &Status| find::uuid(&id).replace('-', "") == status.volume.id.replace('-', "");
+    ensure!(status.is_none_or(is_same), "{source} holds another volume than the one that is mounted there now");
+    Ok(())
+}
