@@ -26,7 +26,7 @@ pub const NOT_ATTACHED: &str = "this file is not attached on this host";
 
 const KNOWN: &str = "status, locks, contested, disks, manager, grow, await-leave, confirm-dead SLOT, freeze MS, set KEY VALUE, label NAME, \
 forget HOST, trim GROUP SEGMENT, defrag INODE OFFSET, attach INODE PATH, attach-direct INODE PATH, attach-with OPTIONS INODE PATH, \
-detach INODE, image-users INODE, freeze-volume MS, sync, retained, undelete INODE GENERATION [PATH], purge INODE GENERATION, \
+detach INODE, image-users INODE, openers INODE, freeze-volume MS, sync, retained, undelete INODE GENERATION [PATH], purge INODE GENERATION, \
 defrag-in-place INODE OFFSET, defrag-pass INODE BYTES, volume COMMAND";
 
 /// A request to the daemon. Instead of the reply that is named here, each can get a [`Failure`](crate::reply::Failure).
@@ -129,6 +129,8 @@ pub enum Command {
         /// This host drops its idle attachment too.
         detach_here: bool,
     },
+    /// Finds the processes on all hosts that have this inode open, and changes nothing. Reply: [`Openers`](crate::disks::Openers).
+    Openers(u64),
     /// Lists the deleted images that can be restored. Reply: [`Retained`](crate::retained::Retained).
     Retained,
     /// Restores a retained image. Reply: [`Handled`](crate::retained::Handled).
@@ -272,6 +274,7 @@ impl fmt::Display for Command {
             Self::Detach(ino) => write!(f, "detach {ino}"),
             Self::DetachAll => f.write_str("detach all"),
             Self::ImageUsers { ino, detach_here } => write!(f, "image-users {ino}{}", if *detach_here { DETACH_HERE } else { "" }),
+            Self::Openers(ino) => write!(f, "openers {ino}"),
             Self::Retained => f.write_str("retained"),
             Self::Undelete { ino, generation, to } => {
                 write!(f, "undelete {ino} {generation} ")?;
@@ -368,6 +371,7 @@ impl FromStr for Command {
                 let ino = ino.parse().map_err(|_| ParseError::Inode(ino.into()))?;
                 Self::ImageUsers { ino, detach_here: words.ends_with(DETACH_HERE) }
             }
+            ("openers", Some(ino)) => Self::Openers(ino.parse().map_err(|_| ParseError::Inode(ino.into()))?),
             ("retained", None) => Self::Retained,
             (name @ ("undelete" | "purge"), Some(words)) => parse_retained(name, words).ok_or_else(|| ParseError::Retained(line.into()))?,
             ("volume", Some(words)) => Self::Volume(words.parse()?),
@@ -500,6 +504,7 @@ mod tests {
             (Command::DetachAll, "detach all"),
             (Command::ImageUsers { ino: 7, detach_here: false }, "image-users 7"),
             (Command::ImageUsers { ino: 7, detach_here: true }, "image-users 7 detach-here"),
+            (Command::Openers(7), "openers 7"),
             (Command::Retained, "retained"),
             (Command::Undelete { ino: 7, generation: 2, to: None }, "undelete 7 2 "),
             (Command::Undelete { ino: 7, generation: 2, to: Some(b"a/\n\xff".to_vec()) }, "undelete 7 2 612f0aff"),

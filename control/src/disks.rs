@@ -1,4 +1,4 @@
-//! The replies to `disks`, `attach`, `detach` and `image-users`.
+//! The replies to `disks`, `attach`, `detach`, `image-users` and `openers`.
 
 use serde::{Deserialize, Serialize};
 
@@ -97,4 +97,44 @@ pub struct ImageUsers {
     pub unknown_hosts: Vec<String>,
     /// Those of `unknown_hosts` that have failed and are not recovered yet.
     pub failed_hosts: Vec<String>,
+}
+
+/// The reply to `openers`.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[serde(default)]
+pub struct Openers {
+    /// The hosts that have the file open.
+    pub hosts: Vec<HostUse>,
+    /// The hosts that did not answer, and may have it open.
+    pub unknown_hosts: Vec<String>,
+}
+
+/// How one host uses a file.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[serde(default)]
+pub struct HostUse {
+    /// The name of the host.
+    pub host: String,
+    /// The block device, if the image is attached there.
+    pub device: Option<String>,
+    /// A process or the attachment holds a lock on the file.
+    pub locked: bool,
+    /// The processes that have the file or its device open, as far as the daemon can see them.
+    pub processes: Vec<Process>,
+}
+
+/// A process that has a file open.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[serde(default)]
+pub struct Process {
+    /// Its ID on its host.
+    pub pid: u32,
+    /// Its command name.
+    pub program: String,
+    /// The name of its VM, from QEMU's option `-name`.
+    pub vm: Option<String>,
+    /// It has the file open for writing.
+    pub writable: bool,
+    /// It has locked the file.
+    pub locked: bool,
 }

@@ -53,6 +53,9 @@ pub struct Status {
     pub disks: Vec<AttachedDisk>,
     /// The disks that several hosts write now.
     pub conflicts: Vec<Conflict>,
+    /// The images that were deleted while VMs use them.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub deleted_in_use: Vec<DeletedInUse>,
     /// The hosts that have failed and not returned.
     pub lost: Vec<LostHost>,
     /// The LUNs that do not answer this host.
@@ -370,6 +373,22 @@ pub struct Conflict {
     pub inode: u64,
     /// These hosts.
     pub slots: Vec<u16>,
+}
+
+/// An image that has lost its last name while a VM uses it.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[serde(default)]
+pub struct DeletedInUse {
+    /// Its former path below the mount point. An unknown part is `...`.
+    pub file: String,
+    /// Its inode number, which is its ID for `luna undelete`.
+    pub inode: u64,
+    /// The hosts that use it.
+    pub hosts: Vec<String>,
+    /// The volume keeps it for a while after its last close.
+    pub retained: bool,
+    /// The command that gives it a name again, on the host that replied.
+    pub rescue: String,
 }
 
 /// A host that has failed, was recovered, and has not mounted the volume again.

@@ -64,6 +64,12 @@ groups:
         annotations:
           summary: "Two hosts are writing to the same image on the volume {{ $labels.volume }}"
           description: "The image is being corrupted, unless the VMs share it on purpose. Run 'luna status' to see which image it is."
+      - alert: LunaImageDeletedInUse
+        expr: max by (volume) (luna_disks_deleted_in_use) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "The image of a running VM was deleted on the volume {{ $labels.volume }}"
+          description: "Keep the VM running, or its data may be lost. Run 'luna status' for the command that restores the image."
       - alert: LunaSpaceLow
         expr: min by (volume) (luna_space_free_bytes / luna_space_bytes) < 0.1
         for: 5m

@@ -8,7 +8,7 @@ use luna_format::Ino;
 use parking_lot::{Mutex, RwLock};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 
 /// Access mode and flags of a handle.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Deserialize, serde::Serialize)]
@@ -65,6 +65,10 @@ pub struct OpenFile {
     pub(crate) cache: HandleCache,
     /// The name under which an image was opened or a file was created. It may have been renamed since.
     pub(crate) name: Mutex<Option<Hint>>,
+    /// The handle looks like that of a VM on its disk (`mount::open_disks`).
+    pub(crate) is_disk: AtomicBool,
+    /// The process that has taken QEMU's image locks through this handle, or 0.
+    pub(crate) qemu_pid: AtomicU32,
 }
 
 impl OpenFile {
@@ -123,6 +127,18 @@ impl HandleTable {
         let slots = self.slots.read();
         let files = slots.files.iter().flatten().filter(|file| wanted.contains(&file.ino()));
         files.filter_map(|file| Some((file.ino(), file.name.lock().clone()?))).collect()
+    }
+
+    /// Examines the open files without keeping a reference, which would delay their close.
+    pub(crate) fn filter_map<T>(&self, examine: impl Fn(&OpenFile) -> Option<T>) -> Vec<T> {
+        self.slots.read().files.iter().flatten().filter_map(|file| examine(file)).collect()
+    }
+
+    /// Takes all handles of these files for those of VMs.
+    pub(crate) fn mark_disks(&self, disks: &BTreeSet<Ino>) {
+        for file in self.slots.read().files.iter().flatten().filter(|file| disks.contains(&file.ino())) {
+            file.is_disk.store(true, Ordering::Relaxed);
+        }
     }
 
     /// All open files, with their handle numbers.

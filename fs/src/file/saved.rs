@@ -140,6 +140,8 @@ impl FileIo {
                     known_lost: handle.known_lost.into(),
                     cache: HandleCache { losses: losses.into(), failure: handle.failure_at_open },
                     name: handle.name.clone().into(),
+                    is_disk: (handle.mode.write && handle.mode.direct && handle.name.is_some()).into(),
+                    qemu_pid: 0.into(),
                 };
                 files.insert(handle.number, Arc::new(file));
             }

@@ -4,7 +4,7 @@ use super::image_for_tests::Image;
 use super::tests::{fresh, make, mounted, open, power_cut, recorded, replayed, write};
 use crate::error::FsError;
 use crate::metadata::{dir, inode, lock_names, xattr};
-use crate::mount::{Fs, MIN_IMAGE_BYTES, RetainedImage, UndeleteError};
+use crate::mount::{Fs, MIN_IMAGE_BYTES, OpenDisks, RetainedImage, UndeleteError, open_disks};
 use crate::op::{self, Cred, SetAttr};
 use crate::testkit::hosts::hosts;
 use crate::testkit::{audit, checkpointed_copy};
@@ -571,4 +571,73 @@ fn a_repair_keeps_retained_images_and_rescues_an_unlisted_one() {
     assert_eq!(paths(&fs), ["kept"]);
     assert_eq!(lookup(&fs, &format!("lost+found/#{unlisted}")).map(|attr| attr.ino), Some(unlisted));
     assert!([kept, unlisted, named].into_iter().all(|ino| has_content(&fs, ino, 2, 1)));
+}
+
+/// Creates an image, and opens and locks it as QEMU does. Returns the inode and the number of the handle.
+fn start_vm(fs: &Arc<Fs>, name: &str) -> (Ino, u64) {
+    let ino = make(fs, name);
+    scatter(fs, ino, TREE_EXTENTS, 1);
+    lookup(fs, name).expect("exists");
+    let file = open(fs, ino, libc::O_RDWR | libc::O_DIRECT);
+    open_disks::note_lock(&file, 100, 100, 1);
+    (ino, fs.files.insert(file))
+}
+
+#[test]
+fn an_open_disk_returns_whole_or_not_at_all_while_another_host_closes_it() {
+    let all = hosts(2, |_| None);
+    let runner = &all[0].fs;
+    let rescuer = &all[1].fs;
+    for round in 0..20 {
+        let name = format!("{round}.raw");
+        let (ino, handle) = start_vm(runner, &name);
+        unlink(rescuer, root(rescuer), &name);
+        let disk = OpenDisks::default().deleted_now(runner).pop().expect("noticed");
+        let rescue = || rescuer.undelete().restore_open(&disk, None);
+        let stop_vm = || {
+            close(runner, runner.files.remove(handle).expect("open"));
+            reaper::reap(&runner.volume, ino).expect("reap");
+        };
+        let outcome = match round {
+            0 => rescue().inspect(|()| stop_vm()),
+            1 => {
+                stop_vm();
+                rescue()
+            }
+            _ => std::thread::scope(|scope| {
+                scope.spawn(stop_vm);
+                std::thread::sleep(Duration::from_micros(round * round * 20));
+                rescue()
+            }),
+        };
+        sweep(rescuer);
+        match outcome {
+            Ok(()) => assert!(round != 1 && has_content(runner, lookup(runner, &name).expect("named").ino, TREE_EXTENTS, 1)),
+            Err(error) => assert!(round != 0 && matches!(error, UndeleteError::NotRetained) && lookup(runner, &name).is_none(), "{error}"),
+        }
+    }
+}
+
+#[test]
+fn a_power_failure_leaves_a_rescued_disk_named_or_freed() {
+    let (base, recording, fs) = recorded(false);
+    let (_, handle) = start_vm(&fs, "web.raw");
+    unlink(&fs, root(&fs), "web.raw");
+    fs.sync_all().expect("sync");
+    let first = recording.events();
+    fs.undelete().restore_open(&OpenDisks::default().deleted_now(&fs)[0], None).expect("restore");
+    let acknowledged = recording.events();
+    close(&fs, fs.files.remove(handle).expect("open"));
+    fs.sync_all().expect("sync");
+    let log = recording.log();
+    fs.shutdown().expect("shutdown");
+    let mut rng = fastrand::Rng::with_seed(1);
+    for cut in first..=log.len() {
+        let disk = power_cut(&base, &log[..cut], &mut rng);
+        let (_, then) = replayed(disk.clone());
+        sweep(&then);
+        assert!(lookup(&then, "web.raw").map_or(cut < acknowledged, |attr| has_content(&then, attr.ino, TREE_EXTENTS, 1)), "cut {cut}");
+        assert_eq!(findings(&then, &disk), [""; 0], "cut {cut}");
+        then.stopping.store(true, Ordering::Release);
+    }
 }

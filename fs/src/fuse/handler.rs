@@ -638,6 +638,7 @@ impl Filesystem for FuseHandler {
         let lock = request.lock_request(req, ino, lock_owner, (start, end), typ, pid);
         if typ != libc::F_UNLCK {
             self.owners.add(file.ino(), fh.0, lock_owner.0);
+            crate::mount::open_disks::note_lock(&file, start, end, pid);
         }
         locks::set_lock(&self.fs, &self.waiters, &file.inode, &lock, sleep, self.watcher.count(reply));
     }

@@ -6,7 +6,7 @@ use crate::error::{FsError, Step};
 use crate::file::{OpenFile, OpenMode};
 use crate::metadata::transaction::{LockModes, Tx};
 use crate::metadata::{acl, inode, protection};
-use crate::mount::Fs;
+use crate::mount::{Fs, open_disks};
 use crate::op::{self, Attr, Cred};
 use crate::volume::{RunResult, Ticket, Wait};
 use fuser::FopenFlags;
@@ -45,6 +45,7 @@ pub(super) fn open_checked(
         if i.flags & FLAG_RETAINED != 0 && file.inode.opens.lock().total == 1 {
             return Err(FsError::Stale.into());
         }
+        open_disks::note_open(&file, &i);
         check_protection(&i, how)
     };
     match fs.volume.run_for(ticket, &LockModes::new(), &mut read_needs(ino), wait, check) {

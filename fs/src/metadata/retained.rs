@@ -14,11 +14,13 @@ use crate::metadata::{acl, dir, inode, orphan, version, xattr};
 use luna_format::Ino;
 use luna_format::acl::ACCESS;
 pub use luna_format::image::MIN_IMAGE_BYTES;
-use luna_format::inode::{FLAG_RETAINED, FLAG_SNAPSHOT, Inode, S_IFMT, S_IFREG};
+use luna_format::inode::{FLAG_REAPING, FLAG_RETAINED, FLAG_SNAPSHOT, Inode, S_IFMT, S_IFREG};
 use luna_format::retained::{Ancestor, Cause, NOTE, Note};
 
+/// A VM can use a file of this size as a disk, such as a new qcow2 image or its UEFI variables.
+pub(crate) const MIN_DISK_BYTES: u64 = 128 << 10;
 /// The deepest path that is recorded. A longer one would not fit into the attribute block.
-const MAX_DEPTH: usize = 256;
+pub(crate) const MAX_DEPTH: usize = 256;
 /// The number of entries that are searched for the name of a directory without a valid hint. The search holds the metadata mutex.
 const MAX_SEARCHED_ENTRIES: usize = 20_000;
 
@@ -73,6 +75,12 @@ pub(crate) fn get(tx: &mut Tx<'_>, ino: Ino, generation: u64) -> Step<Option<Ino
     Ok(orphan::get_orphan(tx, ino)?.filter(|i| i.generation == generation && i.flags & FLAG_RETAINED != 0))
 }
 
+/// Whether a file without a name can get one again. An orphan with children may be handing its blocks over to them.
+pub(crate) fn is_restorable(i: &Inode) -> bool {
+    let is_plain_file = i.mode & S_IFMT == S_IFREG && i.flags & FLAG_SNAPSHOT == 0 && i.children == 0;
+    i.nlink == 0 && i.flags & FLAG_REAPING == 0 && (i.flags & FLAG_RETAINED != 0 || is_plain_file)
+}
+
 /// The note of a retained image; `None` if it has no readable one.
 pub(crate) fn read_note(tx: &mut Tx<'_>, ino: Ino) -> Step<Option<Note>> {
     Ok(unless_failed(xattr::get_unchecked(tx, ino, NOTE))?.and_then(|value| Note::decode(&value)))
@@ -118,7 +126,7 @@ fn describe(tx: &mut Tx<'_>, parent: Option<Ino>, name: &[u8], cause: Cause) -> 
 }
 
 /// The directories from below the root down to `lowest`.
-fn ancestors(tx: &mut Tx<'_>, lowest: Ino) -> Step<Vec<Ancestor>> {
+pub(crate) fn ancestors(tx: &mut Tx<'_>, lowest: Ino) -> Step<Vec<Ancestor>> {
     let mut found = Vec::new();
     let mut current = lowest;
     while current != tx.sb.root_ino {

@@ -94,6 +94,7 @@ impl Fs {
                 if u32::from(entry.kind) << 12 == S_IFDIR {
                     directories.push_back((entry.ino, format!("{path}/")));
                 } else if wanted.contains(&entry.ino) {
+                    self.volume.meta.lock().name_hints.insert(entry.ino, dir, &entry.name);
                     found.entry(entry.ino).or_insert(path);
                 }
                 searched += 1;
@@ -125,7 +126,7 @@ impl Fs {
         None
     }
 
-    fn has_entry(&self, dir: Ino, name: &[u8], ino: Ino) -> bool {
+    pub(super) fn has_entry(&self, dir: Ino, name: &[u8], ino: Ino) -> bool {
         self.run_reading([dir], |tx| dir::find(tx, dir, name)).is_ok_and(|target| target.is_some_and(|target| target.ino == ino))
     }
 

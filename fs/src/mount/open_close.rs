@@ -61,7 +61,16 @@ impl Fs {
         let known_lost = self.io.losses.reported(ino).into();
         let cache = self.io.new_handle_cache();
         let name = self.volume.meta.lock().name_hints.get(ino).into();
-        Ok(Some(Arc::new(OpenFile { inode, how, is_append_only: false.into(), known_lost, cache, name })))
+        Ok(Some(Arc::new(OpenFile {
+            inode,
+            how,
+            is_append_only: false.into(),
+            known_lost,
+            cache,
+            name,
+            is_disk: false.into(),
+            qemu_pid: 0.into(),
+        })))
     }
 
     /// Counts one more handle. The first one takes the open lock, after checking that the inode can be opened.

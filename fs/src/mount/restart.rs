@@ -7,10 +7,12 @@
 //! Invariant: every acknowledged change is either durable or part of the saved state.
 
 use super::Fs;
+use super::open_disks::is_qemu_lock;
 use super::snapshots::state::TokenKey;
 use crate::error::FsError;
 use crate::file::saved::SavedFiles;
 use crate::file::{AttachedFile, OpenFile, OpenMode};
+use crate::metadata::lock_names;
 use crate::volume::{Wait, apply_news};
 use luna_dlm::CarriedLocks;
 use luna_format::Ino;
@@ -73,7 +75,10 @@ impl Fs {
         }
         apply_news(&self.volume, &saved.space);
         self.snapshots().restore_token_key(saved.token_key);
-        self.io.restore_files(&saved.files, &self.inodes, &self.files)
+        self.io.restore_files(&saved.files, &self.inodes, &self.files)?;
+        let qemu_locks = carried.ranges.iter().filter(|(_, range)| is_qemu_lock(range.start, range.end));
+        self.files.mark_disks(&qemu_locks.filter_map(|(name, _)| lock_names::split(name)).map(|(_, ino)| ino).collect());
+        Ok(())
     }
 
     /// Opens an image that a predecessor has attached. Never waits.

@@ -6,6 +6,7 @@
 //!   with their former owner and permissions. Otherwise a user who creates a directory of that name could get at another user's data.
 
 use super::Fs;
+use super::open_disks::DeletedDisk;
 use crate::error::{FsError, Step, Stop};
 use crate::metadata::transaction::Tx;
 use crate::metadata::{acl, inode, retained};
@@ -97,7 +98,7 @@ impl Undelete<'_> {
                         continue;
                     }
                 };
-                let exclusive_bytes = i.blocks.saturating_add_signed(-i.inherited).saturating_mul(BLOCK_U64);
+                let exclusive_bytes = exclusive_bytes(&i);
                 let is_open = self.fs.is_open_elsewhere(ino)? != Some(false);
                 images.push(RetainedImage { attr: Attr::of(ino, &i), exclusive_bytes, note, is_open });
             }
@@ -122,6 +123,29 @@ impl Undelete<'_> {
     /// See [`UndeleteError`]. Recreated directories stay.
     pub fn restore(&self, ino: Ino, generation: u64, to: Option<&[u8]>) -> Result<(), UndeleteError> {
         let (_, note) = self.read_retained(ino, generation)?;
+        self.open_and_relink(ino, generation, note, to)
+    }
+
+    /// Describes a deleted disk that some host has reported as open. `None` if it can no longer be restored.
+    pub fn describe_open(&self, disk: &DeletedDisk) -> Option<RetainedImage> {
+        let i = self.fs.run_reading([disk.ino], |tx| inode::get(tx, disk.ino)).ok()?;
+        (i.generation == disk.generation && retained::is_restorable(&i)).then(|| RetainedImage {
+            attr: Attr::of(disk.ino, &i),
+            exclusive_bytes: exclusive_bytes(&i),
+            note: disk.note(),
+            is_open: true,
+        })
+    }
+
+    /// Like [`Self::restore`], for a disk that still exists only because some host has it open.
+    ///
+    /// # Errors
+    /// `NotRetained` if it was closed and is being freed. Otherwise see [`UndeleteError`].
+    pub fn restore_open(&self, disk: &DeletedDisk, to: Option<&[u8]>) -> Result<(), UndeleteError> {
+        self.open_and_relink(disk.ino, disk.generation, disk.note(), to)
+    }
+
+    fn open_and_relink(&self, ino: Ino, generation: u64, note: Option<Note>, to: Option<&[u8]>) -> Result<(), UndeleteError> {
         // An open image is not given up for the space that its own name and directories need.
         let file = self.fs.open_wait(ino, libc::O_RDONLY).map_err(explain)?;
         let restored = self.relink(ino, generation, note, to);
@@ -205,6 +229,10 @@ impl Undelete<'_> {
             Freed::NotRetained | Freed::Changed => Err(UndeleteError::NotRetained),
         }
     }
+}
+
+fn exclusive_bytes(i: &Inode) -> u64 {
+    i.blocks.saturating_add_signed(-i.inherited).saturating_mul(BLOCK_U64)
 }
 
 fn recreate(tx: &mut Tx<'_>, parent: Ino, former: &Ancestor) -> Step<Attr> {

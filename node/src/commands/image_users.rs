@@ -36,11 +36,11 @@ enum Message {
     Answer { number: u64, image_use: ImageUse },
 }
 
-struct OtherHost {
-    slot: Slot,
-    name: String,
+pub(super) struct OtherHost {
+    pub(super) slot: Slot,
+    pub(super) name: String,
     /// A failed host answers nothing, and keeps its files open until it is recovered.
-    has_failed: bool,
+    pub(super) has_failed: bool,
 }
 
 /// Executes `image-users INODE`. This host keeps an idle attachment of its own, unless `detach_here` is set.
@@ -75,7 +75,7 @@ pub(crate) fn find(mount: &MountState, ino: Ino, detach_here: bool) -> Result<Im
     Ok(users)
 }
 
-fn other_hosts(mount: &MountState) -> Vec<OtherHost> {
+pub(super) fn other_hosts(mount: &MountState) -> Vec<OtherHost> {
     let own_slot = mount.member_id.get().map(|(slot, _)| *slot);
     let mut hosts: Vec<OtherHost> = mount.host.inspect(|_, _, view| {
         let Some(view) = view else { return Vec::new() };

@@ -10,6 +10,8 @@ pub(crate) mod freeze;
 mod grow;
 pub(crate) mod image_users;
 mod label;
+pub(crate) mod open_files;
+mod processes;
 pub mod status;
 mod undelete;
 pub(crate) mod writer_reports;

@@ -1,14 +1,17 @@
 //! The commands of `luna undelete`, and the setting `undelete` of `luna tune`.
 
 use crate::commands::error::CommandError;
+use crate::commands::open_files::deleted_disks;
 use crate::reports::deletions::follow_retention;
 use crate::state::MountState;
 use crate::state::activity::unix_ms;
 use luna_control::retained::{Handled, Retained, RetainedImage};
+use luna_control::status::{DeletedInUse, Member};
 use luna_format::Ino;
 use luna_format::cluster::{MAX_RETENTION_SECONDS, RETENTION_LEVEL};
-use luna_format::retained::Cause;
-use luna_fs::mount::Fs;
+use luna_format::retained::{Cause, printable};
+use luna_fs::mount::{DeletedDisk, Fs, UndeleteError};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 const NANOS_PER_MILLI: i64 = 1_000_000;
@@ -45,6 +48,11 @@ pub(super) fn list(mount: &MountState) -> Result<Retained, CommandError> {
     follow_retention(mount);
     let retention = fs.volume.retention().period();
     let mut found = fs.undelete().list().map_err(CommandError::ListRetained)?;
+    for disk in deleted_disks(mount, fs) {
+        if !found.iter().any(|image| image.attr.ino == disk.ino) {
+            found.extend(fs.undelete().describe_open(&disk));
+        }
+    }
     let deletion_ns = |image: &luna_fs::mount::RetainedImage| image.note.as_ref().map_or(image.attr.ctime_ns, |note| note.time_ns);
     found.sort_by_key(deletion_ns);
     // A change time in the future does not extend the retention period, so the list must not promise that it does.
@@ -68,8 +76,38 @@ pub(super) fn list(mount: &MountState) -> Result<Retained, CommandError> {
     Ok(Retained { retention_seconds: retention.as_secs(), images: found.iter().map(describe).collect() })
 }
 
+/// The deleted disks that the members have reported. Never waits.
+pub(super) fn deleted_in_use(mount: &MountState, members: &[Member]) -> Vec<DeletedInUse> {
+    let mut found = BTreeMap::new();
+    for (slot, disk) in mount.activity.deleted_disks() {
+        let Some(member) = members.iter().find(|member| member.slot == slot) else { continue };
+        found.entry(disk.ino).or_insert_with(|| describe_deleted(mount, &disk)).hosts.push(member.name.clone());
+    }
+    found.into_values().collect()
+}
+
+fn describe_deleted(mount: &MountState, disk: &DeletedDisk) -> DeletedInUse {
+    let note = disk.note();
+    let dir = &mount.options.dir;
+    let mut rescue = format!("luna undelete {} --id {}", crate::paste::path(dir), disk.ino);
+    if note.as_ref().is_none_or(|note| note.ancestors.is_none() || note.cause != Cause::Deleted) {
+        rescue = format!("{rescue} --to {}", crate::paste::path(&dir.join(format!("rescued-{}", disk.ino))));
+    }
+    let file = note.map_or_else(|| "...".into(), |note| printable(&note.path()));
+    DeletedInUse { file, inode: disk.ino, hosts: Vec::new(), retained: disk.is_retained, rescue }
+}
+
+fn open_disk(mount: &MountState, fs: &Arc<Fs>, ino: Ino, generation: u64) -> Result<DeletedDisk, UndeleteError> {
+    deleted_disks(mount, fs).into_iter().find(|disk| disk.ino == ino && disk.generation == generation).ok_or(UndeleteError::NotRetained)
+}
+
 pub(super) fn restore(mount: &MountState, ino: Ino, generation: u64, to: Option<&[u8]>) -> Result<Handled, CommandError> {
-    writable_file_system(mount)?.undelete().restore(ino, generation, to)?;
+    let fs = writable_file_system(mount)?;
+    match fs.undelete().restore(ino, generation, to) {
+        Err(UndeleteError::NotRetained) => fs.undelete().restore_open(&open_disk(mount, fs, ino, generation)?, to)?,
+        outcome => outcome?,
+    }
+    mount.activity.forget_deleted(ino);
     tracing::info!(ino, "a retained image was restored");
     Ok(Handled { inode: ino })
 }
@@ -77,6 +115,10 @@ pub(super) fn restore(mount: &MountState, ino: Ino, generation: u64, to: Option<
 pub(super) fn purge(mount: &MountState, ino: Ino, generation: u64) -> Result<Handled, CommandError> {
     // This host must not leave while it discards: a late discard could destroy data of another host.
     let _discarding = mount.maintenance_io.lock();
-    writable_file_system(mount)?.undelete().purge(ino, generation)?;
-    Ok(Handled { inode: ino })
+    let fs = writable_file_system(mount)?;
+    match fs.undelete().purge(ino, generation) {
+        Ok(()) => Ok(Handled { inode: ino }),
+        Err(UndeleteError::NotRetained) if open_disk(mount, fs, ino, generation).is_ok() => Err(UndeleteError::InUse.into()),
+        Err(error) => Err(error.into()),
+    }
 }

@@ -23,10 +23,13 @@ pub(crate) enum Exchange {
     Freeze = 0xf9,
     /// `commands::writer_reports`.
     WriterReport = 0xf7,
+    /// `commands::open_files`.
+    OpenFiles = 0xf5,
 }
 
 impl Exchange {
-    pub(crate) const ALL: [Self; 5] = [Self::FirstMap, Self::ImageUsers, Self::Dismissal, Self::Freeze, Self::WriterReport];
+    pub(crate) const ALL: [Self; 6] =
+        [Self::FirstMap, Self::ImageUsers, Self::Dismissal, Self::Freeze, Self::WriterReport, Self::OpenFiles];
 
     pub(crate) fn prefix(self) -> [u8; PREFIX_BYTES] {
         [self as u8; PREFIX_BYTES]
@@ -46,7 +49,7 @@ impl Exchange {
     /// Whether a host waits for these messages, so that they must arrive even without a network.
     fn is_awaited(self) -> bool {
         match self {
-            Self::FirstMap | Self::ImageUsers | Self::Freeze | Self::WriterReport => true,
+            Self::FirstMap | Self::ImageUsers | Self::Freeze | Self::WriterReport | Self::OpenFiles => true,
             // A host that can read a mailbox can also read its eviction.
             Self::Dismissal => false,
         }
@@ -69,7 +72,7 @@ mod tests {
 
     #[test]
     fn the_bytes_are_those_of_earlier_releases() {
-        for (exchange, byte) in Exchange::ALL.into_iter().zip([0xff, 0xfe, 0xfd, 0xf9, 0xf7]) {
+        for (exchange, byte) in Exchange::ALL.into_iter().zip([0xff, 0xfe, 0xfd, 0xf9, 0xf7, 0xf5]) {
             let packet = exchange.encode(&7_u8);
             assert_eq!(packet, [&[3, 12][..], &[byte; 11], &[7]].concat());
             assert_eq!(Exchange::split(&packet[2..]), Some((exchange, &[7][..])));

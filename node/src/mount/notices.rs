@@ -5,7 +5,7 @@
 use super::dismissal;
 use super::threads::{TICK, spawn};
 use crate::cluster::host::{Notice, RouterInput, now_ms};
-use crate::commands::{freeze, image_users, writer_reports};
+use crate::commands::{freeze, image_users, open_files, writer_reports};
 use crate::links::exchange::Exchange;
 use crate::luns::first_map;
 use crate::state::MountState;
@@ -40,6 +40,7 @@ pub(super) fn manage(mount: &Arc<MountState>, notices: &Receiver<Notice>, joined
                 Some((Exchange::Dismissal, message)) => dismissal::receive(mount, slot, message),
                 Some((Exchange::Freeze, message)) => freeze::receive(mount, slot, message),
                 Some((Exchange::WriterReport, message)) => writer_reports::receive(mount, slot, message),
+                Some((Exchange::OpenFiles, message)) => open_files::receive(mount, slot, message),
                 None => mount.activity.receive((slot, incarnation), &bytes),
             },
             Notice::Epoch(epoch) => {

@@ -7,13 +7,14 @@ use crate::links::wire::{Packet, encode_packet};
 use crate::reports::deletions;
 use crate::reports::history::{Watch, tell};
 use crate::state::MountState;
-use crate::state::activity::{Conflict, Devices, PathReport, Report, Shortage, VERSION, unix_ms};
+use crate::state::activity::{Conflict, Devices, PathReport, Report, Shortage, VERSION, unix_ms, within_budget};
 use crate::state::health::{full_luns, has_waiting_data};
 use luna_cluster::Input;
 use luna_format::cluster::EVENT_TWO_WRITERS;
 use luna_format::{Incarnation, Slot};
-use luna_fs::mount::Fs;
+use luna_fs::mount::{DeletedDisk, Fs};
 use luna_lun::{LunSpec, path_state};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// Interval of the reports.
@@ -29,6 +30,8 @@ const REPEAT: Duration = Duration::from_secs(3600);
 const REPORT_EVERY: u32 = 30;
 /// If the wall clock has moved this far against the boot clock, it has been set.
 const MIN_CLOCK_STEP_MS: u64 = 500;
+/// A platform may delete a disk a moment before its VM has exited.
+const MIN_DELETED_AGE: Duration = Duration::from_secs(3);
 
 /// Runs until the mount ends.
 pub(crate) fn run(mount: &MountState) {
@@ -38,6 +41,7 @@ pub(crate) fn run(mount: &MountState) {
     let mut known = Vec::new();
     let mut clock_offset_ms = None;
     let mut known_devices = Devices::default();
+    let mut deleted = Vec::new();
     while !mount.is_stopping() {
         if let Some(fs) = mount.fs()
             && let Some(&me) = mount.member_id.get()
@@ -47,17 +51,19 @@ pub(crate) fn run(mount: &MountState) {
             let is_short = !shortage.full_luns.is_empty() || mount.activity.full_luns().next().is_some();
             let mut report = mount.activity.own_report(fs, me.0);
             mount.activity.add_paths(fs, &mut report.files);
+            follow_deleted_disks(mount, fs, is_short, &mut deleted);
             let others = connected(mount);
             let devices = devices(mount);
             // one empty report tells the others that no file is open here any more; a new host also gets one, for the version
-            let has_news = !report.files.is_empty() || !shortage.full_luns.is_empty();
+            let has_news = !report.files.is_empty() || !shortage.full_luns.is_empty() || !deleted.is_empty();
             if has_news || sent || others != known || devices != known_devices || rounds.is_multiple_of(REPORT_EVERY) {
                 sent = has_news;
-                send(mount, &(&report, VERSION, &shortage, mount.options.commit, &devices), &others);
+                send(mount, &(&report, VERSION, &shortage, mount.options.commit, &devices, &deleted), &others);
             }
             known = others;
             mount.activity.hosts.lock().entry(me.0).or_default().add(me.1, report, Some(shortage));
             mount.activity.hosts.lock().entry(me.0).or_default().devices = Some(devices.clone());
+            mount.activity.hosts.lock().entry(me.0).or_default().deleted = Some(deleted.clone());
             known_devices = devices;
             find_conflicts(mount, fs, me.0, is_short);
             watch.look(mount, fs);
@@ -80,6 +86,24 @@ pub(crate) fn run(mount: &MountState) {
             }
         }
     }
+}
+
+/// Updates `deleted`. `is_short`: a LUN is full, so no other host is asked for a lock.
+fn follow_deleted_disks(mount: &MountState, fs: &Arc<Fs>, is_short: bool, deleted: &mut Vec<DeletedDisk>) {
+    if is_short || mount.freezes.is_active() {
+        deleted.retain(|disk| fs.volume.is_open(disk.ino));
+        return;
+    }
+    let current = within_budget(mount.activity.open_disks.poll(fs, MIN_DELETED_AGE));
+    for disk in current.iter().filter(|disk| !deleted.contains(disk)) {
+        let path = disk.note().map(|note| luna_format::retained::printable(&note.path()));
+        tracing::warn!(
+            path,
+            ino = disk.ino,
+            "an image was deleted while it is in use; restore it with 'luna undelete' before its VM stops"
+        );
+    }
+    *deleted = current;
 }
 
 fn devices(mount: &MountState) -> Devices {
@@ -112,7 +136,7 @@ fn connected(mount: &MountState) -> Vec<(Slot, Incarnation)> {
     all
 }
 
-fn send(mount: &MountState, news: &(&Report, &str, &Shortage, &str, &Devices), others: &[(Slot, Incarnation)]) {
+fn send(mount: &MountState, news: &(&Report, &str, &Shortage, &str, &Devices, &[DeletedDisk]), others: &[(Slot, Incarnation)]) {
     let Ok(bytes) = postcard::to_stdvec(news) else { return };
     let packet = encode_packet(&Packet::Activity(bytes));
     others.iter().for_each(|(slot, _)| mount.peers.send(*slot, packet.clone()));

@@ -2,8 +2,8 @@
 //!
 //! In each round of `reports::exchange`, each host sends the counters of its open files to the hosts that it is connected to. All hosts
 //! compute the rates from two reports, and notice when two hosts write one disk at the same time. QEMU usually prevents that with image
-//! locks, but some programs switch these off. The report is followed by the version of Luna, what waits for space, the commit, and
-//! the block devices. Earlier releases send only the first of these, and ignore the rest.
+//! locks, but some programs switch these off. The report is followed by the version of Luna, what waits for space, the commit,
+//! the block devices, and the deleted disks. Earlier releases send only the first of these, and ignore the rest.
 //!
 //! Invariant: nothing here is needed for correct data. A lost report only makes a number older.
 
@@ -11,7 +11,7 @@ use luna_control::disks::{OpenDisk, Traffic};
 use luna_control::status;
 use luna_format::{Incarnation, Ino, Slot};
 use luna_fs::file::DiskUsage;
-use luna_fs::mount::{Fs, MIN_IMAGE_BYTES};
+use luna_fs::mount::{DeletedDisk, Fs, MIN_IMAGE_BYTES, OpenDisks};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -21,6 +21,8 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 const TOO_OLD: Duration = Duration::from_secs(15);
 /// Maximum number of files in a report: those with the most transfers.
 const MAX_FILES: usize = 1000;
+/// The most bytes that a message spends on deleted disks. Further ones are reported once these are restored.
+const MAX_DELETED_BYTES: usize = 16 << 10;
 /// Reports kept from each host. Two hosts write one disk if both did so between all of them: during a migration, first one host writes
 /// and then the other.
 const KEPT: usize = 4;
@@ -96,6 +98,8 @@ pub(crate) struct HostReports {
     shortage: Option<Shortage>,
     /// `None` for an earlier release.
     pub(crate) devices: Option<Devices>,
+    /// `None` for an earlier release.
+    pub(crate) deleted: Option<Vec<DeletedDisk>>,
     received: Option<Instant>,
     reports: VecDeque<Report>,
 }
@@ -146,6 +150,7 @@ struct Paths {
 pub(crate) struct Activity {
     pub(crate) hosts: Mutex<BTreeMap<Slot, HostReports>>,
     paths: Mutex<Paths>,
+    pub(crate) open_disks: OpenDisks,
     pub(crate) conflicts: Mutex<Vec<Conflict>>,
 }
 
@@ -157,6 +162,16 @@ pub(crate) fn unix_ms() -> u64 {
 /// The version or commit that another host has sent, or an empty string if it is not fit for a table.
 fn printable(text: String) -> String {
     if text.len() <= VERSION_BYTES && text.chars().all(|c| c.is_ascii_graphic()) { text } else { String::new() }
+}
+
+/// As many of the disks as fit into a message.
+pub(crate) fn within_budget(mut disks: Vec<DeletedDisk>) -> Vec<DeletedDisk> {
+    let mut remaining_bytes = MAX_DELETED_BYTES;
+    disks.retain(|disk| {
+        let bytes = postcard::to_stdvec(disk).map_or(usize::MAX, |encoded| encoded.len());
+        remaining_bytes.checked_sub(bytes).map(|rest| remaining_bytes = rest).is_some()
+    });
+    disks
 }
 
 impl Activity {
@@ -173,8 +188,29 @@ impl Activity {
             host.add(incarnation, report, shortage);
             host.version = printable(version);
             host.commit = printable(commit);
-            host.devices = postcard::from_bytes(rest).ok();
+            let (devices, rest) = postcard::take_from_bytes::<Devices>(rest).ok().unzip();
+            host.devices = devices;
+            host.deleted = rest.and_then(|rest| postcard::from_bytes(rest).ok());
         }
+    }
+
+    /// The deleted disks that VMs use, with the slots of their hosts.
+    pub(crate) fn deleted_disks(&self) -> Vec<(Slot, DeletedDisk)> {
+        let hosts = self.hosts.lock();
+        let fresh = hosts.iter().filter(|(_, host)| host.is_fresh());
+        fresh.flat_map(|(slot, host)| host.deleted.iter().flatten().map(|disk| (*slot, disk.clone()))).collect()
+    }
+
+    /// Ends the alarm about a restored disk without waiting for the next report.
+    pub(crate) fn forget_deleted(&self, ino: Ino) {
+        for deleted in self.hosts.lock().values_mut().filter_map(|host| host.deleted.as_mut()) {
+            deleted.retain(|disk| disk.ino != ino);
+        }
+    }
+
+    /// Whether a host is known to run a release without `commands::open_files`.
+    pub(crate) fn ignores_open_files(&self, slot: Slot) -> bool {
+        self.hosts.lock().get(&slot).is_some_and(|host| host.deleted.is_none())
     }
 
     /// The version of the program of another host; `None` if the host has not sent it.

@@ -1,4 +1,4 @@
-//! The state of `commands::image_users`, `commands::writer_reports` and `commands::attach::idle`.
+//! The state of `commands::image_users`, `commands::open_files`, `commands::writer_reports` and `commands::attach::idle`.
 
 use luna_format::{Ino, Slot};
 use parking_lot::Mutex;
@@ -23,6 +23,10 @@ pub(crate) struct Inquiries {
     pub(crate) answers: Mutex<BTreeMap<u64, BTreeMap<Slot, ImageUse>>>,
     /// Who is waiting for the report of a writer, by the number of the question.
     pub(crate) reports: Mutex<BTreeMap<u64, Sender<Option<Vec<u8>>>>>,
+    /// Who is waiting for answers about open files, by the number of the question.
+    pub(crate) open_files: Mutex<BTreeMap<u64, Sender<(Slot, String)>>>,
+    /// Each thread that answers such a question holds a reference.
+    pub(crate) running_answers: Arc<()>,
     /// Each thread that counts for another host holds a reference.
     pub(crate) running_counts: Arc<()>,
     /// For each attached image, how often its open lock had been contested when its inode was last read.

@@ -17,6 +17,7 @@ mod control_sockets;
 mod cp;
 mod cycles;
 mod defrag;
+mod deleted_in_use;
 mod demo;
 mod device;
 mod docs;

@@ -267,6 +267,8 @@ impl Reply {
     fn disks(&self, w: &mut Writer<'_>) -> Result<(), Error> {
         let conflicts = self.status.conflicts.len();
         w.gauge("luna_disks_with_two_writers", "Disk images that several hosts are writing to concurrently", Some(conflicts as f64))?;
+        let deleted = self.status.deleted_in_use.len();
+        w.gauge("luna_disks_deleted_in_use", "Disk images that were deleted while VMs use them", Some(deleted as f64))?;
         let own: Vec<&OpenDisk> = self.disks.disks.iter().filter(|d| Some(d.slot) == self.status.slot).collect();
         let names = disk_labels(&own);
         let rows = |value: fn(&OpenDisk) -> Option<u64>| -> Vec<(Labels, f64)> {

@@ -64,6 +64,8 @@ pub enum Kind {
     Damage,
     /// Several hosts write to one image.
     TwoWriters,
+    /// An image was deleted while a VM uses it.
+    DeletedInUse,
     /// The direct mapping of an image cannot be revoked.
     BypassStuck,
     /// A failed host is being fenced.
@@ -134,6 +136,7 @@ impl Kind {
             Self::DamagedSlot => "is damaged, so no host can mount, unmount or be recovered",
             Self::Damage => "this host found damaged metadata",
             Self::TwoWriters => "concurrently, which corrupts the image",
+            Self::DeletedInUse => "was deleted, but is still in use on",
             Self::BypassStuck => "others that need the image are waiting",
             Self::BeingFenced => "has failed and is being fenced",
             Self::BeingReplayed => "its journal is being replayed",
@@ -171,6 +174,7 @@ impl Kind {
             Self::Stopped => "This host has stopped",
             Self::LunAway | Self::LunSlow | Self::BypassStuck => "The LUN is unreachable",
             Self::Damage | Self::DamagedSlot => "The volume is damaged",
+            Self::DeletedInUse => "An image was deleted",
             Self::TwoWriters => "Two hosts write to the same image",
             Self::BeingFenced | Self::BeingReplayed | Self::Silent | Self::NotLeft | Self::Missing => "A host has failed",
             Self::WriteInStorage | Self::CannotBeFenced | Self::FenceInDoubt | Self::ReplayFailing => "Recovery is stuck",
@@ -235,6 +239,7 @@ pub fn without_links(r: &Status, target: &str) -> Vec<Problem> {
         damaged_register,
         damage,
         conflicts,
+        deleted_in_use,
         stuck_bypass,
         failed_hosts,
         restarting_hosts,
@@ -418,6 +423,17 @@ fn conflicts(r: &Status, target: &str) -> Vec<Problem> {
     // A host that has left or failed is no longer writing.
     let is_member = |slot: &u16| r.members.iter().any(|m| m.slot == *slot && m.state == MemberState::Member);
     r.conflicts.iter().filter(|c| c.slots.iter().all(is_member)).map(one).collect()
+}
+
+fn deleted_in_use(status: &Status, target: &str) -> Vec<Problem> {
+    let one = |image: &luna_control::status::DeletedInUse| {
+        let file = word(&format!("{}/{}", target.trim_end_matches('/'), image.file));
+        let outlook = if image.retained { "its VM could not start from it again" } else { "its data will be lost when its VM stops" };
+        let why = format!("{file} was deleted, but is still in use on {}; {outlook}", image.hosts.join(" and "));
+        let action = format!("stop the VM only if the deletion was intended. Otherwise keep it running, and run: {}", image.rescue);
+        Problem { kind: Kind::DeletedInUse, health: Health::Degraded, why, action }
+    };
+    status.deleted_in_use.iter().map(one).collect()
 }
 
 fn stuck_bypass(r: &Status, target: &str) -> Vec<Problem> {

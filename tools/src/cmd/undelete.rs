@@ -31,6 +31,8 @@ const ROOT_INODE: u64 = 1;
     after_help = "After 'luna tune DIR undelete=24h', the volume retains disk images (files of at least 16 MiB, except snapshots) that \
 are deleted, replaced by a rename, or truncated to zero bytes. They are freed when that time has passed, or earlier if their space is needed.
 
+An image that was deleted while a VM uses it can be restored even with undelete=off, until that VM stops. The VM keeps running.
+
 A restored image has its former owner, permissions, extended attributes and limits. Missing directories are recreated, and an existing file \
 is never overwritten. If several images had the same path, the last one is restored.
 

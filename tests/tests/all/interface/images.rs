@@ -34,6 +34,16 @@ fn observe_disks(cluster: &Cluster, observer: &mut Observer) -> Result {
     Ok(())
 }
 
+fn observe_deleted_in_use(cluster: &Cluster, observer: &mut Observer) -> Result {
+    let path = cluster.path(0, "running.raw");
+    open_image(&path)?;
+    let _image = io::direct(&path)?;
+    fs::remove_file(path)?;
+    let status = observer.json_when("luna status DIR", "a deleted image", |status| status["deleted_in_use"].is_array())?;
+    observer.record_keys("deleted in status", &[serde_json::json!({ "deleted_in_use": status["deleted_in_use"] })]);
+    Ok(())
+}
+
 fn observe_undelete(cluster: &Cluster, observer: &mut Observer) -> Result {
     observer.record_exit("images", "luna tune DIR undelete=24h", "")?;
     for name in ["vm.raw", "clone.raw"] {
@@ -111,6 +121,7 @@ fn commands_for_disk_images_are_as_listed() -> Result {
         observer.record_exit("images", line, "")?;
     }
     observe_undelete(&cluster, &mut observer)?;
+    observe_deleted_in_use(&cluster, &mut observer)?;
     cluster.finish()?;
     observer.check(Part::Images)
 }

@@ -1,0 +1,73 @@
+//! Finds the processes of this host that have an image or its block device open.
+//!
+//! Invariant: no link in `/proc` is followed, because that would send a request to a file system, possibly to this daemon.
+
+use crate::state::MountState;
+use luna_control::disks::{HostUse, Process};
+use luna_format::Ino;
+use luna_format::retained::printable;
+use luna_fs::mount::Fs;
+use std::fs::{read, read_dir, read_link, read_to_string};
+use std::path::{Path, PathBuf};
+
+/// These keep the answer to another host small.
+const MAX_PROCESSES: usize = 100;
+const MAX_NAME_CHARS: usize = 64;
+
+struct Wanted<'a> {
+    ino: String,
+    /// The device number of the mount, as `MAJOR:MINOR`.
+    file_system: Option<&'a str>,
+    device_paths: Vec<PathBuf>,
+}
+
+/// How this host uses a file; `None` if it does not have it open.
+pub(super) fn use_of(mount: &MountState, fs: &Fs, ino: Ino) -> Option<HostUse> {
+    if !fs.volume.is_open(ino) {
+        return None;
+    }
+    let attachment = mount.disks.get(ino).map(|disk| disk.status(false, None));
+    let holders = fs.lock_holders(ino);
+    let locked = !holders.is_empty() || attachment.as_ref().is_some_and(|disk| disk.locked);
+    let device = attachment.map(|disk| disk.device);
+    let mut device_paths = Vec::from_iter(device.as_ref().map(PathBuf::from));
+    device_paths.extend(device.as_ref().and_then(|path| std::fs::canonicalize(path).ok()));
+    let wanted = Wanted { ino: ino.to_string(), file_system: mount.disks.file_system.get().map(String::as_str), device_paths };
+    let pids = read_dir("/proc").into_iter().flatten().flatten().filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok());
+    let found = pids.filter(|pid| *pid != std::process::id()).filter_map(|pid| wanted.examine(pid, holders.contains(&pid)));
+    Some(HostUse { host: mount.options.name.clone(), device, locked, processes: found.take(MAX_PROCESSES).collect() })
+}
+
+impl Wanted<'_> {
+    fn examine(&self, pid: u32, locked: bool) -> Option<Process> {
+        let process = PathBuf::from(format!("/proc/{pid}"));
+        let descriptors = read_dir(process.join("fd")).ok()?.flatten();
+        let writable = descriptors.filter_map(|descriptor| self.is_writable(&process, &descriptor.path())).max()?;
+        let program = printable(read(process.join("comm")).ok()?.trim_ascii_end());
+        let is_qemu = program.starts_with("qemu") || program == "kvm";
+        let vm = if is_qemu { vm_name(&read(process.join("cmdline")).unwrap_or_default()) } else { None };
+        Some(Process { pid, program, vm, writable, locked })
+    }
+
+    /// `None` if the descriptor belongs to another file.
+    fn is_writable(&self, process: &Path, descriptor: &Path) -> Option<bool> {
+        let target = read_link(descriptor).ok().filter(|target| target.is_absolute())?;
+        let info = read_to_string(process.join("fdinfo").join(descriptor.file_name()?)).ok()?;
+        let field = |name: &str| info.lines().find_map(|line| line.strip_prefix(name)).map(str::trim);
+        let flags = i32::from_str_radix(field("flags:")?, 8).ok().filter(|flags| flags & libc::O_PATH == 0)?;
+        let is_wanted = self.device_paths.contains(&target) || field("ino:")? == self.ino && self.is_own_mount(process, field("mnt_id:")?);
+        is_wanted.then_some(flags & libc::O_ACCMODE != libc::O_RDONLY)
+    }
+
+    /// libvirt gives QEMU a mount namespace of its own, and may pass it descriptors from the host's.
+    fn is_own_mount(&self, process: &Path, mount_id: &str) -> bool {
+        let is_match = |line: &str| line.split(' ').next() == Some(mount_id) && line.split(' ').nth(2) == self.file_system;
+        let mut tables = [process, Path::new("/proc/self")].into_iter().filter_map(|owner| read(owner.join("mountinfo")).ok());
+        tables.any(|table| String::from_utf8_lossy(&table).lines().any(is_match))
+    }
+}
+
+fn vm_name(command_line: &[u8]) -> Option<String> {
+    let value = printable(command_line.split(|byte| *byte == 0).skip_while(|word| *word != b"-name").nth(1)?);
+    Some(value.split(',').next()?.trim_start_matches("guest=").chars().take(MAX_NAME_CHARS).collect())
+}
