@@ -40,6 +40,7 @@ mod golden_protection;
 mod golden_releases;
 mod grow;
 mod guests;
+mod image_users;
 mod images;
 mod import;
 mod import_described;

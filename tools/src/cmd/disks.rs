@@ -4,28 +4,33 @@
 use crate::cmd::patience::Patience;
 use crate::output::print_json;
 use crate::output::table::{self, fitted, left, right};
-use anyhow::{Result, ensure};
-use luna_client::disks::{Disk, Snapshot, add_traffic, all_disks, all_snapshots, deleted, disks_in_use, human_or_unknown};
+use anyhow::{Context, Result, ensure};
+use luna_client::disks::{Disk, Snapshot, add_traffic, all_disks, all_snapshots, deleted, disks_in_use, human_or_unknown, one_disk};
 use luna_client::duration;
 use luna_client::escape::escaped;
 use luna_client::images::Policy;
 use luna_client::local_time;
 use luna_client::lun_check::require_lun;
 use luna_client::size::human;
+use luna_client::snapshots::users;
 use luna_client::{daemon, mounts};
+use luna_control::disks::{OpenDisk, Openers};
 use luna_control::state::MemberState;
-use luna_control::status::Member;
+use luna_control::status::{Member, Status};
 use serde::Serialize;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 /// Arguments of `luna disks`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Columns:
   WRITER, SINCE         the host that is writing to the image, and for how long
+                        (in parentheses: hosts that only have it open)
   IOPS, MiB/s, LATENCY  I/O from all hosts during the last two seconds
   USED                  allocated space, including blocks shared with snapshots and clones
   EXCLUSIVE             space that would be freed by deleting only this file
   SNAPSHOTS             the number of snapshots named IMAGE@NAME in the same directory, and what deleting all of them frees
+
+With an image instead of a mount point, the command also lists the processes on all hosts that have it open or locked.
 
 Space is 'unknown' while a deleted snapshot of the image is being freed.
 
@@ -36,9 +41,11 @@ owner or permissions resets it. IMAGE is '-' if the image was deleted or is in a
 
 Examples:
   luna disks /srv/vms
+  luna disks /srv/vms/web.raw
   luna disks /srv/vms --snapshots")]
 pub struct DisksArgs {
-    /// Mount point of the volume [default: the only Luna mount on this host]
+    /// Mount point of the volume, or one image [default: the only Luna mount on this host]
+    #[arg(value_name = "DIR|IMAGE")]
     pub dir: Option<PathBuf>,
     /// Include files smaller than 16 MiB, which have no I/O statistics
     #[arg(long, short)]
@@ -60,6 +67,9 @@ struct DisksJson<'a> {
     disks: &'a [Disk],
     /// Only the open images are listed.
     partial: bool,
+    /// Only for a single image.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    users: Option<&'a Openers>,
 }
 
 /// The output of `--snapshots --json`.
@@ -71,7 +81,7 @@ struct SnapshotsJson<'a> {
 
 /// Runs the command.
 pub fn run(args: &DisksArgs) -> Result<()> {
-    let mount = mounts::chosen(args.dir.as_deref())?;
+    let (mount, image) = choose(args.dir.as_deref())?;
     let _lun = require_lun(&mount, Some(args.patience.into()))?;
     let traffic = daemon::disks(&mount.dir)?.disks;
     let status = daemon::status(&mount.dir)?;
@@ -81,6 +91,11 @@ pub fn run(args: &DisksArgs) -> Result<()> {
     let policy = if args.all { Policy::AllFiles } else { Policy::LargeFiles };
     let hosts = waiting.join(" and ");
     let lun = status.full_luns.first().map_or("of this volume", String::as_str);
+    if let Some(image) = image {
+        let context = format!("cannot examine {}", escaped(image));
+        ensure!(waiting.is_empty(), "{context}: writes from {hosts} are waiting for space on the full LUN {lun}; see 'luna status'");
+        return show_image(args, &mount, image, &traffic, &status).context(context);
+    }
     if args.snapshots {
         ensure!(
             waiting.is_empty(),
@@ -97,10 +112,15 @@ pub fn run(args: &DisksArgs) -> Result<()> {
     };
     disks.iter_mut().for_each(|disk| add_traffic(disk, &traffic, &status));
     if args.json {
-        print_json(&DisksJson { format: 1, disks: &disks, partial: !waiting.is_empty() });
+        print_json(&DisksJson { format: 1, disks: &disks, partial: !waiting.is_empty(), users: None });
     } else {
         print(&disks);
         let own = status.slot.and_then(|slot| status.member(slot)).map(|member| member.name.as_str());
+        for image in &status.deleted_in_use {
+            println!("\n{} was deleted, but is in use on {}. Restore it while its VM runs:", image.file, image.hosts.join(" and "));
+            println!("  {}", image.rescue);
+            disks.retain(|disk| disk.inode != image.inode);
+        }
         if status.setting(luna_format::cluster::RETENTION_KEY) > 0 && disks.iter().any(|disk| disk.deleted) {
             let dir = luna_client::paste::path(&mount.dir);
             println!("\nIf 'luna undelete {dir}' lists a deleted image, restore it with that command; its VM can keep running. Otherwise:");
@@ -111,6 +131,35 @@ pub fn run(args: &DisksArgs) -> Result<()> {
         eprintln!(
             "luna: only open images are listed: writes from {hosts} are waiting for space on the full LUN {lun}, so a scan could block"
         );
+    }
+    Ok(())
+}
+
+/// The mount, and the path again if that is not its mount point.
+fn choose(path: Option<&Path>) -> Result<(mounts::Mount, Option<&Path>)> {
+    match (mounts::chosen(path), path) {
+        (Err(error), Some(image)) => Ok((mounts::holding(image)?.ok_or(error)?, path)),
+        (mount, _) => Ok((mount?, None)),
+    }
+}
+
+fn show_image(args: &DisksArgs, mount: &mounts::Mount, image: &Path, traffic: &[OpenDisk], status: &Status) -> Result<()> {
+    let dir = luna_client::paste::path(&mount.dir);
+    ensure!(image.try_exists()?, "there is no such file; 'luna undelete {dir}' lists the deleted images");
+    ensure!(!image.is_dir(), "it is not a Luna mount or an image; 'luna disks {dir}' lists the images of its volume");
+    let (mut disk, snapshots) = one_disk(mount, &image.canonicalize()?)?;
+    if args.snapshots {
+        print_snapshots(&snapshots, args.json);
+        return Ok(());
+    }
+    add_traffic(&mut disk, traffic, status);
+    let openers = users::openers(&mount.dir, disk.inode)?;
+    disk.open_on = openers.hosts.iter().map(|host| host.host.clone()).collect();
+    if args.json {
+        print_json(&DisksJson { format: 1, disks: &[disk], partial: false, users: Some(&openers) });
+    } else {
+        print(&[disk]);
+        super::disks_users::print(&openers);
     }
     Ok(())
 }
@@ -129,7 +178,11 @@ fn print(disks: &[Disk]) {
         fitted("IMAGE"),
     ];
     let rows = disks.iter().map(|d| {
-        let writer = if d.writers.is_empty() { "-".to_owned() } else { d.writers.join(",") };
+        let writer = match (&d.writers[..], &d.open_on[..]) {
+            ([], []) => "-".to_owned(),
+            ([], readers) => format!("({})", readers.join(",")),
+            (writers, _) => writers.join(","),
+        };
         let snapshots =
             if d.snapshots == 0 { "-".to_owned() } else { format!("{}: {}", d.snapshots, human_or_unknown(d.snapshots_reclaimable)) };
         let iops = d.reads_per_s + d.writes_per_s;

@@ -10,6 +10,7 @@ pub mod defrag;
 pub mod detach;
 pub mod diff;
 pub mod disks;
+mod disks_users;
 pub mod doctor;
 pub mod du;
 pub mod dump;

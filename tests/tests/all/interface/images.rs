@@ -100,6 +100,7 @@ fn commands_for_disk_images_are_as_listed() -> Result {
         ("du --total", "luna du IMAGE SNAPSHOT --total"),
         ("du --extents", "luna du IMAGE --extents"),
         ("defrag", "luna defrag IMAGE"),
+        ("disks IMAGE", "luna disks IMAGE"),
         ("limit", "luna limit IMAGE --iops 500 --mibs 20"),
         ("quota", "luna quota SUBDIR --size 1G --files 100"),
     ] {

@@ -108,6 +108,25 @@ pub fn images_and_snapshots(mount: &mounts::Mount, traffic: &[OpenDisk], policy:
     Ok((images.collect(), snapshots))
 }
 
+/// One file of any size, with the snapshots beside it. `image` has no symbolic links.
+pub fn one_disk(mount: &mounts::Mount, image: &Path) -> Result<(Disk, Vec<Snapshot>)> {
+    let mut entries = Policy::AllFiles.list(image.parent().unwrap_or(image))?.files;
+    entries.retain(|entry| entry.path == image || possible_images(&entry.path).any(|other| other == image));
+    let (mut files, _) = examine(&mount.dir, Policy::AllFiles, entries)?;
+    let spaces = SpaceReader::quick();
+    count_exclusive(&spaces, files.iter_mut());
+    let snapshots = snapshots::among(&mount.dir, &files);
+    let group = take_snapshots(&mut files).remove(image).unwrap_or_default();
+    let mut disk = files.remove(image).ok_or_else(|| anyhow::anyhow!("it is not a regular file"))?;
+    disk.snapshots = group.len() as u64;
+    disk.snapshots_exclusive = group.values().map(|snapshot| snapshot.exclusive).sum();
+    disk.snapshots_reclaimable = match group.len() {
+        0 | 1 => disk.snapshots_exclusive,
+        _ => freed_together(&spaces, &group.into_keys().collect::<Vec<_>>(), &[image.to_owned()], disk.snapshots_exclusive),
+    };
+    Ok((disk, snapshots))
+}
+
 /// The open files that are not among those that a scan has `named`.
 fn deleted_disks(mount: &mounts::Mount, traffic: &[OpenDisk], policy: Policy, mut named: BTreeSet<u64>) -> Result<Vec<Disk>> {
     if !traffic.iter().all(|file| named.contains(&file.inode)) {

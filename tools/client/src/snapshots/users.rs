@@ -1,11 +1,12 @@
-//! Asks the daemon which hosts have an image in use. All hosts that are asked drop their idle attachments of the image.
+//! Asks the daemon which hosts have an image in use. All hosts that [`find`] asks drop their idle attachments of the image.
 
 use super::source::look_up;
 use crate::earlier_daemons::UnknownCommand;
 use crate::escape::escaped;
 use crate::{daemon, mounts};
 use anyhow::{Context, Result, ensure};
-use luna_control::{Command, disks::ImageUsers};
+use luna_control::Command;
+use luna_control::disks::{HostUse, ImageUsers, Openers};
 use rustix::fs::{AtFlags, StatxFlags};
 use std::{
     path::Path,
@@ -80,4 +81,23 @@ pub fn require_unused(image: &Path) -> Result<()> {
         std::thread::sleep(CLOSE_DELAY / 10);
     }
     Ok(())
+}
+
+/// The processes on all hosts that have a file open. Unlike [`find`], this removes no attachment. Of a daemon of an earlier release, only
+/// its report about large images is known.
+pub fn openers(dir: &Path, ino: u64) -> Result<Openers> {
+    let status = daemon::status(dir)?;
+    let mut openers = match daemon::ask_with_timeout::<Openers>(dir, &Command::Openers(ino), TIMEOUT) {
+        Ok(reply) => reply.fields,
+        Err(_) if status.standalone.is_some() => Openers { hosts: Vec::new(), unknown_hosts: vec!["this standalone mount".into()] },
+        Err(e) if e.is::<UnknownCommand>() => {
+            Openers { hosts: Vec::new(), unknown_hosts: status.members.iter().map(|member| member.name.clone()).collect() }
+        }
+        Err(e) => return Err(e),
+    };
+    for report in daemon::disks(dir)?.disks.iter().filter(|report| report.inode == ino) {
+        let silent = status.member(report.slot).filter(|member| openers.unknown_hosts.contains(&member.name));
+        openers.hosts.extend(silent.map(|member| HostUse { host: member.name.clone(), ..HostUse::default() }));
+    }
+    Ok(openers)
 }
