@@ -55,6 +55,8 @@ pub struct DiskUsage {
     pub reads: [u64; 3],
     /// Number, bytes and total nanoseconds of writes.
     pub writes: [u64; 3],
+    /// How many of these reads and writes have bypassed FUSE.
+    pub bypassed: u64,
 }
 
 /// Measures one transfer.
@@ -146,6 +148,7 @@ impl FileUsage {
             first_write_ms,
             reads: self.reads.sums_with(&self.bypassed[0]),
             writes: self.writes.sums_with(&self.bypassed[1]),
+            bypassed: self.bypassed(),
         }
     }
 }

@@ -170,6 +170,7 @@ impl AttachedDisk {
             state: if has_failed { "failed" } else { "active" }.into(),
             bytes: Some(self.bytes()),
             direct: self.route.is_direct() && self.pacer.lock().is_direct(),
+            bypass_percent: None,
             why_slow: mount_obstacle.map(str::to_owned).or_else(|| self.obstacle()),
             bypass_writes: self.bypasses_writes(),
             revoking_ms: self.wanted_since.lock().map(|since| since.elapsed().as_millis() as u64),

@@ -54,6 +54,7 @@ pub(crate) fn run(mount: &MountState) {
             follow_deleted_disks(mount, fs, is_short, &mut deleted);
             let others = connected(mount);
             let devices = devices(mount);
+            mount.activity.bypass_shares.sample(fs, &devices.attached);
             // one empty report tells the others that no file is open here any more; a new host also gets one, for the version
             let has_news = !report.files.is_empty() || !shortage.full_luns.is_empty() || !deleted.is_empty();
             if has_news || sent || others != known || devices != known_devices || rounds.is_multiple_of(REPORT_EVERY) {

@@ -152,6 +152,7 @@ pub(crate) struct Activity {
     paths: Mutex<Paths>,
     pub(crate) open_disks: OpenDisks,
     pub(crate) conflicts: Mutex<Vec<Conflict>>,
+    pub(crate) bypass_shares: super::bypass_shares::BypassShares,
 }
 
 /// Milliseconds since 1970.
@@ -266,7 +267,7 @@ impl Activity {
         }
         usage.sort_by_key(|u| u.ino);
         let file = |u: DiskUsage| {
-            let DiskUsage { ino, writers, first_write_ms, reads, writes } = u;
+            let DiskUsage { ino, writers, first_write_ms, reads, writes, bypassed: _ } = u;
             let found = fs.attributes_if_cached(ino).map(|a| (a.size, a.blocks512 * 512));
             let (size, allocated) = found.or_else(|| self.known_size(ino, me)).filter(|a| a.0 >= MIN_IMAGE_BYTES)?;
             Some(FileReport { ino, path: String::new(), writers, first_write_ms, reads, writes, size, allocated })

@@ -4,6 +4,7 @@
 //! rules of its own has a file in this folder.
 
 pub(crate) mod activity;
+pub(crate) mod bypass_shares;
 pub(crate) mod departure;
 pub(crate) mod ending;
 pub(crate) mod freeze;

@@ -43,7 +43,7 @@ fn troubled_replies() -> Vec<Value> {
     let paused = json!({ "slot": 0, "state": "paused" });
     let withdrawn = json!({ "slot": 0, "state": "withdrawn" });
     let read_from_lun = json!({ "members": [{ "state": "member", "silent": true }] });
-    let stuck_bypass = json!({ "slot": 0, "disks": [{ "revoking_ms": 9000 }] });
+    let stuck_bypass = json!({ "slot": 0, "disks": [{ "revoking_ms": 9000, "bypass_percent": 0 }] });
     let fragmented = json!({ "slot": 0, "state": "member", "space": { "total_bytes": 100, "free_bytes": 15, "metadata_free_bytes": 0 } });
     let outdated = json!({ "slot": 0, "state": "member", "version": "0.2.0" });
     let counters = luna_control::counters::FileCounters { cache_lasting_miss_percent: 40, ..Default::default() };

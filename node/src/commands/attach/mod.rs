@@ -201,5 +201,9 @@ pub(crate) fn status(mount: &MountState) -> Vec<status::AttachedDisk> {
     let disks = mount.disks.all();
     let has_failed = mount.volume().is_none_or(|volume| volume.check_active().is_err());
     let obstacles = if disks.is_empty() { Obstacles::default() } else { Obstacles::find(mount) };
-    disks.iter().map(|(_, disk)| disk.status(has_failed, obstacles.for_image(disk))).collect()
+    let described = disks.iter().map(|(ino, disk)| status::AttachedDisk {
+        bypass_percent: mount.activity.bypass_shares.percent(*ino),
+        ..disk.status(has_failed, obstacles.for_image(disk))
+    });
+    described.collect()
 }

@@ -62,7 +62,13 @@ pub(super) fn status() -> Value {
         space: Some(Space::default()),
         journal: Some(Journal::default()),
         locks: Some(LockCounts::default()),
-        disks: vec![AttachedDisk { bytes: Some(0), why_slow: Some(String::new()), revoking_ms: Some(0), ..AttachedDisk::default() }],
+        disks: vec![AttachedDisk {
+            bytes: Some(0),
+            why_slow: Some(String::new()),
+            revoking_ms: Some(0),
+            bypass_percent: Some(0),
+            ..AttachedDisk::default()
+        }],
         conflicts: vec![Conflict { slots: vec![0], ..Conflict::default() }],
         lost: vec![LostHost::default()],
         silent_luns: vec![silent_lun()],
