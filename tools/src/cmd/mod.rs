@@ -10,6 +10,7 @@ pub mod defrag;
 pub mod detach;
 pub mod diff;
 pub mod disks;
+mod disks_users;
 pub mod doctor;
 pub mod du;
 pub mod dump;
@@ -20,6 +21,7 @@ pub mod fsck;
 mod fsck_json;
 mod fsck_overwrite;
 mod fsck_rescue;
+mod fstab_check;
 pub mod grow;
 pub mod import;
 pub mod limit;
@@ -27,6 +29,7 @@ pub mod man;
 pub mod mkfs;
 pub mod mount;
 pub mod mount_args;
+mod mount_checks;
 mod patience;
 mod predecessor;
 pub mod protect;
@@ -59,5 +62,5 @@ nbd://HOST[:PORT]/EXPORT or nbd+unix:///EXPORT?socket=PATH";
 
 /// Whether this answer to a question means yes.
 pub fn is_yes(answer: &str) -> bool {
-    matches!(answer, "y" | "Y" | "yes")
+    matches!(answer.to_ascii_lowercase().as_str(), "y" | "yes")
 }

@@ -34,6 +34,16 @@ fn observe_disks(cluster: &Cluster, observer: &mut Observer) -> Result {
     Ok(())
 }
 
+fn observe_deleted_in_use(cluster: &Cluster, observer: &mut Observer) -> Result {
+    let path = cluster.path(0, "running.raw");
+    open_image(&path)?;
+    let _image = io::direct(&path)?;
+    fs::remove_file(path)?;
+    let status = observer.json_when("luna status DIR", "a deleted image", |status| status["deleted_in_use"].is_array())?;
+    observer.record_keys("deleted in status", &[serde_json::json!({ "deleted_in_use": status["deleted_in_use"] })]);
+    Ok(())
+}
+
 fn observe_undelete(cluster: &Cluster, observer: &mut Observer) -> Result {
     observer.record_exit("images", "luna tune DIR undelete=24h", "")?;
     for name in ["vm.raw", "clone.raw"] {
@@ -67,6 +77,7 @@ fn commands_for_disk_images_are_as_listed() -> Result {
     observer.define("IMAGE", cluster.path(0, "vm.raw"));
     observer.define("SNAPSHOT", cluster.path(0, "vm.raw@before"));
     observer.define("CLONE", cluster.path(0, "clone.raw"));
+    observer.define("PLANNED", cluster.path(0, "planned.raw"));
     observer.define("SUBDIR", cluster.path(0, "tenant"));
     fs::create_dir(cluster.path(0, "tenant"))?;
     let image = open_image(&cluster.path(0, "vm.raw"))?;
@@ -81,10 +92,15 @@ fn commands_for_disk_images_are_as_listed() -> Result {
     for (source, line) in [
         ("diff", "luna diff SNAPSHOT IMAGE"),
         ("disks --snapshots", "luna disks DIR --snapshots"),
+        ("snapshot", "luna snapshot IMAGE --dry-run"),
+        ("clone", "luna clone IMAGE PLANNED --dry-run"),
+        ("rollback", "luna rollback CLONE SNAPSHOT"),
+        ("attach", "luna attach IMAGE --show"),
         ("du", "luna du IMAGE SNAPSHOT"),
         ("du --total", "luna du IMAGE SNAPSHOT --total"),
         ("du --extents", "luna du IMAGE --extents"),
         ("defrag", "luna defrag IMAGE"),
+        ("disks IMAGE", "luna disks IMAGE"),
         ("limit", "luna limit IMAGE --iops 500 --mibs 20"),
         ("quota", "luna quota SUBDIR --size 1G --files 100"),
     ] {
@@ -106,6 +122,7 @@ fn commands_for_disk_images_are_as_listed() -> Result {
         observer.record_exit("images", line, "")?;
     }
     observe_undelete(&cluster, &mut observer)?;
+    observe_deleted_in_use(&cluster, &mut observer)?;
     cluster.finish()?;
     observer.check(Part::Images)
 }
