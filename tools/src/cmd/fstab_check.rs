@@ -104,7 +104,10 @@ fn check(entry: &FstabEntry) -> Result<()> {
         return Ok(());
     }
     for lun in &settings.more_luns {
-        find::lun(lun)?.parse::<LunSpec>()?;
+        let spec: LunSpec = find::lun(lun)?.parse()?;
+        if !status.as_ref().is_some_and(|status| status.volume.addresses().contains(&spec.to_string())) {
+            luna_label::luns::open(&spec).with_context(|| format!("cannot open {lun}"))?;
+        }
     }
     check_source(source, status.as_ref())
 }
@@ -166,6 +169,8 @@ fn check_cluster(settings: &Settings, status: &Status) -> Result<()> {
     }
     let lacks_reservations = status.rung.as_ref().is_some_and(|method| method.name != "reservation")
         && device::is_shared_disk(Path::new(status.volume.first_lun()));
+    let lacks_watchdog = settings.fence_watchdog && !Path::new("/dev/watchdog").exists();
+    ensure!(!lacks_reservations || !lacks_watchdog, "fence=watchdog needs /dev/watchdog, which is missing");
     let has_option = settings.fence_cmd.is_some() || settings.fence_lease || settings.fence_watchdog;
     ensure!(
         !lacks_reservations || has_option || status.setting("fence") != u64::from(FENCE_EXACT),

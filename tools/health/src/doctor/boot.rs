@@ -53,7 +53,8 @@ fn fstab_lines(scene: &Scene) -> Vec<FstabLine> {
         dir: entry.dir.to_string_lossy().into_owned(),
         options: entry.options.to_string_lossy().into_owned(),
     };
-    luna_client::fstab::parse(scene.read("etc/fstab").as_bytes()).into_iter().map(as_text).collect()
+    let table = std::env::var_os("LIBMOUNT_FSTAB").unwrap_or_else(|| "etc/fstab".into());
+    luna_client::fstab::parse(scene.read(table).as_bytes()).into_iter().map(as_text).collect()
 }
 
 /// Finds fstab lines that may mount the wrong volume, or mount it too late for the VMs.
