@@ -168,7 +168,7 @@ impl Settings {
             Some(("name", v)) => self.name = Some(v.into()),
             Some(("listen", v)) => self.listen = Some(v.into()),
             Some(("log", v)) => self.log = Some(v.into()),
-            Some(("metrics", v)) => self.metrics = Some(crate::values::server_address(v, 9810).with_context(|| format!("metrics={v}"))?),
+            Some(("metrics", v)) => self.metrics = Some(crate::values::metrics_address(v).with_context(|| format!("metrics={v}"))?),
             Some(("cache", v)) => self.cache = cache_budget(v)?,
             Some(("on_evict", v)) => self.on_evict = Some(v.into()),
             Some(("fence_qmp", v)) => self.fence_qmp = Some(v.into()),

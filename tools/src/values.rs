@@ -28,7 +28,12 @@ pub fn long_time(text: &str) -> Result<Duration> {
 
 /// Parses the address for connections from other hosts.
 pub fn cluster_address(text: &str) -> Result<SocketAddr, InvalidAddress> {
-    address::parse(text, (Ipv4Addr::UNSPECIFIED, 0))
+    address::parse_without_dns(text, (Ipv4Addr::UNSPECIFIED, 0))
+}
+
+/// Parses the address on which a mount serves its metrics.
+pub fn metrics_address(text: &str) -> Result<SocketAddr, InvalidAddress> {
+    address::parse_without_dns(text, (Ipv4Addr::LOCALHOST, 9810))
 }
 
 /// Parses the address of a server without authentication, which a port alone must not expose to the network.

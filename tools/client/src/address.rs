@@ -6,7 +6,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, ToSocketAddrs};
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidAddress {
     /// It has none of the accepted forms.
-    #[error("expected ADDR:PORT, for example 192.0.2.1:7000, localhost:7000 or [::1]:7000")]
+    #[error("expected ADDR:PORT with an IP address, for example 192.0.2.1:7000, localhost:7000 or [::1]:7000")]
     Malformed,
     /// Debian resolves a host's own name to 127.0.1.1, which is not what someone who types that name means.
     #[error("'{0}' resolves to no address that other hosts can reach; expected ADDR:PORT with an IP address, or localhost")]
@@ -15,7 +15,15 @@ pub enum InvalidAddress {
 
 /// `default` supplies the part that the text leaves out.
 pub fn parse(text: &str, default: impl Into<SocketAddr>) -> Result<SocketAddr, InvalidAddress> {
-    let default = default.into();
+    parse_with(text, default.into(), resolve)
+}
+
+/// Like [`parse`], for the options of a mount. A restart reads them while the VMs are paused, and one of those may be the DNS server.
+pub fn parse_without_dns(text: &str, default: impl Into<SocketAddr>) -> Result<SocketAddr, InvalidAddress> {
+    parse_with(text, default.into(), |_| Err(InvalidAddress::Malformed))
+}
+
+fn parse_with(text: &str, default: SocketAddr, resolve: fn(&str) -> Result<IpAddr, InvalidAddress>) -> Result<SocketAddr, InvalidAddress> {
     let text = text.trim().to_ascii_lowercase();
     let text = text.trim_start_matches("http://").trim_end_matches('/');
     if let Some(address) = text.parse().ok().or_else(|| Some(SocketAddr::new(literal(text)?, default.port()))) {
