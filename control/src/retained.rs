@@ -36,6 +36,8 @@ pub struct RetainedImage {
     pub host: String,
     /// When it expires; `None` while a host has it open.
     pub expires_ms: Option<i64>,
+    /// It is not retained, and exists only while a VM has it open.
+    pub freed_at_close: bool,
 }
 
 /// The reply to `undelete` and `purge`.

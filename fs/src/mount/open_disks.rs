@@ -34,10 +34,10 @@ pub(super) fn is_qemu_lock(start: u64, end: u64) -> bool {
     QEMU_PERMISSION_BYTES.contains(&start) && QEMU_PERMISSION_BYTES.contains(&end)
 }
 
-/// An application has opened an existing file.
+/// An application has opened an existing file. One that appends is writing a log.
 pub(crate) fn note_open(file: &OpenFile, stored: &Inode) {
     let min_bytes = if file.how.direct { MIN_DISK_BYTES } else { MIN_IMAGE_BYTES };
-    file.is_disk.store(file.how.write && stored.nlink > 0 && stored.size >= min_bytes, Ordering::Relaxed);
+    file.is_disk.store(file.how.write && !file.how.append && stored.nlink > 0 && stored.size >= min_bytes, Ordering::Relaxed);
 }
 
 /// An application asks for a byte-range lock. QEMU deletes its own temporary overlays before it locks them.
@@ -67,7 +67,7 @@ impl DeletedDisk {
     }
 }
 
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 struct Watched {
     generation: u64,
     entry: Option<Hint>,
@@ -78,7 +78,7 @@ struct Watched {
     deletion: Option<Deletion>,
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct Deletion {
     disk: DeletedDisk,
     noticed_at: Duration,
@@ -87,61 +87,69 @@ struct Deletion {
 /// The disks of this host's VMs.
 #[derive(Debug, Default)]
 pub struct OpenDisks {
+    /// Never locked while a cluster lock is awaited.
     watched: Mutex<BTreeMap<Ino, Watched>>,
 }
 
 impl OpenDisks {
-    /// The disks that have been without a name for `min_age`. Asks for the lock of a disk only if something suggests a change.
-    pub fn poll(&self, fs: &Arc<Fs>, min_age: Duration) -> Vec<DeletedDisk> {
-        self.review(fs, min_age, |ino, disk| {
-            disk.deletion.is_some()
-                || disk.locate_at <= fs.volume.monotonic()
-                || fs.attributes_if_cached(ino).map_or_else(|| disk.contests != fs.open_lock_contests(ino), |attr| attr.nlink == 0)
-        })
+    /// The disks that have been without a name for `min_age`. Only one thread calls this, and it may wait for other hosts.
+    /// Without `follow_renames`, it asks for the lock of a disk only if something suggests a deletion.
+    pub fn poll(&self, fs: &Arc<Fs>, min_age: Duration, follow_renames: bool) -> Vec<DeletedDisk> {
+        let mut watched = self.still_open(fs);
+        let mut misplaced = BTreeSet::new();
+        for (&ino, disk) in &mut watched {
+            let is_path_old = |disk: &Watched| follow_renames && disk.locate_at <= fs.volume.monotonic();
+            if (is_path_old(disk) || disk.may_be_deleted(fs, ino)) && disk.has_name(fs, ino) && is_path_old(disk) && !disk.locate(fs, ino) {
+                misplaced.insert(ino);
+            }
+        }
+        if !misplaced.is_empty() {
+            // The search leaves a hint for each file that it finds.
+            fs.find_paths(&misplaced);
+            for (&ino, disk) in watched.iter_mut().filter(|(ino, _)| misplaced.contains(ino)) {
+                disk.locate(fs, ino);
+            }
+        }
+        self.watched.lock().clone_from(&watched);
+        let deletions = watched.into_values().filter_map(|disk| disk.deletion);
+        deletions.filter(|deletion| deletion.noticed_at + min_age <= fs.volume.monotonic()).map(|deletion| deletion.disk).collect()
     }
 
     /// The disks that have no name at this moment. May wait for other hosts.
     pub fn deleted_now(&self, fs: &Arc<Fs>) -> Vec<DeletedDisk> {
-        self.review(fs, Duration::ZERO, |_, _| true)
+        let mut watched = self.still_open(fs);
+        watched.retain(|ino, disk| !disk.has_name(fs, *ino));
+        watched.into_values().filter_map(|disk| Some(disk.deletion?.disk)).collect()
     }
 
-    fn review(&self, fs: &Arc<Fs>, min_age: Duration, is_due: impl Fn(Ino, &Watched) -> bool) -> Vec<DeletedDisk> {
-        let mut watched = self.watched.lock();
-        follow_handles(fs, &mut watched);
-        let mut named = BTreeSet::new();
-        for (&ino, disk) in watched.iter_mut().filter(|(ino, disk)| is_due(**ino, disk)) {
-            match disk.check_links(fs, ino) {
-                Ok(true) if disk.locate_at <= fs.volume.monotonic() => _ = named.insert(ino),
-                Ok(_) => {}
-                Err(error) => tracing::debug!(ino, %error, "cannot check whether an open image was deleted"),
-            }
+    /// What is known about each disk that is open now.
+    fn still_open(&self, fs: &Fs) -> BTreeMap<Ino, Watched> {
+        let open = fs.files.filter_map(|file| {
+            let generation = file.inode.generation.load(Ordering::Acquire);
+            let is_disk = file.is_disk.load(Ordering::Relaxed);
+            is_disk.then(|| (file.ino(), Watched { generation, entry: file.name.lock().clone(), ..Watched::default() }))
+        });
+        let before = self.watched.lock();
+        let mut watched = BTreeMap::new();
+        for (ino, new) in open {
+            watched.entry(ino).or_insert_with(|| before.get(&ino).filter(|old| old.generation == new.generation).cloned().unwrap_or(new));
         }
-        let mut is_lost = |ino: &Ino| watched.get_mut(ino).is_some_and(|disk| !disk.locate(fs, *ino));
-        named.retain(&mut is_lost);
-        if !named.is_empty() {
-            // The search leaves a hint for each file that it finds.
-            fs.find_paths(&named);
-            named.retain(is_lost);
-        }
-        let deletions = watched.values().filter_map(|disk| disk.deletion.as_ref());
-        deletions.filter(|deletion| deletion.noticed_at + min_age <= fs.volume.monotonic()).map(|deletion| deletion.disk.clone()).collect()
-    }
-}
-
-/// Adds the disks that were opened, and forgets those that were closed.
-fn follow_handles(fs: &Fs, watched: &mut BTreeMap<Ino, Watched>) {
-    let open = fs.files.filter_map(|file| {
-        let generation = file.inode.generation.load(Ordering::Acquire);
-        let is_disk = file.is_disk.load(Ordering::Relaxed);
-        is_disk.then(|| (file.ino(), Watched { generation, entry: file.name.lock().clone(), ..Watched::default() }))
-    });
-    let mut before = std::mem::take(watched);
-    for (ino, new) in open {
-        watched.entry(ino).or_insert_with(|| before.remove(&ino).filter(|old| old.generation == new.generation).unwrap_or(new));
+        watched
     }
 }
 
 impl Watched {
+    fn may_be_deleted(&self, fs: &Fs, ino: Ino) -> bool {
+        let is_contested = || self.contests != fs.open_lock_contests(ino);
+        self.deletion.is_some() || fs.attributes_if_cached(ino).map_or_else(is_contested, |attr| attr.nlink == 0)
+    }
+
+    /// [`Self::check_links`], but `false` if the inode cannot be read.
+    fn has_name(&mut self, fs: &Arc<Fs>, ino: Ino) -> bool {
+        let outcome = self.check_links(fs, ino);
+        outcome.inspect_err(|error| tracing::debug!(ino, %error, "cannot check whether an open image was deleted")).unwrap_or(false)
+    }
+
     /// Reads the inode, and returns whether it has a name.
     fn check_links(&mut self, fs: &Arc<Fs>, ino: Ino) -> Result<bool, FsError> {
         self.contests = fs.open_lock_contests(ino);

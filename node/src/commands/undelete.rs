@@ -48,8 +48,10 @@ pub(super) fn list(mount: &MountState) -> Result<Retained, CommandError> {
     follow_retention(mount);
     let retention = fs.volume.retention().period();
     let mut found = fs.undelete().list().map_err(CommandError::ListRetained)?;
+    let mut unretained = Vec::new();
     for disk in deleted_disks(mount, fs) {
         if !found.iter().any(|image| image.attr.ino == disk.ino) {
+            unretained.push(disk.ino);
             found.extend(fs.undelete().describe_open(&disk));
         }
     }
@@ -70,6 +72,7 @@ pub(super) fn list(mount: &MountState) -> Result<Retained, CommandError> {
             cause: note.map_or(Cause::Deleted, |note| note.cause).verb().into(),
             time_ms: deletion_ns(image) / NANOS_PER_MILLI,
             host: note.map(|note| note.host.clone()).unwrap_or_default(),
+            freed_at_close: unretained.contains(&image.attr.ino),
             expires_ms: (!image.is_open).then(|| expires_ms(image.attr.ctime_ns)),
         }
     };
@@ -114,9 +117,11 @@ pub(super) fn restore(mount: &MountState, ino: Ino, generation: u64, to: Option<
 
 pub(super) fn purge(mount: &MountState, ino: Ino, generation: u64) -> Result<Handled, CommandError> {
     // This host must not leave while it discards: a late discard could destroy data of another host.
-    let _discarding = mount.maintenance_io.lock();
+    let discarding = mount.maintenance_io.lock();
     let fs = writable_file_system(mount)?;
-    match fs.undelete().purge(ino, generation) {
+    let outcome = fs.undelete().purge(ino, generation);
+    drop(discarding);
+    match outcome {
         Ok(()) => Ok(Handled { inode: ino }),
         Err(UndeleteError::NotRetained) if open_disk(mount, fs, ino, generation).is_ok() => Err(UndeleteError::InUse.into()),
         Err(error) => Err(error.into()),

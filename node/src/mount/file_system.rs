@@ -146,6 +146,8 @@ pub(super) fn start_background(mount: &Arc<MountState>) -> Result<Receiver<()>, 
     let s = Arc::clone(mount);
     spawn("luna-scrub", move || luna_dlm::in_background(|| crate::luns::scrub::run(&s)))?;
     let s = Arc::clone(mount);
+    spawn("luna-lost-names", move || luna_dlm::in_background(|| crate::reports::lost_names::run(&s)))?;
+    let s = Arc::clone(mount);
     spawn("luna-activity", move || luna_dlm::in_background(|| crate::reports::exchange::run(&s)))?;
     let s = Arc::clone(mount);
     let (read_tx, read_rx) = unbounded();

@@ -7,14 +7,13 @@ use crate::links::wire::{Packet, encode_packet};
 use crate::reports::deletions;
 use crate::reports::history::{Watch, tell};
 use crate::state::MountState;
-use crate::state::activity::{Conflict, Devices, PathReport, Report, Shortage, VERSION, unix_ms, within_budget};
+use crate::state::activity::{Conflict, Devices, PathReport, Report, Shortage, VERSION, unix_ms};
 use crate::state::health::{full_luns, has_waiting_data};
 use luna_cluster::Input;
 use luna_format::cluster::EVENT_TWO_WRITERS;
 use luna_format::{Incarnation, Slot};
 use luna_fs::mount::{DeletedDisk, Fs};
 use luna_lun::{LunSpec, path_state};
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// Interval of the reports.
@@ -30,8 +29,6 @@ const REPEAT: Duration = Duration::from_secs(3600);
 const REPORT_EVERY: u32 = 30;
 /// If the wall clock has moved this far against the boot clock, it has been set.
 const MIN_CLOCK_STEP_MS: u64 = 500;
-/// A platform may delete a disk a moment before its VM has exited.
-const MIN_DELETED_AGE: Duration = Duration::from_secs(3);
 
 /// Runs until the mount ends.
 pub(crate) fn run(mount: &MountState) {
@@ -41,7 +38,6 @@ pub(crate) fn run(mount: &MountState) {
     let mut known = Vec::new();
     let mut clock_offset_ms = None;
     let mut known_devices = Devices::default();
-    let mut deleted = Vec::new();
     while !mount.is_stopping() {
         if let Some(fs) = mount.fs()
             && let Some(&me) = mount.member_id.get()
@@ -51,7 +47,8 @@ pub(crate) fn run(mount: &MountState) {
             let is_short = !shortage.full_luns.is_empty() || mount.activity.full_luns().next().is_some();
             let mut report = mount.activity.own_report(fs, me.0);
             mount.activity.add_paths(fs, &mut report.files);
-            follow_deleted_disks(mount, fs, is_short, &mut deleted);
+            let mut deleted = mount.activity.deleted_here.lock().clone();
+            deleted.retain(|disk| fs.volume.is_open(disk.ino));
             let others = connected(mount);
             let devices = devices(mount);
             mount.activity.bypass_shares.sample(fs, &devices.attached);
@@ -64,7 +61,7 @@ pub(crate) fn run(mount: &MountState) {
             known = others;
             mount.activity.hosts.lock().entry(me.0).or_default().add(me.1, report, Some(shortage));
             mount.activity.hosts.lock().entry(me.0).or_default().devices = Some(devices.clone());
-            mount.activity.hosts.lock().entry(me.0).or_default().deleted = Some(deleted.clone());
+            mount.activity.hosts.lock().entry(me.0).or_default().deleted = Some(deleted);
             known_devices = devices;
             find_conflicts(mount, fs, me.0, is_short);
             watch.look(mount, fs);
@@ -87,24 +84,6 @@ pub(crate) fn run(mount: &MountState) {
             }
         }
     }
-}
-
-/// Updates `deleted`. `is_short`: a LUN is full, so no other host is asked for a lock.
-fn follow_deleted_disks(mount: &MountState, fs: &Arc<Fs>, is_short: bool, deleted: &mut Vec<DeletedDisk>) {
-    if is_short || mount.freezes.is_active() {
-        deleted.retain(|disk| fs.volume.is_open(disk.ino));
-        return;
-    }
-    let current = within_budget(mount.activity.open_disks.poll(fs, MIN_DELETED_AGE));
-    for disk in current.iter().filter(|disk| !deleted.contains(disk)) {
-        let path = disk.note().map(|note| luna_format::retained::printable(&note.path()));
-        tracing::warn!(
-            path,
-            ino = disk.ino,
-            "an image was deleted while it is in use; restore it with 'luna undelete' before its VM stops"
-        );
-    }
-    *deleted = current;
 }
 
 fn devices(mount: &MountState) -> Devices {

@@ -151,6 +151,8 @@ pub(crate) struct Activity {
     pub(crate) hosts: Mutex<BTreeMap<Slot, HostReports>>,
     paths: Mutex<Paths>,
     pub(crate) open_disks: OpenDisks,
+    /// The last result of `reports::lost_names`.
+    pub(crate) deleted_here: Mutex<Vec<DeletedDisk>>,
     pub(crate) conflicts: Mutex<Vec<Conflict>>,
     pub(crate) bypass_shares: super::bypass_shares::BypassShares,
 }
@@ -204,6 +206,7 @@ impl Activity {
 
     /// Ends the alarm about a restored disk without waiting for the next report.
     pub(crate) fn forget_deleted(&self, ino: Ino) {
+        self.deleted_here.lock().retain(|disk| disk.ino != ino);
         for deleted in self.hosts.lock().values_mut().filter_map(|host| host.deleted.as_mut()) {
             deleted.retain(|disk| disk.ino != ino);
         }

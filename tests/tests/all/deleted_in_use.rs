@@ -36,12 +36,14 @@ fn all_hosts_report_it_and_the_rescue_survives_a_crash() -> Result {
     temporary.set_len(IMAGE_BYTES)?;
     start_vm(&cluster, "web/stopped.raw")?;
     let backup = File::open(cluster.path(0, "web/stopped.raw"))?;
+    let log = File::options().append(true).open(cluster.path(0, "web/stopped.raw"))?;
     let disk = start_vm(&cluster, "web/web.raw")?;
     fs::remove_dir_all(cluster.path(1, "web"))?;
     wait_for_health(&cluster, "DEGRADED")?;
     let reported = &status(&cluster, 1)?["deleted_in_use"];
     ensure!(reported[0]["file"] == "web/web.raw" && reported[0]["hosts"][0] == "host-a" && reported[1].is_null(), "{reported}");
     let rescue: Vec<&str> = reported[0]["rescue"].as_str().context("no command")?.split(' ').skip(1).collect();
+    cluster.luna(&["undelete", &cluster.path(1, "").to_string_lossy(), "--purge"])?.ok("a purge, which leaves it alone")?;
     cluster.luna(&rescue)?.ok("the rescue")?;
     wait_for_health(&cluster, "OK")?;
     disk.write_all_at(io::Aligned::pattern(4096, 2).bytes(), 1 << 20)?;
@@ -51,7 +53,7 @@ fn all_hosts_report_it_and_the_rescue_survives_a_crash() -> Result {
     fs::remove_file(cluster.path(0, "web/web.raw"))?;
     cluster.luna(&["undelete", &cluster.path(1, "web/web.raw").to_string_lossy()])?.ok("luna undelete")?;
     cluster.kill(1)?;
-    drop((disk, temporary, backup));
+    drop((disk, temporary, backup, log));
     for (offset, seed) in [(0, 1), (1 << 20, 2)] {
         io::expect(&File::open(cluster.path(0, "web/web.raw"))?, offset, 4096, seed, "the rescued image")?;
     }

@@ -146,7 +146,9 @@ pub fn run(args: &UndeleteArgs) -> Result<()> {
     retained.images.retain(|image| relative_path(image).starts_with(&location.relative) && args.id.is_none_or(|id| id == image.inode));
     let is_directory = path.is_dir();
     if retained.images.is_empty() && (!is_directory || args.id.is_some()) {
-        bail!("{}", nothing_found(&location, &path, args.id, retained.retention_seconds));
+        let reason = nothing_found(&location, &path, args.id, retained.retention_seconds);
+        // The daemon cannot know what a host that does not answer has open.
+        bail!("{reason}. If a VM still uses it, keep that VM running, and repeat this command on its host");
     }
     let require_writable = || {
         ensure!(
@@ -163,6 +165,7 @@ pub fn run(args: &UndeleteArgs) -> Result<()> {
     }
     if args.purge {
         require_writable()?;
+        retained.images.retain(|image| !image.freed_at_close || !is_directory || args.id.is_some());
         return purge(&location, &retained.images, args.json);
     }
     let is_selected = |image: &&RetainedImage| args.id.is_some() || !is_directory && relative_path(image) == location.relative;
@@ -256,6 +259,10 @@ fn restore(location: &Location, image: &RetainedImage, older_count: usize, args:
     }
     let to = destination.map(|destination| destination.relative.as_os_str().as_bytes().to_vec());
     location.ask(&Command::Undelete { ino: image.inode, generation: image.generation, to }).with_context(context)?;
+    if image.expires_ms.is_none() && mounts::absolute(path)? != former {
+        let former = escaped(&former);
+        luna_client::progress::warn(format!("its VM will open {former} at its next start; move the image there, or change the VM"));
+    }
     if args.json {
         print_json(&ChangeJson::Restored(vec![to_json(image, &mounts::absolute(path)?)]));
         return Ok(());
