@@ -93,7 +93,7 @@ const PREFIXES: &[(Part, &[&str])] = &[
         ],
     ),
     (Part::Protection, &["exit protection:", "json backup ", "json protect", "value protect "]),
-    (Part::Replication, &["exit replication:", "json restore", "json send:", "value restore "]),
+    (Part::Replication, &["exit replication:", "json replica", "json restore", "json send:", "value restore "]),
     (Part::Resignature, &["exit resignature:", "json resignature:"]),
     (Part::Status, &["exit general:", "json status DIR:", "json status LUN:", "json tune:", "tune "]),
     (
