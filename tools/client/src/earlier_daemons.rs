@@ -13,7 +13,7 @@ pub struct UnknownCommand(String);
 
 /// The daemon of this mount point lacks a feature. The libvirt hook matches the message.
 #[derive(Debug, thiserror::Error)]
-#[error("{} is served by an earlier version of luna; unmount and mount the volume, then try again", escaped(.0))]
+#[error("{} is served by an earlier version of luna; run 'luna restart', or unmount and mount the volume, then try again", escaped(.0))]
 pub struct DaemonTooOld(pub PathBuf);
 
 /// The error for a failure that the daemon of `dir` has reported, which may be an [`UnknownCommand`].

@@ -186,7 +186,7 @@ impl PolicyArgs {
             backup_chain_days: self.backup_chain,
             verify_budget: self.backup_verify,
             compress: (self.compress || self.no_compress).then_some(self.compress),
-            replication: (!self.replicate.is_empty()).then(|| if is_off { Switch::Off } else { Switch::On(targets) }),
+            replication: (!self.replicate.is_empty()).then_some(if is_off { Switch::Off } else { Switch::On(targets) }),
             interval: self.every,
             via: self.via.clone(),
             freeze: freezing.into_iter().find_map(|(is_given, freezing)| is_given.then_some(freezing)),
