@@ -18,6 +18,7 @@ use luna_fsck::check::{self, CheckOptions};
 use luna_fsck::repair::{self, Level, RepairOptions};
 use luna_lun::Disk;
 use luna_lun::memory::MemoryDisk;
+use luna_lun::recording::Event;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -138,6 +139,19 @@ fn findings(fs: &Fs, disk: &MemoryDisk) -> Vec<String> {
 
 fn assert_clean(fs: &Fs, disk: &MemoryDisk) {
     assert_eq!(findings(fs, disk), [""; 0]);
+}
+
+/// Cuts the power after each event from `first` on, recovers the volume, and runs `check` and fsck on it.
+fn after_each_power_cut(base: &MemoryDisk, log: &[Event], first: usize, check: impl Fn(usize, &Arc<Fs>)) {
+    let mut rng = fastrand::Rng::with_seed(1);
+    for cut in first..=log.len() {
+        let disk = power_cut(base, &log[..cut], &mut rng);
+        let (_, then) = replayed(disk.clone());
+        sweep(&then);
+        check(cut, &then);
+        assert_eq!(findings(&then, &disk), [""; 0], "cut {cut}");
+        then.stopping.store(true, Ordering::Release);
+    }
 }
 
 #[test]
@@ -534,21 +548,15 @@ fn no_power_failure_loses_an_image() {
     assert_eq!(paths(&fs), ["replaced", "truncated"]);
     let log = recording.log();
     fs.shutdown().expect("shutdown");
-    let mut rng = fastrand::Rng::with_seed(1);
-    for cut in first..=log.len() {
-        let disk = power_cut(&base, &log[..cut], &mut rng);
-        let (_, then) = replayed(disk.clone());
-        sweep(&then);
-        let images = retained(&then);
+    after_each_power_cut(&base, &log, first, |cut, then| {
+        let images = retained(then);
         for (fill, name) in (1..).zip(names) {
-            let named = lookup(&then, name).filter(|attr| attr.size > 0);
+            let named = lookup(then, name).filter(|attr| attr.size > 0);
             let kept = images.iter().filter(|image| path_of(image) == name).map(|image| image.attr);
             let [attr] = named.into_iter().chain(kept).collect::<Vec<_>>()[..] else { panic!("cut {cut}: {name} does not exist once") };
-            assert!(has_content(&then, attr.ino, TREE_EXTENTS, fill), "cut {cut}: {name}");
+            assert!(has_content(then, attr.ino, TREE_EXTENTS, fill), "cut {cut}: {name}");
         }
-        assert_eq!(findings(&then, &disk), [""; 0], "cut {cut}");
-        then.stopping.store(true, Ordering::Release);
-    }
+    });
 }
 
 #[test]
@@ -631,13 +639,7 @@ fn a_power_failure_leaves_a_rescued_disk_named_or_freed() {
     fs.sync_all().expect("sync");
     let log = recording.log();
     fs.shutdown().expect("shutdown");
-    let mut rng = fastrand::Rng::with_seed(1);
-    for cut in first..=log.len() {
-        let disk = power_cut(&base, &log[..cut], &mut rng);
-        let (_, then) = replayed(disk.clone());
-        sweep(&then);
-        assert!(lookup(&then, "web.raw").map_or(cut < acknowledged, |attr| has_content(&then, attr.ino, TREE_EXTENTS, 1)), "cut {cut}");
-        assert_eq!(findings(&then, &disk), [""; 0], "cut {cut}");
-        then.stopping.store(true, Ordering::Release);
-    }
+    after_each_power_cut(&base, &log, first, |cut, then| {
+        assert!(lookup(then, "web.raw").map_or(cut < acknowledged, |attr| has_content(then, attr.ino, TREE_EXTENTS, 1)), "cut {cut}");
+    });
 }
