@@ -29,11 +29,11 @@ const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(100);
 pub enum Presence {
     /// It exists, and a job backs it up.
     Current,
-    /// Its disks exist, but its job has ended. They may belong to other VMs by now.
+    /// Its disks exist, but it is no longer backed up. They may belong to other VMs by now.
     Unscheduled,
     /// Its disks are gone, possibly by accident.
     Removed,
-    /// Its disks are gone, and an administrator has ended its job.
+    /// Its disks are gone, and an administrator has confirmed that with `--forget`.
     Forgotten,
 }
 

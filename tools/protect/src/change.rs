@@ -3,7 +3,7 @@
 //! Invariant: no change deletes a backup or a recovery point, and only `--shorten` deletes snapshots.
 
 use super::definitions::Saving;
-use super::inheritance::{self, counts};
+use super::inheritance;
 use super::policy::{BackupPolicy, Policies, Policy, ReplicationPolicy, Scope, schedule};
 use super::survey::Survey;
 use anyhow::{Context, Result, bail, ensure};
@@ -104,7 +104,7 @@ impl Settings {
     fn apply_to_snapshots(&self, policy: &mut Policy) {
         match self.snapshots {
             Some(Switch::On(given)) => {
-                let kept = counts(policy).filter(|_| !self.shortens).map_or(given, |present| present.union(given));
+                let kept = policy.counts().filter(|_| !self.shortens).map_or(given, |present| present.union(given));
                 if kept != given {
                     progress::warn(format!(
                         "the policy keeps {kept}, because lower counts delete snapshots; add --shorten to keep only {given}"
@@ -279,7 +279,7 @@ fn store_counts(store: &JobStore, directory: &Path, before: &Policies) -> Result
         let Scope::Covered(policy) = survey.policies.scope(&store.relative(source)) else { continue };
         let is_unchanged = |old: &Policy| old.directory == policy.directory && old.snapshots == policy.snapshots;
         let is_concerned = store.absolute(&policy.directory) == directory || !before.policies.iter().any(is_unchanged);
-        let Some(counts) = counts(policy).filter(|_| is_concerned) else { continue };
+        let Some(counts) = policy.counts().filter(|_| is_concerned) else { continue };
         let shorten = |vm| Schedule { shortens: true, ..schedule(counts) }.run_vm(&vm).errors;
         let errors = survey.inventory.vm(source, JobKind::Snapshot).map_or_else(|error| vec![error], shorten);
         errors.iter().for_each(|error| progress::warn(one_line(error)));

@@ -18,10 +18,6 @@ pub(crate) const COMPRESS: &str = "compress";
 pub(crate) const REPLICATE: &str = "replicate";
 pub(crate) const EVERY: &str = "every";
 
-pub(crate) fn counts(policy: &Policy) -> Option<luna_schedule::Policy> {
-    policy.snapshots.as_ref()?.parse().ok()
-}
-
 /// The options of the jobs that a policy has turned on.
 fn options_in_use(policy: &Policy) -> impl Iterator<Item = String> + use<> {
     let groups: [(bool, &[&str]); 4] = [
@@ -62,9 +58,9 @@ pub(crate) fn propagate(all: &mut Policies) {
 fn inherit(policy: &mut Policy, above: &Policy, own: &BTreeSet<String>) {
     let inherits = |option: &str| !own.contains(option);
     if inherits(SNAPSHOTS) {
-        let own_counts = counts(policy).filter(|counts| !counts.periods().all(inherits));
-        let merged = own_counts.map(|own_counts| own_counts.with_counts_of(counts(above).unwrap_or(own_counts), inherits));
-        policy.snapshots = merged.or(counts(above)).map(|counts| counts.to_string());
+        let own_counts = policy.counts().filter(|counts| !counts.periods().all(inherits));
+        let merged = own_counts.map(|own_counts| own_counts.with_counts_of(above.counts().unwrap_or(own_counts), inherits));
+        policy.snapshots = merged.or(above.counts()).map(|counts| counts.to_string());
     }
     if inherits(FREEZE) {
         policy.freeze = above.freeze;

@@ -150,12 +150,16 @@ impl Policies {
 }
 
 impl Policy {
+    /// How many snapshots it keeps.
+    pub(crate) fn counts(&self) -> Option<luna_schedule::Policy> {
+        self.snapshots.as_ref()?.parse().ok()
+    }
+
     /// Whether it makes at least the copies of this kind that another policy asks for.
     pub(crate) fn fulfills(&self, other: &Self, kind: JobKind) -> bool {
-        let counts = |policy: &Self| policy.snapshots.as_ref()?.parse::<luna_schedule::Policy>().ok();
         let days = |backup: &BackupPolicy| backup.keep_days.unwrap_or(luna_backup::run::DEFAULT_KEEP_DAYS);
         match kind {
-            JobKind::Snapshot => counts(other).is_none_or(|asked| counts(self).is_some_and(|own| own.union(asked) == own)),
+            JobKind::Snapshot => other.counts().is_none_or(|asked| self.counts().is_some_and(|own| own.union(asked) == own)),
             JobKind::Backup => other
                 .backup
                 .as_ref()

@@ -125,7 +125,7 @@ impl Choice {
     }
 }
 
-/// A set that has ended yields the files that later backups of other VMs have. Without a disk, it is left out.
+/// Removes from a discontinued set the files of which other VMs have later backups. If no disk remains, the set is left out.
 pub(super) fn drop_superseded_files(catalog: &Catalog, choices: &mut Vec<Choice>, at: Option<&str>) {
     let volumes: BTreeSet<&str> = choices.iter().filter_map(|choice| choice.set.volume()).collect();
     let mut last_copies = BTreeMap::<&str, &Manifest>::new();

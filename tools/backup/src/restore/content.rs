@@ -21,8 +21,8 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 /// An empty file beside `path`.
-pub(super) fn hidden_beside(path: &Path) -> Result<Unfinished> {
-    Unfinished::create(path.with_file_name(hidden_name()), 0o600)?.context("another command has removed its temporary file; try again")
+pub(super) fn hidden_beside(path: &Path, mode: u32) -> Result<Unfinished> {
+    Unfinished::create(path.with_file_name(hidden_name()), mode)?.context("another command has removed its temporary file; try again")
 }
 
 /// Returns a durable file beside `path`. It shares the blocks that `base` has at the same offsets.
@@ -32,7 +32,7 @@ pub(super) fn write(export: &Path, saved: &SavedFile, path: &Path, base: Option<
         write_differences(&Reader::open(export)?, saved.size, &clone.file)?;
         clone
     } else {
-        let new = hidden_beside(path)?;
+        let new = hidden_beside(path, 0o600)?;
         new.file.set_len(saved.size.checked_next_multiple_of(SECTOR_BYTES).context("its size is invalid")?)?;
         qemu_img::convert(export, saved.chain.len(), &new.file)?;
         new
@@ -44,7 +44,7 @@ pub(super) fn write(export: &Path, saved: &SavedFile, path: &Path, base: Option<
 
 fn clone_of(base: &Path, path: &Path) -> Result<Unfinished> {
     let source = Source::open(base)?;
-    let new = hidden_beside(path)?;
+    let new = hidden_beside(path, 0o600)?;
     source.require_mount_of(new.path())?;
     make(&new.file, MakeAction::Clone(&source.token()?)).with_context(|| format!("cannot clone {}", escaped(base)))?;
     Ok(new)

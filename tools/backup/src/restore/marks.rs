@@ -2,6 +2,7 @@
 //!
 //! Invariant: each directory has its mark before the first file of the VM is written, and keeps it until the last one is durable.
 
+use super::content::hidden_beside;
 use crate::set::BackupSet;
 use crate::share_files::sync_directory;
 use anyhow::{Context, Result};
@@ -9,7 +10,6 @@ use luna_client::escape::escaped;
 use luna_client::images::restore_marks::{Mark, RESTORE_MARK};
 use luna_client::jobs::short_hash;
 use luna_client::snapshots::names::dir_of;
-use luna_client::temporary::{Unfinished, hidden_name};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io::Write;
@@ -49,8 +49,7 @@ impl Marks<'_> {
         for (path, mut file_names) in marks {
             file_names.sort();
             file_names.dedup();
-            let hidden = path.with_file_name(hidden_name());
-            let mut new = Unfinished::create(hidden, 0o644)?.context("another command has removed its temporary file; try again")?;
+            let mut new = hidden_beside(&path, 0o644)?;
             new.file.write_all(Mark { backup: backup.to_owned(), file_names: Some(file_names) }.encode().as_bytes())?;
             new.file.sync_all()?;
             fs::rename(new.path(), &path)?;

@@ -202,7 +202,7 @@ fn publish(mut new: Unfinished, saved: &SavedFile, path: &Path) -> Result<()> {
 
 /// A rollback to this snapshot replaces an image atomically, keeps its identity and its settings, and fails if any host has it open.
 fn snapshot_of(new: &Unfinished) -> Result<Unfinished> {
-    let snapshot = content::hidden_beside(new.path())?;
+    let snapshot = content::hidden_beside(new.path(), 0o600)?;
     make(&snapshot.file, MakeAction::Snapshot(&token(new.path())?)).context("cannot create a snapshot")?;
     Ok(snapshot)
 }
