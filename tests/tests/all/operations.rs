@@ -161,7 +161,7 @@ fn all_killed_and_mounted_again() -> Result {
     }
     let out = c.try_mount(1)?.ok("the first mount after all hosts failed")?;
     ensure!(
-        out.err.contains("host-a") && out.err.contains("did not unmount; waiting"),
+        out.err.contains("no response from host-a, host-b, host-c; waiting up to 75 s"),
         "the output does not explain the delay: {}",
         out.err
     );
