@@ -45,7 +45,7 @@ pub struct Plan {
     /// Duration of each measurement in milliseconds
     #[arg(long, default_value_t = 1000)]
     millis: u64,
-    /// The `luna` binary to measure; several take turns [default: the one beside this program]
+    /// The `luna` binary to measure; several take turns [default: $LUNA_BIN, or the one beside this program]
     #[arg(long, value_name = "FILE")]
     luna: Vec<PathBuf>,
     /// Directory for the LUN files and the mount points

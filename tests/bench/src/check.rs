@@ -94,8 +94,11 @@ fn make(shape: &Shape, path: &Path) -> anyhow::Result<()> {
 }
 
 fn measure(shape: &Shape, path: &Path) -> anyhow::Result<()> {
-    let default_binary = || std::env::current_exe().map(|me| me.with_file_name("luna"));
-    let luna = shape.luna.clone().map_or_else(default_binary, Ok)?;
+    let luna = shape
+        .luna
+        .clone()
+        .or_else(crate::product::default_binary)
+        .context("no `luna` binary in the directory of this program; use --luna FILE")?;
     println!("| check of {} GiB | s | bar | largest resident memory, MiB | bar |\n|---|---|---|---|---|", shape.bytes >> 30);
     for n in 1..=shape.runs {
         let begun = Instant::now();

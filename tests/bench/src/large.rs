@@ -33,7 +33,7 @@ pub struct Plan {
     /// Latency of the LUN in microseconds
     #[arg(long, default_value_t = 500)]
     latency_us: u64,
-    /// The `luna` binary to measure, which may be of an earlier release [default: the one beside this program]
+    /// The `luna` binary to measure, which may be of an earlier release [default: $LUNA_BIN, or the one beside this program]
     #[arg(long, value_name = "FILE")]
     luna: Option<PathBuf>,
 }

@@ -3,7 +3,7 @@
 //! Absolute figures from a shared machine say little. So one run measures everything side by side, in short interleaved rounds, and
 //! prints medians and ratios. The table of bars ([`rows`]) has LUNs that answer at once and slow ones, as block devices and over NBD
 //! ([`site`]). Two more tables are about the LUN in memory: what FUSE allows ([`limits`]), and memory, mount time, large and sparse files
-//! ([`product`]).
+//! ([`product`]). The cost of an I/O is measured on a real disk ([`data_path`]).
 //!
 //! **Invariants.** All figures of a table come from one run. A subject that cannot be measured is reported as missing, never left out
 //! or estimated. Every process, mount and loop device of a run is ended, also after an error ([`world`]).
@@ -16,6 +16,7 @@ pub mod busy;
 pub mod calls;
 pub mod check;
 mod cpu;
+pub mod data_path;
 pub mod fio;
 pub mod hosts;
 pub mod large;

@@ -25,7 +25,7 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Measures everything in one run and prints tables (needs root, fio, and ext4 tools for the comparison)
+    /// Measures everything in one run and prints tables (needs root, fio, a C compiler, and ext4 tools for the comparison)
     Run(RunArgs),
     /// Measures random I/O on a flash array while all cores are busy, and the wake-ups of an idle mount (needs root and fio)
     BusyHost(busy::Plan),
@@ -77,7 +77,7 @@ enum Command {
         /// Number of timed checks
         #[arg(long, default_value_t = 3)]
         runs: usize,
-        /// The `luna` binary to measure [default: the one beside this program]
+        /// The `luna` binary to measure [default: $LUNA_BIN, or the one beside this program]
         #[arg(long, value_name = "FILE")]
         luna: Option<PathBuf>,
     },
@@ -134,7 +134,7 @@ struct CommonArgs {
     /// Rounds; the tables show medians
     #[arg(long, default_value_t = 3)]
     rounds: usize,
-    /// The `luna` binary to measure [default: the one beside this program]
+    /// The `luna` binary to measure [default: $LUNA_BIN, or the one beside this program]
     #[arg(long, value_name = "FILE")]
     luna: Option<PathBuf>,
     /// Directory for the LUN files and the mount points
@@ -153,7 +153,7 @@ struct AgeArgs {
     /// Run only these measurements [default: all]
     #[arg(long, value_name = "NAME", value_delimiter = ',', value_parser = PossibleValuesParser::new(age::names()))]
     only: Vec<String>,
-    /// The `luna` binary to measure, which may be of an earlier release [default: the one beside this program]
+    /// The `luna` binary to measure, which may be of an earlier release [default: $LUNA_BIN, or the one beside this program]
     #[arg(long, value_name = "FILE")]
     luna: Option<PathBuf>,
     /// Also write the figures as JSON
@@ -175,10 +175,10 @@ struct RunArgs {
     /// Measure LUNs over NBD
     #[arg(long)]
     nbd: bool,
-    /// Measure only these rows or parts [default: all]
+    /// Measure only these rows or parts [default: all but the randread and randwrite rows]
     #[arg(long, value_name = "NAME", value_delimiter = ',', value_parser = PossibleValuesParser::new(run::names()))]
     only: Vec<String>,
-    /// The `luna` binary to measure; given twice, the old and the new one, which take turns [default: the one beside this program]
+    /// The `luna` binary to measure; given twice, the old and the new one, which take turns [default: $LUNA_BIN, or the one beside this program]
     #[arg(long, value_name = "FILE")]
     luna: Vec<PathBuf>,
     /// Directory for the LUN files and the mount points; in memory by default, so that the speed of a disk does not matter
@@ -187,6 +187,12 @@ struct RunArgs {
     /// Also write the figures as JSON
     #[arg(long, value_name = "FILE")]
     json: Option<PathBuf>,
+    /// Directory on a real disk for the LUNs of the part `data-path`; needs 1.3 GiB, or 2.3 GiB for two binaries
+    #[arg(long, value_name = "DIR", default_value = "/var/tmp")]
+    disk: PathBuf,
+    /// Mount with the option lanes=N; of two binaries, only the new one gets it
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    lanes: Option<u32>,
     /// Rounds; the tables show medians
     #[arg(long)]
     rounds: Option<usize>,
@@ -219,7 +225,9 @@ fn command(command: Command) -> anyhow::Result<()> {
             },
             only: args.only,
             luna: args.luna,
+            newest_options: args.lanes.map(|lanes| format!("lanes={lanes}")),
             medium: args.medium,
+            disk: args.disk,
             json: args.json,
         }),
         Command::Check { dir, gib, disks, files, runs, luna } => {

@@ -54,8 +54,11 @@ pub struct Extra {
     pub daemon_rss_mib: Option<f64>,
 }
 
-/// The `luna` binary in the directory of this program, if it exists.
+/// `$LUNA_BIN`, or else the `luna` binary in the directory of this program, if it exists.
 pub fn default_binary() -> Option<PathBuf> {
+    if let Some(path) = std::env::var_os("LUNA_BIN") {
+        return Some(path.into());
+    }
     let path = std::env::current_exe().ok()?.with_file_name("luna");
     path.is_file().then_some(path)
 }
@@ -74,10 +77,14 @@ pub fn mount(world: &mut World, binary: &Path, lun: &str, name: &str) -> anyhow:
 
 /// Like [`mount`], with the comma-separated `options` of `luna mount -o`.
 pub fn mount_with_options(world: &mut World, binary: &Path, lun: &str, name: &str, options: Option<&str>) -> anyhow::Result<Mount> {
+    mount_with_command(world, Command::new(binary), lun, name, options)
+}
+
+/// Like [`mount_with_options`], where `command` has the binary and its environment.
+pub fn mount_with_command(world: &mut World, mut command: Command, lun: &str, name: &str, options: Option<&str>) -> anyhow::Result<Mount> {
     let dir = world.folder(name)?;
     let begin = Instant::now();
     let path = world.dir.join(format!("{name}.log"));
-    let mut command = Command::new(binary);
     command.args(["mount", lun]).arg(&dir).args(["--name", name, "--listen", "127.0.0.1:0", "--foreground"]);
     if lun.starts_with("/dev/") {
         // The slow block devices are loop devices on a FUSE file, which Luna treats as a shared LUN without reservations.
@@ -93,7 +100,7 @@ pub fn mount_with_options(world: &mut World, binary: &Path, lun: &str, name: &st
         let said = std::fs::read_to_string(path).unwrap_or_default();
         bail!("{error}: {}", said.lines().last().unwrap_or("no output"));
     }
-    Ok(Mount { dir, binary: binary.to_path_buf(), seconds: begin.elapsed().as_secs_f64(), daemon })
+    Ok(Mount { dir, binary: command.get_program().into(), seconds: begin.elapsed().as_secs_f64(), daemon })
 }
 
 impl Mount {

@@ -8,6 +8,7 @@ use std::fmt::Write;
 
 use serde::Serialize;
 
+use crate::data_path;
 use crate::fio::{Job, RANDOM, SEQUENTIAL};
 use crate::product::Extra;
 use crate::rows::{Row, rows};
@@ -87,6 +88,8 @@ pub struct Report {
     pub effort: String,
     /// Names of the binaries, the oldest first.
     pub builds: Vec<String>,
+    /// One for each binary.
+    pub data_path: Vec<data_path::Table>,
     /// One for each latency.
     pub tables: Vec<Table>,
     /// What FUSE allows.
@@ -188,15 +191,15 @@ impl Report {
     /// The tables as markdown.
     pub fn markdown(&self) -> String {
         let mut out = String::new();
-        let _ = writeln!(
-            out,
-            "Measured {} on Linux {}, {} cores (load {} at the start); LUNs are files in memory; {}.",
-            self.date, self.kernel, self.cores, self.load, self.effort
-        );
+        let _ = writeln!(out, "Measured {} on Linux {}, {} cores (load {} at the start).", self.date, self.kernel, self.cores, self.load);
         if let [old, new] = &self.builds[..] {
             let _ = writeln!(out, "Old: {old}; new: {new}; the ratio is that of the new one.");
         }
         let _ = writeln!(out, "Medians; operations per second where no unit is given; a figure in bold misses its bar.\n");
+        out.extend(self.data_path.iter().map(data_path::Table::markdown));
+        if !self.tables.is_empty() {
+            let _ = writeln!(out, "The following LUNs are files in memory; {}.\n", self.effort);
+        }
         for table in self.tables.iter().filter(|table| !table.cells.is_empty()) {
             table.markdown(&mut out, self.builds.len());
         }
@@ -286,7 +289,7 @@ impl Report {
             .collect();
         serde_json::json!({
             "date": self.date, "kernel": self.kernel, "cores": self.cores, "load": self.load, "effort": self.effort,
-            "bars": bars, "limits": limits, "mount": self.extra, "missing": self.missing,
+            "data_path": self.data_path, "bars": bars, "limits": limits, "mount": self.extra, "missing": self.missing,
         })
     }
 }

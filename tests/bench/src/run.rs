@@ -15,13 +15,15 @@ use crate::report::{Report, Table};
 use crate::rows::{Measure, Row, rows};
 use crate::site::{Kind, Site, Subject};
 use crate::world::{self, World};
-use crate::{calls, hosts, limits, product};
+use crate::{calls, data_path, hosts, limits, product};
 
 /// Size of the sparse file for first writes: so large that few blocks are written twice.
 const THIN_BYTES: u64 = 10 << 30;
 const THIN: &str = "bench-thin";
 /// Parts that are not rows of the table of bars: what FUSE allows; mount times, large files and memory.
 const PARTS: [&str; 2] = ["limits", "volume"];
+/// The part that measures the cost of an I/O.
+const DATA_PATH: &str = "data-path";
 
 /// Settings of a run.
 #[derive(Debug, Clone)]
@@ -38,8 +40,12 @@ pub struct Plan {
     pub only: Vec<String>,
     /// One or two `luna` binaries. Empty: the one in the directory of this program.
     pub luna: Vec<PathBuf>,
+    /// Mount options for the last binary. An older one may not know them.
+    pub newest_options: Option<String>,
     /// Directory for LUN files and mount points.
     pub medium: PathBuf,
+    /// The same for the data path, on a real disk.
+    pub disk: PathBuf,
     /// File for the figures as JSON.
     pub json: Option<PathBuf>,
 }
@@ -48,11 +54,16 @@ impl Plan {
     fn wants(&self, name: &str) -> bool {
         self.only.is_empty() || self.only.iter().any(|only| only == name)
     }
+
+    /// Random I/O on a simulated array mostly measures that array, so those rows run only if they are named.
+    fn wants_row(&self, row: &Row) -> bool {
+        self.wants(row.name) && !(self.only.is_empty() && matches!(row.measure, Measure::Data(_)))
+    }
 }
 
 /// All names for `--only`.
 pub fn names() -> Vec<&'static str> {
-    rows().iter().map(|row| row.name).chain(PARTS).collect()
+    rows().iter().map(|row| row.name).chain(PARTS).chain([DATA_PATH]).collect()
 }
 
 /// Runs the measurement and prints the tables.
@@ -69,7 +80,13 @@ pub fn run(mut plan: Plan) -> anyhow::Result<()> {
         builds: plan.luna.iter().map(|path| path.display().to_string()).collect(),
         ..Report::default()
     };
-    let wanted: Vec<Row> = rows().into_iter().filter(|row| plan.wants(row.name)).collect();
+    if plan.wants(DATA_PATH) {
+        match data_path::measure(&plan) {
+            Ok(tables) => report.data_path = tables,
+            Err(error) => report.missing.push(format!("the data path: {error:#}")),
+        }
+    }
+    let wanted: Vec<Row> = rows().into_iter().filter(|row| plan.wants_row(row)).collect();
     for latency_ms in plan.latencies_ms.iter().filter(|_| !wanted.is_empty()) {
         let table = bars(&plan, *latency_ms, &wanted, &mut report)?;
         report.tables.push(table);
@@ -88,7 +105,8 @@ pub fn run(mut plan: Plan) -> anyhow::Result<()> {
 /// Measures [`PARTS`].
 fn memory_lun(plan: &Plan, report: &mut Report) -> anyhow::Result<()> {
     let mut world = World::new(&plan.medium)?;
-    let site = Site::start(&mut world, 0, &[Kind::Nbd], &plan.luna[plan.luna.len() - 1..], &mut report.missing)?;
+    let site =
+        Site::start(&mut world, 0, &[Kind::Nbd], &plan.luna[plan.luna.len() - 1..], plan.newest_options.as_deref(), &mut report.missing)?;
     if plan.wants(PARTS[0]) {
         report.limits = limits::measure(&mut world, &site, plan.rounds, plan.time)?;
     }
@@ -109,7 +127,7 @@ fn memory_lun(plan: &Plan, report: &mut Report) -> anyhow::Result<()> {
 fn bars(plan: &Plan, latency_ms: u64, wanted: &[Row], report: &mut Report) -> anyhow::Result<Table> {
     let mut world = World::new(&plan.medium)?;
     report.effort = format!("{} rounds of {} ms; {}", plan.rounds, plan.time.as_millis(), world.awake());
-    let mut site = Site::start(&mut world, latency_ms, &plan.kinds, &plan.luna, &mut report.missing)?;
+    let mut site = Site::start(&mut world, latency_ms, &plan.kinds, &plan.luna, plan.newest_options.as_deref(), &mut report.missing)?;
     if wanted.iter().any(|row| matches!(row.measure, Measure::Calls(_) | Measure::FirstWrites(_))) {
         site.mount_ext4(&mut world, &mut report.missing);
     }

@@ -72,11 +72,13 @@ pub struct Site {
 
 impl Site {
     /// Starts bare LUNs, and mounts a volume for each kind and binary. A volume that cannot be mounted is missing.
+    /// The last binary mounts with `newest_options`.
     pub fn start(
         world: &mut World,
         latency_ms: u64,
         kinds: &[Kind],
         binaries: &[PathBuf],
+        newest_options: Option<&str>,
         missing: &mut Vec<String>,
     ) -> anyhow::Result<Self> {
         let mut site = Self { latency_ms, bare: BTreeMap::new(), ext4: None, volumes: Vec::new() };
@@ -87,8 +89,9 @@ impl Site {
             site.bare.insert(*kind, if *kind == Kind::Nbd { Target::Nbd(lun) } else { Target::Path(lun.into()) });
         }
         for (build, binary) in binaries.iter().enumerate() {
+            let options = newest_options.filter(|_| build + 1 == binaries.len());
             for kind in kinds {
-                match volume(world, *kind, build, binary, latency_ms) {
+                match volume(world, *kind, build, binary, options, latency_ms) {
                     Ok(subject) => site.volumes.push(subject),
                     Err(error) => missing.push(format!("{} on a {} of {latency_ms} ms: {error:#}", binary.display(), kind.title())),
                 }
@@ -117,12 +120,12 @@ impl Site {
     }
 }
 
-fn volume(world: &mut World, kind: Kind, build: usize, binary: &Path, latency_ms: u64) -> anyhow::Result<Subject> {
+fn volume(world: &mut World, kind: Kind, build: usize, binary: &Path, options: Option<&str>, latency_ms: u64) -> anyhow::Result<Subject> {
     let name = format!("{}-{build}", kind.title());
     let image = new_image(world, &name, LUN_BYTES)?;
     let lun = serve(world, kind, &image, latency_ms)?;
     let mkfs_seconds = product::mkfs(binary, &lun)?;
-    let mount = product::mount(world, binary, &lun, &name)?;
+    let mount = product::mount_with_options(world, binary, &lun, &name, options)?;
     let disk = mount.dir.join("bench-disk");
     let file = File::create_new(&disk)?;
     fill(&file)?;

@@ -87,7 +87,7 @@ pub fn run(plan: &Plan) -> anyhow::Result<()> {
     for latency_ms in &plan.latencies_ms {
         let mut world = World::new(&plan.medium)?;
         let mut missing = Vec::new();
-        let mut site = Site::start(&mut world, *latency_ms, &[Kind::Nbd], std::slice::from_ref(&luna), &mut missing)?;
+        let mut site = Site::start(&mut world, *latency_ms, &[Kind::Nbd], std::slice::from_ref(&luna), None, &mut missing)?;
         site.mount_second_hosts(&mut world, &mut missing);
         let volume = site.volumes.first().with_context(|| missing.join("; "))?;
         let second = volume.second.as_deref().with_context(|| missing.join("; "))?;

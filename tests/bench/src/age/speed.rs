@@ -66,7 +66,7 @@ fn compare(is_quick: bool, jobs: &[Job]) -> anyhow::Result<Vec<Comparison>> {
     let time = Duration::from_millis(if is_quick { 250 } else { 400 });
     let mut world = World::new(Path::new("/dev/shm"))?;
     let mut missing = Vec::new();
-    let mut site = Site::start(&mut world, LATENCY_MS, &[Kind::Device], std::slice::from_ref(&luna), &mut missing)?;
+    let mut site = Site::start(&mut world, LATENCY_MS, &[Kind::Device], std::slice::from_ref(&luna), None, &mut missing)?;
     site.mount_ext4(&mut world, &mut missing);
     let volume = site.volumes.first().with_context(|| missing.join("; "))?;
     let host = Host { luna: &luna, dir: &volume.mount.dir };

@@ -70,7 +70,7 @@ pub struct Plan {
     /// Mount options for all hosts, such as noautodefrag
     #[arg(long, value_name = "OPTS")]
     pub(super) options: Option<String>,
-    /// The `luna` binary to measure [default: the one beside this program]
+    /// The `luna` binary to measure [default: $LUNA_BIN, or the one beside this program]
     #[arg(long, value_name = "FILE")]
     pub(super) luna: Option<PathBuf>,
     /// Directory for the LUN files and the mount points; on a disk, its flushes add to the latency
