@@ -96,7 +96,7 @@ deny: setup-build
 	cargo deny --version >/dev/null 2>&1 || cargo install cargo-deny --locked
 	cargo deny check
 
-# BENCH: options, for example "--quick --latency 1 --only dd,stat" (target/release/luna-bench run --help).
+# BENCH: options, for example "--quick --latency 1 --only dd,stat" or "--only data-path --lanes 4" (target/release/luna-bench run --help).
 bench: setup-bench
 	cargo build --release --locked -p luna -p luna-bench
 	./target/release/luna-bench run $(BENCH)
@@ -105,10 +105,12 @@ bench: setup-bench
 bench-micro: setup-test built
 	tests/nextest.sh ignored $@ --no-capture
 
-# Measures attached images in the iSCSI guest (docs/reference/performance.md).
+# Compares Luna with OCFS2 and GFS2 on NVMe/TCP, then measures attached images on iSCSI (docs/reference/performance.md).
+# With options, such as BENCH_SAN="--quick --lanes 4", only the first part runs. LUNA_BIN names another binary.
 bench-san: setup-test-all
-	cargo build --release --locked -p luna
-	$(SUMMARY) tests/san/bench.sh
+	[ -n "$(LUNA_BIN)" ] || cargo build --release --locked -p luna
+	tests/bench/guest/run.sh $(BENCH_SAN)
+	[ -n "$(BENCH_SAN)" ] || $(SUMMARY) tests/san/bench.sh
 
 # Disk files, small files and faults on three hosts for HOURS (fractions are allowed), with everything verified (docs/internals/testing.md, "The soak").
 HOURS ?= 1

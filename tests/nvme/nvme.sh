@@ -5,7 +5,7 @@
 #   nvme.sh run [-n HOSTS] [-s SIZE] [-m MEM] SCRIPT     run SCRIPT in the guest; returns its output and exit status
 # Variables SAN_... are also set in the guest. After SAN_limit seconds the guest lists what its programs wait for, and ends with status 124.
 set -euo pipefail
-LAB=$(cd "$(dirname "$0")" && pwd) NVME=${NVME:-/tmp/nvme}
+LAB=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd) NVME=${NVME:-/tmp/nvme}
 # The target has reservations from Linux 6.13 on. The guest gets the current kernel of this suite, or the package NVME_kernel.
 SUITE=${NVME_suite:-trixie-backports}
 PACKAGES=(nvme-cli libnvme1 libjson-c5 dmsetup libdevmapper1.02.1)
@@ -108,6 +108,9 @@ run() {
     [ $status != 124 ] || return 124
     return "$(cat "$out/rc" 2>/dev/null || echo 125)"
 }
+
+# The benchmark sources this file, to build a guest of its own with other packages and modules.
+[ "${BASH_SOURCE[0]}" = "$0" ] || return 0
 
 case ${1:-} in
 setup) setup ;;

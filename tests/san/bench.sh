@@ -2,7 +2,7 @@
 # The measurements of attached images in the iSCSI guest, as `make bench-san`. They are not in CI, because they need an idle host.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
-export SAN_luna=${SAN_luna:-$PWD/target/release/luna}
+export SAN_luna=${SAN_luna:-$(realpath "${LUNA_BIN:-target/release/luna}")}
 cases=tests/san/cases
 
 tests/san/cases.sh 1 <<LIST

@@ -1,0 +1,62 @@
+#!/bin/bash
+# Compares Luna with the bare LUN, OCFS2 and GFS2 on NVMe/TCP, in a guest whose clock counts instructions. Other load on the host has no effect.
+#
+#   run.sh [--quick] [--lanes N] [--rounds N]
+#
+# --quick measures only the bare LUN and an image file on Luna, for comparing two binaries. LUNA_BIN names the binary (target/release/luna).
+# The first run unpacks a kernel and packages from Debian into target/bench-guest. The samples of the last run stay in its file `console`.
+set -euo pipefail
+HERE=$(cd "$(dirname "$0")" && pwd)
+TARGET=$(realpath -m "$HERE/../../../target")
+NVME=$TARGET/bench-guest
+# shellcheck source=tests/nvme/nvme.sh
+. "$HERE/../../nvme/nvme.sh"
+PACKAGES=(ocfs2-tools gfs2-utils libdlm3 libcmap4 libqb100 libcorosync-common4)
+MODULES=(configfs fuse loop null_blk nvme-tcp nvmet-tcp dm-delay dm-switch)
+ON_DEMAND=(ocfs2 gfs2)
+MAX_SECONDS=3600
+
+luna=${LUNA_BIN:-$TARGET/release/luna}
+subjects=bare,file,attached,ocfs2,gfs2
+options=rw
+rounds=3
+while [ $# -gt 0 ]; do
+    case $1 in
+    --quick) subjects=bare,file ;;
+    --lanes) options=lanes=${2:?--lanes needs a number}; shift ;;
+    --rounds) rounds=${2:?--rounds needs a number}; shift ;;
+    *) sed -n '2,/^set/s/^# \{0,1\}//p' "$0"; exit 2 ;;
+    esac
+    shift
+done
+[ -x "$luna" ] || die "cannot run $luna; build it, or set LUNA_BIN"
+
+# All programs are in the initramfs. While the guest waited for a file of the host, its clock would skip to the next timeout.
+build_initrd() {
+    local root=$work/root
+    local library
+    mkdir -p "$root"/{bin,etc,mnt,peer,run,tmp}
+    cc -O2 -Wall -pthread -o "$root/bin/load" "$HERE/../c/load.c"
+    strip -o "$root/bin/luna" "$luna"
+    cp "$NVME"/pkg/usr/sbin/mkfs.{ocfs2,gfs2} "$root/bin"
+    cp /bin/cp "$root/bin/gnu-cp"
+    LD_LIBRARY_PATH=$NVME/pkg/usr/lib/x86_64-linux-gnu ldd "$root"/bin/* | grep -o '/[^ ]*\.so[^ ]*' | sort -u | while read -r library; do
+        install -D "$library" "$root/${library#"$NVME/pkg"}"
+    done
+    cp -r "$HERE/init" "$NVME/pkg/usr/lib/on-demand" "$root"
+    cp "$HERE/measure" "$root/bin"
+    cp "$NVME/initrd" "$work/initrd"
+    truncate -s %512 "$work/initrd"
+    (cd "$root" && find . | busybox cpio -o -H newc 2>/dev/null) >>"$work/initrd"
+}
+
+[ -e "$NVME/initrd" ] || setup
+work=$(mktemp -d)
+trap 'rm -rf "$work"' EXIT
+build_initrd
+echo "measuring $luna; the guest writes to $NVME/console" >&2
+# Each instruction takes 1 ns, and idle time is skipped.
+timeout --foreground $MAX_SECONDS qemu-system-x86_64 -accel tcg -cpu Westmere,+rdrand -icount shift=0,sleep=off -m 2048 \
+    -nodefaults -no-reboot -display none -serial "file:$NVME/console" -kernel "$NVME/vmlinuz" -initrd "$work/initrd" \
+    -append "console=ttyS0 quiet loglevel=1 panic=-1 ${FASTER_EMULATION[*]} SUBJECTS=$subjects ROUNDS=$rounds OPTIONS=$options" </dev/null
+"$HERE/report.py" "$NVME/console"
