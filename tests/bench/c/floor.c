@@ -9,6 +9,7 @@
 #include <poll.h>
 #include <stdio.h>
 #include <stdlib.h>
+#include <sys/param.h>
 #include <sys/stat.h>
 
 #include "aio.h"
@@ -61,10 +62,12 @@ static void receive(void) {
     aio_queue(aio, IOCB_CMD_PREAD, fuse, &slot->header, sizeof slot->data, 0, (uintptr_t)slot);
 }
 
+/* I/O ends at the end of its image. */
 static void forward(struct slot *slot, int opcode) {
+    uint64_t remaining = image_bytes - MIN(slot->io.offset, image_bytes);
     uint64_t offset = (slot->header.nodeid - FIRST_IMAGE_NODE) * image_bytes + slot->io.offset;
     slot->state = FORWARDING;
-    aio_queue(aio, opcode, device, slot->data, slot->io.size, offset, (uintptr_t)slot);
+    aio_queue(aio, opcode, device, slot->data, MIN(slot->io.size, remaining), offset, (uintptr_t)slot);
 }
 
 /* `result` is the length of the data, or a negative errno. */
