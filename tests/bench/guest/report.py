@@ -26,6 +26,8 @@ ROWS = {
 MAX_SPREAD = 1.05
 DAEMON = "Luna's daemon"
 IDLE = "idle"
+LOAD = "load-job"
+TRANSPORT = "NVMe/TCP workers"
 
 
 @dataclass
@@ -48,7 +50,7 @@ def parse_sample(text: str, daemon_pid: int) -> Sample:
     # The main thread of the load generator runs only outside the measured time.
     for thread in (thread for thread in figures["threads"] if thread["name"] != "load"):
         # The host and the target share their kernel workers, whose names change with each work item.
-        name = "NVMe/TCP workers" if re.match(r"kworker/\d+:\d+H", thread["name"]) else thread["name"]
+        name = TRANSPORT if re.match(r"kworker/\d+:\d+H", thread["name"]) else thread["name"]
         sample.ns_by_consumer[DAEMON if thread["pid"] == daemon_pid else name] += thread["cpu_ns"] / ios
         sample.switches += thread["switches"] / ios
     sample.ns_by_consumer[IDLE] = max(0, sample.elapsed_ns - sample.ns_by_consumer.total())
@@ -84,6 +86,17 @@ class Report:
             print(f"| {row_title} | {' | '.join(cell(sample, bare) if sample else '-' for sample in samples)} |")
         print()
 
+    def print_consumers(self) -> None:
+        """Shows where the time went even if all rounds of a boot are equally slow."""
+        expected = [DAEMON, LOAD, TRANSPORT, IDLE]
+        print(f"| Luna file, ns per I/O | {' | '.join(expected)} | other threads | the busiest of them |")
+        print("|---" * (len(expected) + 3) + "|")
+        for row, row_title in ROWS.items():
+            others = self.median("file", row).ns_by_consumer.copy()
+            cells = [f"{others.pop(name, 0):,.0f}" for name in expected]
+            print(f"| {row_title} | {' | '.join(cells)} | {others.total():,.0f} | {max(others, key=others.get, default='-')} |")
+        print()
+
     def print_slow_rounds(self) -> None:
         for (subject, row), samples in self.samples.items():
             fastest = min(samples, key=lambda sample: sample.elapsed_ns)
@@ -108,8 +121,8 @@ def main() -> None:
     everything = list(SUBJECTS)
     report.print_table("IOPS relative to the bare LUN", everything[1:], lambda sample, bare: f"{bare.elapsed_ns / sample.elapsed_ns:.2f}")
     report.print_table("instructions per I/O", everything, lambda sample, _: f"{sample.instructions:,.0f}")
-    report.print_table("of these, in the daemon", ["file", "attached"], lambda sample, _: f"{sample.ns_by_consumer[DAEMON]:,.0f}")
     report.print_table("context switches per I/O", everything, lambda sample, _: f"{sample.switches:.2f}")
+    report.print_consumers()
     report.print_slow_rounds()
 
 
