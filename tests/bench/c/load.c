@@ -8,7 +8,6 @@
  *   -s MIB    length of the range, a power of two (32). If a file is named again, it gets the next range
  *   -n COUNT  stop after this many I/Os for each file
  *   -t MS     stop after this time
- *   -k COUNT  skip this many blocks of the sequence, to continue an earlier run
  *   -p PIDS   report the threads of the processes that match this glob */
 #define _GNU_SOURCE
 #include <fcntl.h>
@@ -37,7 +36,6 @@ static uint64_t depth = 1;
 static uint64_t range_bytes = 32 * MIB;
 static uint64_t max_ios = UINT64_MAX;
 static uint64_t max_ns = UINT64_MAX;
-static uint64_t skipped_ios;
 static const char *pids = "0";
 static uint64_t start_ns;
 static pthread_barrier_t barrier;
@@ -60,7 +58,7 @@ static uint64_t offset_of(uint64_t index) {
 
 static void queue_io(struct job *job, uint64_t slot) {
     if (job->submitted == max_ios) return;
-    uint64_t offset = job->base + offset_of(skipped_ios + job->submitted++);
+    uint64_t offset = job->base + offset_of(job->submitted++);
     struct iocb *request = aio_queue(job->aio, opcode, job->fd, job->buffers + slot * io_bytes, io_bytes, offset, slot);
     request->aio_flags = IOCB_FLAG_RESFD;
     request->aio_resfd = job->eventfd;
@@ -102,7 +100,7 @@ static void start_job(struct job *job) {
 }
 
 static void parse_options(int argc, char **argv) {
-    for (int option; (option = getopt(argc, argv, "wb:d:s:n:t:k:p:")) != -1;) {
+    for (int option; (option = getopt(argc, argv, "wb:d:s:n:t:p:")) != -1;) {
         switch (option) {
         case 'w': opcode = IOCB_CMD_PWRITE; break;
         case 'b': io_bytes = atol(optarg) * 1024; break;
@@ -110,7 +108,6 @@ static void parse_options(int argc, char **argv) {
         case 's': range_bytes = atol(optarg) * MIB; break;
         case 'n': max_ios = atol(optarg); break;
         case 't': max_ns = atol(optarg) * 1000000; break;
-        case 'k': skipped_ios = atol(optarg); break;
         case 'p': pids = optarg; break;
         default: exit(2);
         }

@@ -29,6 +29,7 @@ while [ $# -gt 0 ]; do
     esac
     shift
 done
+[[ $rounds = [1-5] ]] || die "--rounds must be between 1 and 5, because the LUNs hold the images of all rounds"
 [ -x "$luna" ] || die "cannot run $luna; build it, or set LUNA_BIN"
 
 # All programs are in the initramfs. While the guest waited for a file of the host, its clock would skip to the next timeout.
