@@ -5,6 +5,7 @@
 //! * [`lease`]: the fence that is based on time.
 //! * [`reserve`]: the fence that uses persistent reservations on a SAN.
 //! * [`restart`]: a host replaces its daemon, and keeps its locks.
+//! * [`resume`]: open files outlast a crash or an eviction.
 //! * [`chunks`]: parts of a volume move between LUNs while hosts use them.
 //! * [`attach`]: the kernel serves a disk past Luna, while its map changes.
 //! * [`versions`]: who owns the blocks of snapshots and clones. Random histories instead of all states.
@@ -24,6 +25,7 @@ pub mod lease;
 pub mod paxos;
 pub mod reserve;
 pub mod restart;
+pub mod resume;
 pub mod run;
 pub mod takeover;
 pub mod versions;

@@ -14,6 +14,7 @@ use luna_model::lease::Lease;
 use luna_model::paxos::Paxos;
 use luna_model::reserve::Reserve;
 use luna_model::restart::Restart;
+use luna_model::resume::Resume;
 use luna_model::run::{self, Mutable};
 use luna_model::takeover::{Fence, Takeover};
 
@@ -26,6 +27,7 @@ enum ModelKind {
     Chunks,
     Attach,
     Restart,
+    Resume,
 }
 
 /// Explores the models of the cluster protocol.
@@ -80,6 +82,10 @@ fn main() -> anyhow::Result<ExitCode> {
     }
     if wants(ModelKind::Restart) {
         is_good &= examine("restart", &o, &restart(&o))?;
+    }
+    if wants(ModelKind::Resume) {
+        let model = if o.large { Resume::LARGE } else { Resume::SMALL };
+        is_good &= examine("resume", &o, &[(format!("requests {}, crashes {}", model.requests, model.crashes), model)])?;
     }
     Ok(if is_good { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }

@@ -1,0 +1,18 @@
+//! Tests of the resume model: the invariants hold, and every mutant violates its invariants.
+
+use luna_model::resume::Resume;
+use luna_model::run::{self, Mutable};
+
+#[test]
+fn open_files_survive_two_crashes_beside_a_rival() {
+    let found = run::explore(&Resume::SMALL, 1);
+    assert!(found.is_good() && found.states > 1_000, "{found}");
+}
+
+#[test]
+fn every_rule_of_resuming_is_needed() {
+    for row in Resume::mutants() {
+        let missed = row.breaks.iter().find(|property| run::shortest(&(row.model)(), property).is_none());
+        assert_eq!(missed, None, "{} survives", row.name);
+    }
+}
