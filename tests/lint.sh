@@ -1,5 +1,6 @@
 #!/bin/bash
-# Runs the usual linter of each language over this tree: clippy and rustfmt for Rust, shellcheck, perlcritic, ruff, and those of the dashboard.
+# Runs the usual linter of each language over this tree: clippy and rustfmt for Rust, shellcheck, perlcritic, ruff, GCC's analyzer, and
+# those of the dashboard.
 #
 #   tests/lint.sh [format] [clippy] [scripts]     only these parts; "scripts" is everything but Rust
 #
@@ -41,4 +42,5 @@ if [ ${#python[@]} -gt 0 ]; then
     [ -x target/ruff/bin/ruff ] || python3 -m pip install --quiet --target target/ruff ruff
     PYTHONPATH=target/ruff target/ruff/bin/ruff check --isolated "${python[@]}"
 fi
+for file in tests/bench/c/*.c; do cc -Wall -Wextra -Werror -fanalyzer -S -o /dev/null "$file"; done
 tools/web/lint.sh

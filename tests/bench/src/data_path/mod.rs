@@ -134,7 +134,11 @@ impl Bench {
 
     fn sample(&self, workload: &Workload, images: &[PathBuf], overrides: &str) -> anyhow::Result<Sample> {
         let options = format!("{} -s {IMAGE_MIB} -t {} {overrides}", workload.options, self.sample_ms);
-        self.programs.load(&options, &images[..workload.images])
+        let sample = self.programs.load(&options, &images[..workload.images])?;
+        // Luna flushes its LUN soon after a write. With the data of all earlier samples in the disk's cache, that would stall the next sample.
+        std::fs::File::open(&images[0])?.sync_all()?;
+        std::fs::File::create(self.world.dir.join("flush"))?.sync_all()?;
+        Ok(sample)
     }
 
     fn sample_luna(&self, workload: &Workload, mount: &Mount) -> anyhow::Result<Sample> {
