@@ -70,6 +70,18 @@ pub struct FileCounters {
     pub lane_takeovers: u64,
     /// How often a thread that reads FUSE requests had to wait. It should be 0.
     pub lane_waits: u64,
+    /// How many threads can serve FUSE requests in parallel.
+    #[serde(default)]
+    pub lanes: u64,
+    /// How often a backlog of requests has opened another lane.
+    #[serde(default)]
+    pub lane_openings: u64,
+    /// Large writes that went to the LUN from the buffer of their request.
+    #[serde(default)]
+    pub uncopied_writes: u64,
+    /// The time under locks that all images share, if the daemon was started with `LUNA_LOCK_TIMES`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub shared_lock_ns: Option<u64>,
     /// Deleted files, and images with deleted snapshots, whose blocks are still to be freed.
     #[serde(default)]
     pub freeing_backlog_files: u64,

@@ -188,7 +188,7 @@ fn run_with_delays(pace: Pace) {
         File::open(&m.dir).expect("open").sync_all().expect("fsync of a directory");
     });
     drop(data);
-    assert_eq!(m.fs.lanes.counts().1, 0, "a FUSE thread waited although it must not");
+    assert_eq!(m.fs.lane_counts().waits, 0, "a FUSE thread waited although it must not");
 }
 
 #[test]

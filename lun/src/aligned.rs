@@ -10,6 +10,10 @@ const PAGE: usize = 4096;
 #[repr(C, align(4096))]
 struct Page([u8; PAGE]);
 
+pub(crate) fn is_page_aligned(data: &[u8]) -> bool {
+    data.as_ptr().addr().is_multiple_of(PAGE)
+}
+
 /// A page-aligned buffer. Its length is a multiple of 4096.
 #[derive(Default)]
 pub struct AlignedBuf {

@@ -1,13 +1,14 @@
 //! Page-aligned buffers that are used again.
 //!
-//! A new buffer costs a page fault and a cleared page for each 4 KiB. One pool serves all threads and LUNs of the process. With a buffer
-//! for each thread, hundreds of worker threads would keep 1 MiB each.
+//! A new buffer costs a page fault and a cleared page for each 4 KiB. Each lane has a pool for small buffers, and one more serves everything
+//! else. With a buffer for each thread, hundreds of worker threads would keep 1 MiB each.
 //!
 //! Invariant: the content of a buffer is undefined. Overwrite it before reading.
 
 use parking_lot::Mutex;
 
 use crate::AlignedBuf;
+use crate::lane::{self, MAX_LANES};
 
 /// Maximum bytes of all spare buffers: 64 requests of 1 MiB.
 const KEEP_BYTES: usize = 64 << 20;
@@ -16,12 +17,46 @@ const MIN_BUFFER_BYTES: usize = 4096;
 /// Number of lists. The last one has buffers of 1 MiB. Longer ones are not kept.
 const LISTS: usize = 9;
 
-/// The pool of this process.
-pub(crate) static SHARED: Buffers = Buffers::new();
+/// Lanes take larger buffers from the shared pool.
+const MAX_LANE_BUFFER_BYTES: usize = 16 << 10;
+/// Enough for a full AIO context.
+const KEEP_BYTES_PER_LANE: usize = 4 << 20;
+
+static SHARED: Buffers = Buffers::new(KEEP_BYTES);
+static OF_LANES: [Buffers; MAX_LANES] = [const { Buffers::new(KEEP_BYTES_PER_LANE) }; MAX_LANES];
+
+fn pool_for(len: usize) -> &'static Buffers {
+    lane::number().filter(|_| len <= MAX_LANE_BUFFER_BYTES).map_or(&SHARED, |number| &OF_LANES[number])
+}
+
+/// A buffer of at least `len` bytes.
+pub(crate) fn take(len: usize) -> AlignedBuf {
+    // A lane's buffers end up in the shared pool when a worker completes their I/O.
+    pool_for(len).take_spare(len).unwrap_or_else(|| SHARED.take(len))
+}
+
+/// A buffer that begins with `data`.
+pub(crate) fn copy(data: &[u8]) -> AlignedBuf {
+    let mut copy = take(data.len());
+    copy.bytes_mut()[..data.len()].copy_from_slice(data);
+    copy
+}
+
+/// Keeps a buffer from [`take`] for reuse.
+pub(crate) fn give_back(buffer: AlignedBuf) {
+    pool_for(buffer.len()).give_back(buffer);
+}
+
+/// Frees the buffers that were not needed since the last call.
+pub(crate) fn trim() {
+    OF_LANES.iter().chain([&SHARED]).for_each(Buffers::trim);
+}
 
 /// Spare buffers by size.
-pub(crate) struct Buffers {
+#[repr(align(128))] // The pools of different lanes share no cache line.
+struct Buffers {
     spare: Mutex<Spare>,
+    keep_bytes: usize,
 }
 
 struct Spare {
@@ -37,39 +72,35 @@ fn list_of(len: usize) -> usize {
 }
 
 impl Buffers {
-    const fn new() -> Self {
-        Self { spare: Mutex::new(Spare { lists: [const { Vec::new() }; LISTS], unused: [0; LISTS], bytes: 0 }) }
+    const fn new(keep_bytes: usize) -> Self {
+        Self { spare: Mutex::new(Spare { lists: [const { Vec::new() }; LISTS], unused: [0; LISTS], bytes: 0 }), keep_bytes }
     }
 
-    /// A buffer of at least `len` bytes.
-    pub(crate) fn take(&self, len: usize) -> AlignedBuf {
+    fn take(&self, len: usize) -> AlignedBuf {
         let list = list_of(len);
-        if list >= LISTS {
-            return AlignedBuf::new(len);
-        }
-        let mut spare = self.spare.lock();
-        if let Some(buffer) = spare.lists[list].pop() {
-            spare.bytes -= buffer.len();
-            spare.unused[list] = spare.unused[list].min(spare.lists[list].len());
-            return buffer;
-        }
-        drop(spare);
-        AlignedBuf::new(MIN_BUFFER_BYTES << list)
+        self.take_spare(len).unwrap_or_else(|| AlignedBuf::new(if list < LISTS { MIN_BUFFER_BYTES << list } else { len }))
     }
 
-    /// Keeps a buffer of [`Self::take`] for reuse.
-    pub(crate) fn give_back(&self, buffer: AlignedBuf) {
+    fn take_spare(&self, len: usize) -> Option<AlignedBuf> {
+        let list = list_of(len);
+        let mut spare = self.spare.lock();
+        let buffer = spare.lists.get_mut(list)?.pop()?;
+        spare.bytes -= buffer.len();
+        spare.unused[list] = spare.unused[list].min(spare.lists[list].len());
+        Some(buffer)
+    }
+
+    fn give_back(&self, buffer: AlignedBuf) {
         let len = buffer.len();
         let list = list_of(len);
         let mut spare = self.spare.lock();
-        if list < LISTS && spare.bytes + len <= KEEP_BYTES {
+        if list < LISTS && spare.bytes + len <= self.keep_bytes {
             spare.bytes += len;
             spare.lists[list].push(buffer);
         }
     }
 
-    /// Frees the buffers that were not needed since the last call.
-    pub(crate) fn trim(&self) {
+    fn trim(&self) {
         let mut freed = Vec::new();
         let mut spare = self.spare.lock();
         for list in 0..LISTS {
@@ -89,7 +120,7 @@ mod tests {
 
     #[test]
     fn a_buffer_is_used_again_for_a_request_of_its_size() {
-        let buffers = Buffers::new();
+        let buffers = Buffers::new(KEEP_BYTES);
         for (len, size) in [(0, 4096), (1, 4096), (4096, 4096), (4097, 8192), (1 << 20, 1 << 20), ((1 << 20) + 1, (1 << 20) + 4096)] {
             let buffer = buffers.take(len);
             assert_eq!(buffer.len(), size, "for {len} bytes");
@@ -103,7 +134,7 @@ mod tests {
 
     #[test]
     fn trimming_keeps_only_the_buffers_that_the_load_needs() {
-        let buffers = Buffers::new();
+        let buffers = Buffers::new(KEEP_BYTES);
         let kept_after_load = |depth| {
             let taken: Vec<_> = (0..depth).map(|_| buffers.take(4096)).collect();
             taken.into_iter().for_each(|buffer| buffers.give_back(buffer));
@@ -115,7 +146,7 @@ mod tests {
 
     #[test]
     fn spare_buffers_have_a_limit() {
-        let buffers = Buffers::new();
+        let buffers = Buffers::new(KEEP_BYTES);
         let taken: Vec<_> = (0..80).map(|_| buffers.take(1 << 20)).collect();
         taken.into_iter().for_each(|buffer| buffers.give_back(buffer));
         let spare = buffers.spare.lock();

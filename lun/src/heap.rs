@@ -38,7 +38,7 @@ unsafe extern "C" fn __wrap_madvise(address: *mut c_void, len: usize, advice: c_
 /// latter by itself only while it is busy. Only a program that contains mimalloc can call this.
 #[inline] // Keeps the reference to mimalloc out of all other programs.
 pub fn trim() {
-    crate::buffers::SHARED.trim();
+    crate::buffers::trim();
     // mimalloc ignores the call on a thread that has never allocated.
     drop(std::hint::black_box(Box::new(0_u8)));
     mi_collect(true);

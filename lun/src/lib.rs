@@ -23,6 +23,7 @@
 
 use std::io;
 
+mod aio;
 mod aligned;
 mod backlog;
 pub mod bad_blocks;
@@ -37,6 +38,7 @@ mod join;
 mod kernel;
 pub mod lane;
 pub mod latency;
+pub mod lock_times;
 mod lost_turns;
 pub mod memory;
 mod nbd;
@@ -51,7 +53,9 @@ mod queue;
 pub mod recording;
 mod refused;
 mod reminder;
+pub mod request_buffers;
 pub mod reserve;
+mod signal;
 mod space;
 pub mod span;
 mod spec;
@@ -61,6 +65,7 @@ mod turn;
 mod watchdog;
 mod workers;
 
+pub use aio::collected::{after_completions, is_completing};
 pub use aligned::AlignedBuf;
 pub use fair::FairQueue;
 pub use gate::{LeaseGate, boottime_ms};

@@ -25,7 +25,7 @@ pub trait DataQueue: Send + Sync {
     ///
     /// Sending may be postponed while `more()` returns true: then another request follows, and its submitter calls `poll_completions` as
     /// well. If requests are in flight on a connection that no thread receives from, this thread becomes the receiver: it runs completions
-    /// until nothing is in flight. A file or a block device always has a receiver. There this function returns at once.
+    /// until nothing is in flight. On a file or a block device, a worker receives, and this function returns at once.
     fn poll_completions(&self, more: &dyn Fn() -> bool);
 
     /// Like [`DataQueue::poll_completions`], for a thread that also serves `wake`, for example `/dev/fuse`. Returns as soon as `wake` is
@@ -36,6 +36,11 @@ pub trait DataQueue: Send + Sync {
     fn poll_completions_until(&self, wake: BorrowedFd<'_>) -> bool {
         self.poll_completions(&|| polling::is_readable(wake));
         false
+    }
+
+    /// Whether a lane must call [`DataQueue::poll_completions_until`], because replies may not arrive in its AIO context or on a worker.
+    fn needs_receiver(&self) -> bool {
+        true
     }
 
     /// Sends all buffered requests. Does not receive.
@@ -59,30 +64,39 @@ pub trait DataQueue: Send + Sync {
     }
 }
 
+impl crate::lane::NbdServers for Arc<dyn DataQueue> {
+    fn are_in_use(&self) -> bool {
+        self.needs_receiver()
+    }
+
+    fn receive_until(&self, wake: BorrowedFd<'_>) -> bool {
+        self.poll_completions_until(wake)
+    }
+}
+
 /// A [`DataQueue`] over any [`Disk`] that completes each request in the submitting call.
 ///
 /// Measured as the fastest way for local files: passing a request to an I/O ring or a thread pool costs more than the call.
 pub struct InlineQueue {
     pub(crate) disk: Arc<dyn Disk>,
-    pub(crate) buffers: &'static buffers::Buffers,
 }
 
 impl InlineQueue {
     /// A queue over `disk`.
     pub fn new(disk: Arc<dyn Disk>) -> Self {
-        Self { disk, buffers: &buffers::SHARED }
+        Self { disk }
     }
 }
 
 impl DataQueue for InlineQueue {
     fn read(&self, offset: u64, len: u32, done: ReadDone) {
-        let mut buffer = self.buffers.take(len as usize);
+        let mut buffer = buffers::take(len as usize);
         let target = &mut buffer.bytes_mut()[..len as usize];
         match self.disk.read_at(target, offset) {
             Ok(()) => done(Ok(target)),
             Err(error) => done(Err(error)),
         }
-        self.buffers.give_back(buffer);
+        buffers::give_back(buffer);
     }
 
     fn write(&self, offset: u64, data: &[u8], durability: Durability, done: WriteDone) {

@@ -36,6 +36,8 @@ pub struct MountOptions {
     pub auto_defrag: bool,
     /// The memory for extent maps, metadata blocks and the data of writes.
     pub cache: CacheBudget,
+    /// How many threads may serve FUSE requests in parallel, if that should not follow the cores.
+    pub lanes: Option<usize>,
     /// Ignore set-user-id bits on the volume.
     pub nosuid: bool,
     /// Ignore device nodes on the volume.
@@ -93,6 +95,7 @@ impl MountOptions {
             dirsync: false,
             auto_defrag: true,
             cache: CacheBudget::default(),
+            lanes: None,
             nosuid: true,
             nodev: true,
             noexec: false,

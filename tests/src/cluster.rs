@@ -309,6 +309,10 @@ impl Cluster {
         if self.setup.has_tiny_cache && n == 1 {
             command.env("LUNA_TINY_CACHES", "1");
         }
+        // Most hosts have several lanes, which a test host with two cores would otherwise never run.
+        if n.is_multiple_of(2) && std::env::var_os("LUNA_LANES").is_none() {
+            command.env("LUNA_LANES", "4");
+        }
         if !self.setup.options.is_empty() {
             command.args(["-o", self.setup.options]);
         }

@@ -27,13 +27,15 @@ const _: () = assert!(
 );
 
 #[global_allocator]
-static ALLOCATOR: luna_lun::heap::LazyZeroing<mimalloc::MiMalloc> = luna_lun::heap::LazyZeroing(mimalloc::MiMalloc);
+static ALLOCATOR: AlignedPayloads<LazyZeroing<mimalloc::MiMalloc>> = AlignedPayloads(LazyZeroing(mimalloc::MiMalloc));
 
 use clap::{CommandFactory, FromArgMatches};
 use cli::{Cli, Command};
 use cmd::replication::exit::exit_status;
 use daemon::{abort, guard, on_evict, restart};
 use luna_health::replication::reader;
+use luna_lun::heap::LazyZeroing;
+use luna_lun::request_buffers::AlignedPayloads;
 use output::finish;
 use std::{ffi::OsString, path::Path, process::ExitCode};
 

@@ -1,6 +1,7 @@
 //! Parses the options of `mount -o`.
 
 use anyhow::{Context, Result, bail, ensure};
+use luna_lun::lane::MAX_LANES;
 use luna_node::options::CacheBudget;
 use std::{net::SocketAddr, path::Path, path::PathBuf};
 
@@ -78,6 +79,8 @@ pub struct Settings {
     pub noautodefrag: bool,
     /// `cache=SIZE`: the memory for caches.
     pub cache: CacheBudget,
+    /// `lanes=N`: how many threads may serve requests in parallel; `None` is `auto`.
+    pub lanes: Option<usize>,
     /// `suid`: honor set-user-id bits (off by default).
     pub suid: bool,
     /// `dev`: honor device nodes (off by default).
@@ -170,6 +173,7 @@ impl Settings {
             Some(("log", v)) => self.log = Some(v.into()),
             Some(("metrics", v)) => self.metrics = Some(crate::values::metrics_address(v).with_context(|| format!("metrics={v}"))?),
             Some(("cache", v)) => self.cache = cache_budget(v)?,
+            Some(("lanes", v)) => self.lanes = lane_count(v)?,
             Some(("on_evict", v)) => self.on_evict = Some(v.into()),
             Some(("fence_qmp", v)) => self.fence_qmp = Some(v.into()),
             Some(("fence_cmd", v)) => self.fence_cmd = Some(v.into()),
@@ -215,6 +219,12 @@ impl Settings {
     }
 }
 
+fn lane_count(text: &str) -> Result<Option<usize>> {
+    let count = text.parse().ok().filter(|count| (1..=MAX_LANES).contains(count));
+    ensure!(count.is_some() || text.eq_ignore_ascii_case("auto"), "lanes={text}: expected 'auto' or a number from 1 to {MAX_LANES}");
+    Ok(count)
+}
+
 fn cache_budget(text: &str) -> Result<CacheBudget> {
     let bytes = luna_client::size::parse(text).map_err(|error| anyhow::anyhow!("cache={text}: {error}"))?;
     CacheBudget::new(bytes)
@@ -239,6 +249,8 @@ mod tests {
         let tuned = settings(&words("noautodefrag,cache=1G")).expect("all known");
         assert_eq!((tuned.noautodefrag, tuned.cache.bytes()), (true, 1 << 30));
         assert!(settings(&words("cache=1M")).is_err_and(|error| error.to_string().contains("the minimum is 64")));
+        let lanes = |value: &str| settings(&words(&format!("lanes={value}"))).ok().map(|settings| settings.lanes);
+        assert_eq!(["4", "auto", "0", "17", ""].map(lanes), [Some(Some(4)), Some(None), None, None, None]);
         // what mount(8) passes on, whatever the file system
         let general = "defaults,atime,noatime,diratime,nodiratime,relatime,norelatime,strictatime,nostrictatime,lazytime,nolazytime,iversion,noiversion,\
             mand,nomand,silent,loud,sub,nosub,sync,async,user=root,nouser,users,nousers,owner,noowner,group,nogroup,uhelper=x,helper=y,comment=a b";

@@ -17,10 +17,9 @@ use crate::metadata::transaction::Tx;
 use crate::volume::{Needs, RunResult, SPACE_RETRY_INTERVAL, Volume, Wait};
 use luna_journal::Sequence;
 use luna_lun::lane::{self, Lanes};
-use luna_lun::{Durability, FairQueue, poll_briefly};
+use luna_lun::{Durability, FairQueue};
 use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use std::os::fd::{AsFd, OwnedFd};
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
@@ -51,10 +50,8 @@ pub(crate) struct FileIo {
     pub(crate) copies: Arc<CopyPool>,
     /// Asynchronous LUN requests without a completion.
     pub(super) in_flight: AtomicU32,
-    /// `/dev/fuse`: readable when another request waits. Not set until the file system is mounted.
-    pub(crate) fuse_fd: OnceLock<OwnedFd>,
-    /// The threads that read `fuse_fd`.
-    pub(crate) lanes: Arc<Lanes>,
+    /// The threads that read `/dev/fuse`. Not set until the file system is mounted.
+    pub(crate) lanes: OnceLock<Arc<Lanes>>,
     /// Whether appended data is buffered.
     pub(crate) buffers_appends: AtomicBool,
     /// Why appends must not be buffered now, as a set of [`PAUSED_HERE`], [`PAUSED_ELSEWHERE`] and [`FROZEN`].
@@ -93,8 +90,7 @@ impl FileIo {
             inodes,
             copies: Arc::default(),
             in_flight: AtomicU32::new(0),
-            fuse_fd: OnceLock::new(),
-            lanes: Arc::default(),
+            lanes: OnceLock::new(),
             buffers_appends: AtomicBool::new(true),
             unbuffered_reasons: AtomicU32::new(0),
             gated_writes: Mutex::default(),
@@ -130,7 +126,8 @@ impl FileIo {
     /// thread has the data in memory already, and may be the one that ends other writes.
     pub(super) fn admit_write(&self, len: usize) -> Option<Admission> {
         let poll_elsewhere = || {
-            // On an NBD connection, the FUSE thread is also the one that sends requests and receives completions.
+            // The FUSE thread is also the one that sends requests and receives completions.
+            lane::delegate_io();
             let volume = Arc::clone(&self.volume);
             self.pool.spawn_disk(move || volume.queue.poll_completions(&|| false));
         };
@@ -162,27 +159,18 @@ impl FileIo {
     /// the next request arrives, so drop all that the request used before the call.
     pub(crate) fn poll_completions(&self) {
         // During an unmount, the descriptor always polls as readable.
-        match self.fuse_fd.get().filter(|_| !self.volume.is_ending()) {
-            Some(fd) => {
-                self.lanes.end();
-                let mut has_next_request = self.volume.queue.poll_completions_until(fd.as_fd());
-                if self.lanes.stand_by(fd.as_fd()) {
-                    // The other FUSE thread may have left requests in flight.
-                    has_next_request = self.volume.queue.poll_completions_until(fd.as_fd());
-                }
-                if !has_next_request {
-                    poll_briefly(fd.as_fd());
-                }
-            }
-            None => self.volume.queue.poll_completions(&|| false),
+        if let Some(lanes) = self.lanes.get().filter(|_| !self.volume.is_ending()) {
+            return lanes.end(&self.volume.queue);
         }
+        lane::delegate_io();
+        self.volume.queue.poll_completions(&|| false);
     }
 
-    /// Receives completions that no thread polls for; `luna-sync` calls it once a second. A FUSE thread leaves LUN requests in flight when
+    /// Receives NBD replies that no thread polls for; `luna-sync` calls it once a second. A FUSE thread leaves LUN requests in flight when
     /// the next FUSE request arrives. `fuser` answers some of those itself (INTERRUPT, unknown ones) without polling.
     pub(crate) fn poll_unattended(&self) {
-        if let Some(fd) = self.fuse_fd.get() {
-            self.volume.queue.poll_completions_until(fd.as_fd());
+        if let Some(lanes) = self.lanes.get() {
+            self.volume.queue.poll_completions_until(lanes.fuse());
         }
     }
 
@@ -224,8 +212,8 @@ impl FileIo {
     }
 
     fn has_next_request(&self) -> bool {
-        self.fuse_fd.get().is_some_and(|fd| {
-            let mut fds = [PollFd::new(fd, PollFlags::IN)];
+        self.lanes.get().is_some_and(|lanes| {
+            let mut fds = [PollFd::from_borrowed_fd(lanes.fuse(), PollFlags::IN)];
             matches!(poll(&mut fds, Some(&Timespec::default())), Ok(1)) && fds[0].revents().contains(PollFlags::IN)
         })
     }

@@ -390,6 +390,7 @@ impl Filesystem for FuseHandler {
         _flush: bool,
         reply: ReplyEmpty,
     ) {
+        let precedence = self.readers.lanes.take_precedence();
         let request = self.begin();
         // This includes the owner of flock(2) locks.
         if let Some(file) = request.file(fh) {
@@ -397,6 +398,7 @@ impl Filesystem for FuseHandler {
                 locks::release_owner(&self.fs, &file.inode, owner, || ());
             }
         }
+        drop(precedence);
         if let Some(file) = self.fs.files.remove(fh.0) {
             self.fs.close(file);
         }
@@ -617,6 +619,7 @@ impl Filesystem for FuseHandler {
         reply: ReplyLock,
     ) {
         let (request, reply) = self.begin_killable(req, reply);
+        self.readers.lanes.wait_for_precedents();
         locks::get_lock(&self.fs, &request.lock_request(req, ino, lock_owner, (start, end), typ, pid), reply);
     }
 
@@ -637,6 +640,7 @@ impl Filesystem for FuseHandler {
         let Some(file) = request.file(fh) else { return reply.error(Errno::EBADF) };
         let lock = request.lock_request(req, ino, lock_owner, (start, end), typ, pid);
         if typ != libc::F_UNLCK {
+            self.readers.lanes.wait_for_precedents();
             self.owners.add(file.ino(), fh.0, lock_owner.0);
             crate::mount::open_disks::note_lock(&file, start, end, pid);
         }

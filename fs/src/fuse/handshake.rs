@@ -5,7 +5,6 @@
 //!
 //! Invariant: a resumed session has exactly the features that the kernel was told about, and accepts writes of at least the same size.
 
-use super::readers::READERS;
 use super::request::FuseHandler;
 use fuser::{Config, Session, SessionACL};
 use rustix::io::retry_on_intr;
@@ -49,7 +48,7 @@ fn initialize(
 ) -> io::Result<(Session<FuseHandler>, Vec<u8>)> {
     let mut config = Config::default();
     config.acl = if allow_other { SessionACL::All } else { SessionACL::Owner };
-    config.n_threads = Some(READERS);
+    config.n_threads = Some(handler.readers.lanes.thread_count());
     let (ours, theirs) = socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?;
     rustix::io::write(&ours, request)?;
     rustix::net::shutdown(&ours, rustix::net::Shutdown::Write)?;

@@ -168,7 +168,7 @@ impl Watcher {
         reply.is_watched = true;
         let request = Arc::<Abandonable<Mutex<Option<Unsent<R>>>>>::downgrade(&reply.request);
         let watched = Watched { request, sender: Sender::new(tid, boottime_ms()) };
-        let mut inbox = self.shared.inbox.lock();
+        let mut inbox = luna_lun::lock_times::timed(self.shared.inbox.lock());
         let requests = &mut inbox.requests;
         if requests.len() == requests.capacity() {
             requests.retain(|watched| watched.request.strong_count() > 0);

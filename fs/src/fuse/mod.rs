@@ -31,13 +31,14 @@ use crate::mount::Fs;
 use fuser::{BackgroundSession, INodeNo, Session};
 use handshake::Handshake;
 use parking_lot::{Mutex, RwLock};
+use readers::Readers;
 use request::{FuseHandler, SessionState};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{AtFlags, CWD, Mode, OFlags, StatxFlags};
 use rustix::io::Errno;
 use std::ffi::CString;
 use std::io;
-use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
@@ -63,6 +64,8 @@ pub struct FuseOptions {
     pub fs_type: &'static str,
     /// Options for the kernel's security module, such as `context="..."`.
     pub security_options: Vec<String>,
+    /// The number of lanes, if it should not follow the cores.
+    pub lanes: Option<usize>,
 }
 
 impl Default for FuseOptions {
@@ -77,6 +80,7 @@ impl Default for FuseOptions {
             source: "luna".to_owned(),
             fs_type: "fuse.luna",
             security_options: Vec::new(),
+            lanes: None,
         }
     }
 }
@@ -107,7 +111,6 @@ impl std::fmt::Debug for FuseMount {
 /// # Errors
 /// Errors of mount(2) and of the FUSE handshake. `AlreadyExists`: `fs` can be mounted only once.
 pub fn mount(fs: &Arc<Fs>, dir: &Path, opts: &FuseOptions) -> io::Result<FuseMount> {
-    let state = Arc::new(SessionState::new()?);
     let connection = mount_kernel(dir, opts)?;
     // This must not send a request, because no thread would answer it yet.
     let root = rustix::fs::statx(CWD, dir, AtFlags::STATX_DONT_SYNC, StatxFlags::empty())?;
@@ -119,9 +122,11 @@ pub fn mount(fs: &Arc<Fs>, dir: &Path, opts: &FuseOptions) -> io::Result<FuseMou
         connection,
         session: Mutex::default(),
         handshake: None,
-        state: Arc::downgrade(&state),
+        state: Weak::new(),
         invalidations: Arc::default(),
     };
+    let state = Arc::new(SessionState::new(Readers::new(opts.lanes, &mount.connection)?));
+    mount.state = Arc::downgrade(&state);
     let (session, handshake) = Handshake::perform(FuseHandler::new(fs, &state), opts.allow_other, &mount.connection)?;
     mount.handshake = Some(handshake);
     mount.invalidations = connect(fs, &session, &state)?;
@@ -134,7 +139,7 @@ fn connect(fs: &Fs, session: &Session<FuseHandler>, state: &SessionState) -> io:
     luna_dlm::on_wait(luna_lun::lane::waits_for_host);
     // A second mount would use the descriptor of the first one, and nothing would invalidate what its kernel caches.
     let again = |_| io::Error::new(io::ErrorKind::AlreadyExists, "this file system was mounted before");
-    fs.io.fuse_fd.set(session.as_fd().try_clone_to_owned()?).map_err(again)?;
+    fs.io.lanes.set(Arc::clone(&state.readers.lanes)).map_err(again)?;
     let notifier = session.notifier();
     let root = fs.volume.sb().root_ino;
     let ttls = Arc::clone(&state.ttls);

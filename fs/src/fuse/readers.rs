@@ -5,19 +5,20 @@
 //! Invariant: while nobody pauses them, a request pays one load of a flag.
 
 use crate::mount::Fs;
+use luna_lun::lane::{self, Lanes};
 use parking_lot::Mutex;
 use rustix::event::{EventfdFlags, eventfd};
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-/// One thread reads requests; the other one takes over when a request blocks the first (`luna_lun::lane`).
-pub(super) const READERS: usize = 2;
 const POLL_INTERVAL: Duration = Duration::from_micros(500);
 
 /// The threads that read the requests of one mount.
 pub(super) struct Readers {
+    pub(super) lanes: Arc<Lanes>,
     is_paused: AtomicBool,
     /// How many of them have stopped. They check `is_paused` under this mutex before they continue.
     stopped: Mutex<usize>,
@@ -26,16 +27,27 @@ pub(super) struct Readers {
 }
 
 impl Readers {
-    pub(super) fn new() -> io::Result<Self> {
-        Ok(Self { is_paused: false.into(), stopped: Mutex::new(0), resumed: eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)? })
+    pub(super) fn new(lanes: Option<usize>, connection: &OwnedFd) -> io::Result<Self> {
+        // Tests force the number this way, because they also run earlier releases, which refuse the mount option.
+        #[cfg(feature = "fault-injection")]
+        let lanes = lanes.or_else(|| std::env::var("LUNA_LANES").ok()?.parse().ok());
+        let lanes = Lanes::new(lanes.unwrap_or_else(lane::default_count), connection.try_clone()?)?;
+        Ok(Self {
+            lanes,
+            is_paused: false.into(),
+            stopped: Mutex::new(0),
+            resumed: eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?,
+        })
     }
 
     pub(super) fn pause(&self) {
         let _ = rustix::io::read(&self.resumed, &mut [0_u8; 8]);
         self.is_paused.store(true, Ordering::SeqCst);
+        self.lanes.suspend_parking(true);
     }
 
     pub(super) fn resume(&self) {
+        self.lanes.suspend_parking(false);
         self.is_paused.store(false, Ordering::SeqCst);
         let _ = rustix::io::write(&self.resumed, &1_u64.to_ne_bytes());
     }
@@ -45,10 +57,10 @@ impl Readers {
     }
 
     pub(super) fn have_stopped(&self) -> bool {
-        *self.stopped.lock() == READERS
+        *self.stopped.lock() == self.lanes.thread_count()
     }
 
-    /// Returns whether there was a pause. The thread keeps receiving the completions of the LUN meanwhile.
+    /// Returns whether there was a pause. The thread keeps receiving NBD replies meanwhile.
     pub(super) fn wait_while_paused(&self, fs: &Fs) -> bool {
         if !self.is_paused() {
             return false;

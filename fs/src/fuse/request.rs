@@ -78,15 +78,15 @@ pub(super) struct SessionState {
 }
 
 impl SessionState {
-    pub(super) fn new() -> std::io::Result<Self> {
-        Ok(Self {
+    pub(super) fn new(readers: Readers) -> Self {
+        Self {
             waiters: Arc::default(),
             watcher: Watcher::start(),
             owners: LockOwners::default(),
             ttls: Arc::default(),
             known: Arc::default(),
-            readers: Readers::new()?,
-        })
+            readers,
+        }
     }
 }
 
@@ -142,7 +142,7 @@ impl FuseHandler {
     }
 
     pub(super) fn begin(&self) -> FuseRequest<'_> {
-        self.fs.lanes.begin();
+        self.readers.lanes.begin();
         FuseRequest { handler: self, ticket: Ticket::default(), may_pause: true }
     }
 
@@ -150,6 +150,7 @@ impl FuseHandler {
     pub(super) fn begin_part_of_batch(&self) -> FuseRequest<'_> {
         let mut request = self.begin();
         request.may_pause = false;
+        lane::note_batch();
         request
     }
 

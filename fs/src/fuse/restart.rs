@@ -5,6 +5,7 @@
 
 use super::handshake::Handshake;
 use super::known::KnownInode;
+use super::readers::Readers;
 use super::request::{FuseHandler, SessionState};
 use super::{FuseMount, connect};
 use crate::mount::Fs;
@@ -123,8 +124,8 @@ impl SavedSession {
     ///
     /// # Errors
     /// This version cannot serve the connection as it was negotiated.
-    pub fn resume(self, fs: &Arc<Fs>, connection: OwnedFd) -> io::Result<ResumedSession> {
-        let state = Arc::new(SessionState::new()?);
+    pub fn resume(self, fs: &Arc<Fs>, connection: OwnedFd, lanes: Option<usize>) -> io::Result<ResumedSession> {
+        let state = Arc::new(SessionState::new(Readers::new(lanes, &connection)?));
         *state.known.0.lock() = self.known;
         *state.ttls.unlinked.lock() = self.unlinked;
         *state.owners.all.lock() = self.lock_owners;

@@ -61,7 +61,7 @@ use crate::volume::{ImageEvent, ImageEvents, Listener, Ticket, Volume, Wait};
 use luna_dlm::PosixClient;
 use luna_format::retained::printable;
 use luna_format::{BLOCK_U64, Ino};
-use luna_lun::lane::Lanes;
+use luna_lun::lane::LaneCounts;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -92,8 +92,6 @@ pub struct Fs {
     pub(crate) syncs_names: AtomicBool,
     /// Invalidates pages and attributes in the kernel.
     pub(crate) kernel: Arc<Kernel>,
-    /// The threads that read FUSE requests.
-    pub lanes: Arc<Lanes>,
     snapshots: snapshots::state::SnapshotState,
     defrag: defrag::state::DefragState,
     freeing: parking_lot::Mutex<freeing::queue::Queue>,
@@ -247,7 +245,6 @@ impl Fs {
             has_stored_all: AtomicBool::new(false),
             syncs_names: AtomicBool::new(false),
             kernel,
-            lanes: Arc::clone(&io.lanes),
             io,
             snapshots: snapshots::state::SnapshotState::default(),
             defrag: defrag::state::DefragState::default(),
@@ -407,6 +404,11 @@ impl Fs {
     /// The names that applications create, change or remove are durable when the call returns.
     pub fn sync_names(&self) {
         self.syncs_names.store(true, Ordering::Relaxed);
+    }
+
+    /// What the threads that read FUSE requests have done.
+    pub fn lane_counts(&self) -> LaneCounts {
+        self.io.lanes.get().map(|lanes| lanes.counts()).unwrap_or_default()
     }
 
     /// Makes everything durable that applications of this host have changed.

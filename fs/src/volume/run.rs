@@ -430,7 +430,7 @@ impl Volume {
         body: Body<'_>,
         (unneeded, ahead): (&mut Vec<Name>, &mut Vec<Fetch>),
     ) -> Result<Sequence, Stop> {
-        let mut meta = self.meta.lock();
+        let mut meta = luna_lun::lock_times::timed(self.meta.lock());
         meta.is_lun_full = is_lun_full;
         let sb = self.sb();
         let pending_mtime = |ino| self.pending_mtime(ino);

@@ -1,10 +1,9 @@
 //! Concurrent reads and non-FUA writes on a block device, through Linux AIO.
 //!
-//! The submitting thread passes an I/O to the kernel. One completion thread, `luna-aio`, reaps the results, runs the callbacks, and submits the
-//! I/Os that had to wait because the device's queue was full. On LUNs with 1 ms and 5 ms latency, a thread per I/O was measured to cost 2 to 3
-//! times the CPU time, and to reach 50% to 80% of the IOPS at queue depth 128.
+//! A lane submits to its own AIO context, and finishes the I/O between its requests. All other threads submit to the context of the device,
+//! which they delegate to a worker. A thread per I/O would cost two to three times the CPU time.
 //!
-//! While a fast device is busy and further FUSE requests are pending, a FUSE reader thread collects up to [`MAX_BATCH`] I/Os for one system call.
+//! While a fast device is busy and further FUSE requests are pending, a lane collects up to [`MAX_BATCH`] I/Os for one system call.
 //!
 //! Every unusual case falls back to [`Threads`], which runs the I/O through the LUN's [`Disk`](crate::Disk): no lease, a registration in
 //! progress, a full queue or an error. That disk does the waiting and retrying, so errors are handled in one place, and AIO is optional.
@@ -12,13 +11,12 @@
 //! **Invariants.**
 //! * The lease is checked immediately before the system call that submits an I/O. The I/O counts as in flight from before that check.
 //! * A write is counted in the [`Reservation`] until the device has completed it.
-//! * The submitting thread never blocks. Some devices (multipath maps) do not support `RWF_NOWAIT`, so a worker thread submits their I/O, one per
-//!   system call: after a call has blocked, the lease must be checked again.
-//! * The collecting thread submits before it waits for the disk ([`lane::briefly`]) or for requests ([`AsyncDevice::end_request`]). The kernel can
-//!   still withdraw the request that it has seen pending. So I/O is only collected behind other I/O in flight, whose completion submits it too.
+//! * Some devices (multipath maps) do not support `RWF_NOWAIT`, so submitting can block. Only a worker, or a lane that has a standby, submits
+//!   their I/O, and one per system call: after a call has blocked, the lease must be checked again.
+//! * A lane may fall asleep with collected I/O. So I/O is only collected behind other I/O in flight, whose completion submits it too.
 
-use std::cell::Cell;
 use std::collections::VecDeque;
+use std::io;
 use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -26,28 +24,20 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use super::aio::{Aio, Batch, MAX_BATCH, Transfer};
 use super::file::FileDisk;
 use super::threads::Threads;
+use crate::aio::{Batch, Completions, MAX_BATCH, Transfer, collected};
+use crate::lock_times::timed;
 use crate::pace::TimedDisk;
-use crate::reserve::WriteInFlight;
-use crate::{DataQueue, Disk, Durability, LeaseGate, ReadDone, Reservation, WriteDone, lane};
+use crate::{AlignedBuf, DataQueue, Disk, Durability, LeaseGate, ReadDone, Reservation, Workers, WriteDone, buffers, lane};
 
-/// I/O is only collected for a device that is faster than this, where the CPU is the limit. At 1 ms, holding I/O back costs 5% of the IOPS.
+/// For a slower device, I/O is only collected while the lanes are behind. At 1 ms, holding I/O back costs 5% of the IOPS.
 const MAX_LATENCY_FOR_BATCHES: Duration = Duration::from_micros(500);
-/// The largest I/O that uses AIO. Many devices would split a larger one, and a full device would then reject all of its parts.
+/// The largest I/O that uses AIO. Many devices would split a larger one, and a full device would then reject all of its parts. Copying the
+/// reply of a larger read would also hold up a lane, whereas workers do that in parallel.
 pub(crate) const MAX_IO_BYTES: usize = 128 << 10;
-/// How often the completion thread checks the lease. I/O that is waiting for a full device must fail when this host is evicted.
+/// I/O that is waiting for a stalled device must fail when this host is evicted.
 const LEASE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-
-thread_local! {
-    static IS_COMPLETION_THREAD: Cell<bool> = const { Cell::new(false) };
-}
-
-/// Whether this is a completion thread. Such a thread must not block on a disk, because that would delay all completions.
-pub(crate) fn is_completion_thread() -> bool {
-    IS_COMPLETION_THREAD.get()
-}
 
 /// The device, with the lease and the reservation that must be checked before each I/O.
 pub(crate) struct Device {
@@ -65,31 +55,36 @@ pub(crate) enum Done {
 }
 
 struct Request {
+    /// Keeps the queue alive until the I/O is complete.
+    queue: Arc<Shared>,
+    len: usize,
+    offset: u64,
     done: Done,
     begun: Instant,
-    write: Option<WriteInFlight>,
 }
 
 #[derive(Default)]
 struct State {
     in_flight: usize,
-    waiting: VecDeque<Box<Transfer<Request>>>,
-    /// A worker thread is submitting the waiting I/Os.
-    has_worker: bool,
+    waiting: VecDeque<(AlignedBuf, Request)>,
+    /// A worker is submitting the waiting I/Os.
+    has_submitter: bool,
+    /// A worker is checking the lease for them.
+    has_lease_watcher: bool,
 }
 
 struct Shared {
-    aio: Aio<Request>,
     device: Device,
+    /// For the I/O of threads that are not lanes, and of lanes whose context is full.
+    delegated: Arc<Completions>,
     threads: Arc<Threads>,
+    /// The submitter and the lease watcher, which must not queue behind I/O in `threads`.
+    workers: Workers,
     state: Mutex<State>,
     /// The device does not support `RWF_NOWAIT`, so submitting may block.
     may_wait: AtomicBool,
-    /// An I/O has been collected since the last [`AsyncDevice::end_request`].
-    has_collected: AtomicBool,
     /// The last I/O took longer than [`MAX_LATENCY_FOR_BATCHES`].
     is_slow: AtomicBool,
-    stop: AtomicBool,
 }
 
 /// An AIO queue. I/O in flight still completes after the queue is dropped.
@@ -98,53 +93,35 @@ pub(crate) struct AsyncDevice {
 }
 
 impl AsyncDevice {
-    /// Starts the completion thread. Returns `None` if AIO is not available on this host or in this container.
+    /// Returns `None` if AIO is not available on this host or in this container.
     pub(crate) fn start(device: Device, threads: Arc<Threads>) -> Option<Self> {
-        let aio = Aio::new(device.depth)
-            .inspect_err(|error| tracing::info!(%error, "Linux AIO is not available; using a thread for each I/O"))
-            .ok()?;
-        let may_wait = AtomicBool::new(false);
-        let has_collected = AtomicBool::new(false);
-        let is_slow = AtomicBool::new(false);
-        let stop = AtomicBool::new(false);
-        let shared = Arc::new(Shared { aio, device, threads, state: Mutex::default(), may_wait, has_collected, is_slow, stop });
-        let reaper = Arc::clone(&shared);
-        std::thread::Builder::new().name("luna-aio".into()).spawn(move || reaper.reap_completions()).ok()?;
-        Some(Self { shared })
+        let delegated = Completions::new(1, device.depth).ok().filter(|group| group.context(0, 0).is_some())?;
+        let workers = Workers::new("luna-submit", 2);
+        let shared = Shared { device, delegated, threads, workers, state: Mutex::default(), may_wait: false.into(), is_slow: false.into() };
+        Some(Self { shared: Arc::new(shared) })
     }
 
-    /// Reads into `buffer`, or writes `len` bytes of it. Never waits. A FUSE reader thread must call [`Self::end_request`] afterwards.
-    pub(crate) fn submit(&self, buffer: crate::AlignedBuf, len: usize, offset: u64, done: Done) {
-        let is_write = matches!(done, Done::Write(_));
-        let context = Request { done, begun: Instant::now(), write: None };
-        let transfer = Transfer { buffer, len, offset, is_write, context };
-        if offset.saturating_add(len as u64) > self.shared.device.file.geometry().size_bytes {
-            return self.shared.retry_on_thread(transfer);
+    /// Reads into `buffer`, or writes `len` bytes of it.
+    pub(crate) fn submit(&self, buffer: AlignedBuf, len: usize, offset: u64, done: Done) {
+        let shared = &self.shared;
+        let request = Request { queue: Arc::clone(shared), len, offset, done, begun: Instant::now() };
+        if offset.saturating_add(len as u64) > shared.device.file.geometry().size_bytes {
+            return request.retry_on_thread(buffer);
         }
-        let transfer = Box::new(transfer);
-        let mut state = self.shared.state.lock();
-        state.waiting.push_back(transfer);
-        // The device must always have more work than is held back, so nothing is collected at a low queue depth.
-        let has_room = state.waiting.len() < state.in_flight.min(MAX_BATCH);
+        let mut state = timed(shared.state.lock());
+        state.waiting.push_back((buffer, request));
+        let waiting = state.waiting.len();
+        let in_flight = state.in_flight;
+        let needs_watcher = in_flight + waiting > 1 && !std::mem::replace(&mut state.has_lease_watcher, true);
         drop(state);
-        let is_suitable = !self.shared.may_wait.load(Ordering::Relaxed) && !self.shared.is_slow.load(Ordering::Relaxed);
-        if has_room && is_suitable && lane::collect_for(&self.shared) {
-            self.shared.has_collected.store(true, Ordering::Relaxed);
+        if needs_watcher {
+            shared.watch_lease();
+        }
+        if collected::is_completing() || shared.should_collect(waiting, in_flight) {
+            collected::add(shared);
         } else {
-            self.shared.submit_waiting();
+            shared.submit_waiting();
         }
-    }
-
-    /// Call this at the end of each FUSE request. Submits the collected I/Os, unless this request has added one and `has_next_request` returns true.
-    /// So requests for metadata or for another LUN do not delay them.
-    pub(crate) fn end_request(&self, has_next_request: impl FnOnce() -> bool) {
-        if !(self.shared.has_collected.swap(false, Ordering::Relaxed) && has_next_request()) {
-            self.submit_collected();
-        }
-    }
-
-    pub(crate) fn submit_collected(&self) {
-        self.shared.submit_waiting();
     }
 
     pub(crate) fn is_drained(&self) -> bool {
@@ -152,147 +129,158 @@ impl AsyncDevice {
     }
 }
 
-impl Drop for AsyncDevice {
-    fn drop(&mut self) {
-        self.shared.stop.store(true, Ordering::Release);
-        self.shared.aio.wake(self.shared.device.file.as_fd());
-    }
-}
-
-impl lane::Collector for Shared {
+impl collected::Collector for Shared {
     fn submit_collected(self: Arc<Self>) {
         self.submit_waiting();
     }
 }
 
 impl Shared {
+    fn should_collect(&self, waiting: usize, in_flight: usize) -> bool {
+        let can_collect = in_flight > 0 && waiting < MAX_BATCH && !self.may_wait.load(Ordering::Relaxed) && lane::may_collect();
+        let keeps_device_busy = waiting < in_flight && !self.is_slow.load(Ordering::Relaxed);
+        can_collect && (keeps_device_busy || lane::is_behind())
+    }
+
     /// Submits waiting I/Os until the queue depth is reached.
     fn submit_waiting(self: &Arc<Self>) {
-        if !self.may_wait.load(Ordering::Relaxed) {
-            while let Some(batch) = self.next(false) {
-                self.hand_over(batch, false);
+        loop {
+            let may_wait = self.may_wait.load(Ordering::Relaxed);
+            if may_wait && !lane::may_risk_blocking() {
+                return self.submit_on_worker();
             }
+            let batch = self.take_batch(&mut timed(self.state.lock()), may_wait);
+            if batch.is_empty() {
+                return;
+            }
+            self.hand_over(batch, may_wait);
+        }
+    }
+
+    fn submit_on_worker(self: &Arc<Self>) {
+        let mut state = self.state.lock();
+        if state.has_submitter || state.waiting.is_empty() || state.in_flight >= self.device.depth {
             return;
         }
-        let mut state = self.state.lock();
-        if !state.has_worker && !state.waiting.is_empty() && state.in_flight < self.device.depth {
-            state.has_worker = true;
-            drop(state);
-            let me = Arc::clone(self);
-            self.threads.spawn(move || {
-                while let Some(batch) = me.next(true) {
-                    me.hand_over(batch, true);
+        state.has_submitter = true;
+        drop(state);
+        let shared = Arc::clone(self);
+        self.workers.spawn(Box::new(move || {
+            loop {
+                let mut state = shared.state.lock();
+                let batch = shared.take_batch(&mut state, true);
+                if batch.is_empty() {
+                    state.has_submitter = false;
+                    return;
                 }
-            });
-        }
+                drop(state);
+                shared.hand_over(batch, true);
+            }
+        }));
     }
 
     /// Takes the I/Os for the next system call. They count as in flight from now on.
-    fn next(&self, is_worker: bool) -> Option<Batch<Request>> {
-        let mut state = self.state.lock();
-        let max_count = if is_worker { 1 } else { MAX_BATCH };
+    fn take_batch(&self, state: &mut State, may_wait: bool) -> Vec<(AlignedBuf, Request)> {
+        let max_count = if may_wait { 1 } else { MAX_BATCH };
         let count = self.device.depth.saturating_sub(state.in_flight).min(state.waiting.len()).min(max_count);
         state.in_flight += count;
-        if is_worker && count == 0 {
-            state.has_worker = false;
-        }
-        (count > 0).then(|| state.waiting.drain(..count).collect())
+        state.waiting.drain(..count).collect()
     }
 
-    fn hand_over(&self, taken: Batch<Request>, may_wait: bool) {
-        let mut batch = Batch::new();
-        for mut transfer in taken {
-            if let (true, Some(reservation)) = (transfer.is_write, &self.device.reservation) {
-                transfer.context.write = reservation.try_begin_write();
-                if transfer.context.write.is_none() {
-                    self.fall_back_to_threads(*transfer);
-                    continue;
-                }
+    fn hand_over(&self, taken: Vec<(AlignedBuf, Request)>, may_wait: bool) {
+        let batch: Batch<Transfer> = taken.into_iter().filter_map(|(buffer, request)| self.prepare(buffer, request)).collect();
+        lane::with_contexts(|lanes| {
+            let own = lanes.and_then(|lanes| lanes.context(lane::number()?, batch.len()));
+            let context = own.or_else(|| self.delegated.context(0, 0)).expect("the device's context is as deep as the device");
+            context.submit(self.device.file.as_fd(), batch, may_wait, || self.has_lease());
+            if own.is_none() {
+                self.delegated.delegate();
             }
-            batch.push(transfer);
-        }
-        while !batch.is_empty() && self.has_lease() {
-            // Nothing may come between the lease check and this call.
-            if let Err(error) = self.aio.submit(self.device.file.as_fd(), &mut batch, may_wait) {
-                self.detect_missing_nowait(&error);
-                self.fall_back_to_threads(*batch.remove(0));
-            }
-        }
-        batch.into_iter().for_each(|transfer| self.fall_back_to_threads(*transfer));
+        });
     }
 
-    /// Detects a device without `RWF_NOWAIT`. Before Linux 6.5, a multipath device accepts such an I/O and reports the error only on completion.
-    fn detect_missing_nowait(&self, error: &std::io::Error) {
-        if error.raw_os_error() == Some(libc::EOPNOTSUPP) {
-            self.may_wait.store(true, Ordering::Relaxed);
+    /// Returns `None` if the I/O was passed to the threads, because this host is registering.
+    fn prepare(&self, buffer: AlignedBuf, request: Request) -> Option<Transfer> {
+        let Request { len, offset, .. } = request;
+        let is_write = matches!(request.done, Done::Write(_));
+        let counted = self.device.reservation.as_ref().filter(|_| is_write).map(|reservation| reservation.try_begin_write());
+        if matches!(counted, Some(None)) {
+            request.complete(buffer, Err(io::ErrorKind::WouldBlock.into()));
+            return None;
         }
+        let done = move |buffer, result| {
+            drop(counted);
+            request.complete(buffer, result);
+        };
+        Some(Transfer { buffer, len, offset, is_write, done: Box::new(done) })
     }
 
     fn has_lease(&self) -> bool {
         self.device.gate.as_ref().is_none_or(|gate| gate.is_open())
     }
 
-    /// Stops counting an I/O as in flight, and passes it to the worker threads.
-    fn fall_back_to_threads(&self, mut transfer: Transfer<Request>) {
-        transfer.context.write = None;
-        self.state.lock().in_flight -= 1;
-        self.retry_on_thread(transfer);
+    /// Starts a worker that passes the waiting I/Os to the threads if the lease ends. It stops when none is waiting.
+    fn watch_lease(self: &Arc<Self>) {
+        let shared = Arc::downgrade(self);
+        self.workers.spawn(Box::new(move || {
+            loop {
+                std::thread::sleep(LEASE_CHECK_INTERVAL);
+                let Some(shared) = shared.upgrade() else { return };
+                let mut state = shared.state.lock();
+                if state.waiting.is_empty() || !shared.has_lease() {
+                    state.has_lease_watcher = false;
+                    let waiting = std::mem::take(&mut state.waiting);
+                    drop(state);
+                    return waiting.into_iter().for_each(|(buffer, request)| request.retry_on_thread(buffer));
+                }
+            }
+        }));
     }
+}
 
-    fn retry_on_thread(&self, transfer: Transfer<Request>) {
-        let Transfer { buffer, len, offset, context, .. } = transfer;
-        match context.done {
+impl Request {
+    fn retry_on_thread(self, buffer: AlignedBuf) {
+        let Request { queue, len, offset, done, .. } = self;
+        match done {
             Done::Read(done) => {
-                self.threads.inline.buffers.give_back(buffer);
-                self.threads.run(move |queue| queue.read(offset, len as u32, done));
+                buffers::give_back(buffer);
+                queue.threads.run(move |inline| inline.read(offset, len as u32, done));
             }
-            Done::Write(done) => self.threads.write(buffer, len, offset, Durability::Plain, done),
+            Done::Write(done) => queue.threads.write(buffer, len, offset, Durability::Plain, done),
         }
     }
 
-    /// The body of the completion thread. Returns once the queue has been dropped and all I/O has completed.
-    fn reap_completions(self: &Arc<Self>) {
-        IS_COMPLETION_THREAD.set(true);
-        loop {
-            for (transfer, result) in self.aio.wait(LEASE_CHECK_INTERVAL) {
-                self.complete(*transfer, result);
-            }
-            if !self.has_lease() {
-                let waiting = std::mem::take(&mut self.state.lock().waiting);
-                waiting.into_iter().for_each(|transfer| self.retry_on_thread(*transfer));
-            }
-            let state = self.state.lock();
-            if self.stop.load(Ordering::Acquire) && state.in_flight == 0 && state.waiting.is_empty() {
-                return;
-            }
+    fn complete(self, buffer: AlignedBuf, result: io::Result<usize>) {
+        let queue = &self.queue;
+        let mut state = timed(queue.state.lock());
+        state.in_flight -= 1;
+        let has_waiting = !state.waiting.is_empty();
+        drop(state);
+        // After a refused submission, its caller continues with the waiting I/Os.
+        if has_waiting && collected::is_completing() {
+            collected::add(queue);
         }
-    }
-
-    fn complete(self: &Arc<Self>, mut transfer: Transfer<Request>, result: std::io::Result<usize>) {
-        transfer.context.write = None;
-        self.state.lock().in_flight -= 1;
-        self.submit_waiting();
-        if !matches!(result, Ok(count) if count == transfer.len) {
-            tracing::debug!(?result, offset = transfer.offset, "an asynchronous I/O failed or was short; retrying it on a worker thread");
-            if let Err(error) = &result {
-                self.detect_missing_nowait(error);
+        if !matches!(result, Ok(count) if count == self.len) {
+            tracing::debug!(?result, offset = self.offset, "an asynchronous I/O failed or was short; retrying it on a worker thread");
+            // Before Linux 6.5, a multipath device reports this only on completion.
+            if result.is_err_and(|error| error.raw_os_error() == Some(libc::EOPNOTSUPP)) {
+                queue.may_wait.store(true, Ordering::Relaxed);
             }
-            return self.retry_on_thread(transfer);
+            return self.retry_on_thread(buffer);
         }
-        let Transfer { buffer, len, context, .. } = transfer;
-        let latency = context.begun.elapsed();
-        self.device.pace.note(len, Durability::Plain, latency);
-        self.is_slow.store(latency > MAX_LATENCY_FOR_BATCHES, Ordering::Relaxed);
-        if let Some(gate) = &self.device.gate {
+        let latency = self.begun.elapsed();
+        queue.device.pace.note(self.len, Durability::Plain, latency);
+        queue.is_slow.store(latency > MAX_LATENCY_FOR_BATCHES, Ordering::Relaxed);
+        if let Some(gate) = &queue.device.gate {
             let times = gate.times();
-            let kind = if matches!(context.done, Done::Read(_)) { &times.read } else { &times.write };
+            let kind = if matches!(self.done, Done::Read(_)) { &times.read } else { &times.write };
             kind.note(latency);
         }
-        match context.done {
-            Done::Read(done) => done(Ok(&buffer.bytes()[..len])),
+        match self.done {
+            Done::Read(done) => done(Ok(&buffer.bytes()[..self.len])),
             Done::Write(done) => done(Ok(())),
         }
-        self.threads.inline.buffers.give_back(buffer);
+        buffers::give_back(buffer);
     }
 }
 
@@ -301,7 +289,7 @@ mod tests {
     use super::*;
     use crate::kernel::file::FileDisk;
     use crate::kernel::san::SanDisk;
-    use crate::{AlignedBuf, LunError, OpenOptions, Result};
+    use crate::{LunError, OpenOptions, Result};
     use std::os::unix::fs::FileExt;
     use std::sync::mpsc::{Receiver, Sender, channel};
 
@@ -365,12 +353,13 @@ mod tests {
         }
 
         fn answer(&self) -> (u64, Result<Vec<u8>>) {
+            lane::delegate_io();
             self.answers.recv_timeout(LIMIT).expect("a request has not completed")
         }
 
         /// Makes this thread a FUSE reader, and counts I/Os as in flight that never complete.
         fn collect_behind(&self, in_flight: usize) {
-            Arc::<lane::Lanes>::default().begin();
+            lane::Lanes::new(1, std::fs::File::open(&self.file).unwrap().into()).unwrap().begin();
             self.device.shared.state.lock().in_flight += in_flight;
         }
 
@@ -434,6 +423,15 @@ mod tests {
     }
 
     #[test]
+    fn requests_behind_a_stalled_device_fail_when_this_host_is_evicted() {
+        let rig = Rig::new("stalled", 4, false);
+        rig.device.shared.state.lock().in_flight = 4;
+        rig.write(0, 7);
+        rig.gate.close_forever("evicted");
+        assert!(matches!(rig.answer().1, Err(LunError::Gone(_))) && rig.on_disk(0) == 0);
+    }
+
+    #[test]
     fn writes_wait_while_this_host_registers_and_fail_when_it_has_left() {
         let rig = Rig::new("reserved", 4, false);
         rig.accept_all();
@@ -451,12 +449,12 @@ mod tests {
 
     #[test]
     fn a_fuse_reader_collects_less_than_the_device_has_in_flight() {
-        for (in_flight, batch) in [(0, 1), (1, 1), (3, 3), (20, MAX_BATCH)] {
-            let rig = Rig::new(&format!("batch-{in_flight}"), 32, false);
+        for (in_flight, batch) in [(0, 1), (1, 1), (3, 3), (MAX_BATCH + 4, MAX_BATCH)] {
+            let rig = Rig::new(&format!("batch-{in_flight}"), 64, false);
             rig.collect_behind(in_flight);
             for count in 1..=batch {
                 rig.write(count as u64, count as u8);
-                rig.device.end_request(|| true);
+                collected::submit_unless_growing();
                 assert_eq!(rig.collected(), count % batch, "behind {in_flight} I/Os");
             }
             assert!((0..batch).all(|_| rig.answer().1.is_ok()));
@@ -470,7 +468,7 @@ mod tests {
         rig.collect_behind(8);
         rig.read(0);
         std::thread::sleep(2 * MAX_LATENCY_FOR_BATCHES);
-        rig.device.submit_collected();
+        collected::submit();
         assert!(rig.answer().1.is_ok());
         rig.read(1);
         assert_eq!(rig.collected(), 0);
@@ -479,23 +477,16 @@ mod tests {
 
     #[test]
     fn nothing_stays_collected_when_the_thread_waits_or_does_other_work() {
-        let events: [fn(&Rig); 5] = [
-            |rig| rig.device.end_request(|| false),
+        let events: [fn(&Rig); 4] = [
+            |_| lane::delegate_io(),
             |rig| lane::briefly(|| assert_eq!(rig.collected(), 0)),
             // a request without I/O follows
-            |rig| (0..2).for_each(|_| rig.device.end_request(|| true)),
-            |rig| {
-                let other = Rig::new("other-lun", 32, false);
-                other.collect_behind(8);
-                other.read(0);
-                assert_eq!((rig.collected(), other.collected()), (0, 1));
-                other.device.submit_collected();
-                assert!(other.answer().1.is_ok());
-            },
+            |_| (0..2).for_each(|_| collected::submit_unless_growing()),
             // the next request never arrives, but an I/O completes
             |rig| {
-                let first = rig.device.shared.next(true).expect("an I/O is collected");
-                rig.device.shared.hand_over(first, true);
+                let first = rig.device.shared.take_batch(&mut rig.device.shared.state.lock(), true);
+                let shared = Arc::clone(&rig.device.shared);
+                std::thread::spawn(move || shared.hand_over(first, true));
             },
         ];
         for (number, event) in events.into_iter().enumerate() {
@@ -504,6 +495,7 @@ mod tests {
             (0..3).for_each(|block| rig.read(block));
             assert_eq!(rig.collected(), 3);
             event(&rig);
+            luna_wait::wait_until("all is submitted", LIMIT, || rig.collected() == 0).unwrap();
             assert!((0..3).all(|_| rig.answer().1.is_ok()), "event {number}");
         }
     }
@@ -518,7 +510,7 @@ mod tests {
         }
         assert_eq!(rig.collected(), 6);
         rig.gate.close_forever("evicted");
-        rig.device.submit_collected();
+        collected::submit();
         assert!((0..6).all(|_| matches!(rig.answer().1, Err(LunError::Gone(_)))));
         assert!((0..3).all(|block| rig.on_disk(block) == 0));
     }
@@ -530,7 +522,7 @@ mod tests {
         rig.read(0);
         rig.write(1, 7);
         rig.read(2);
-        rig.device.submit_collected();
+        collected::submit();
         let mut answers: Vec<(u64, bool)> = (0..3).map(|_| rig.answer()).map(|(block, result)| (block, result.is_ok())).collect();
         answers.sort_unstable();
         assert_eq!(answers, [(0, true), (1, false), (2, true)], "the device is open read-only");

@@ -3,14 +3,13 @@
 //! | files | job |
 //! |---|---|
 //! | `file`, `san`, `failed_flushes` | the [`Disk`], with system calls on the calling thread; `san` retries them while the LUN is unreachable |
-//! | `path`, `async_device`, `aio`, `threads` | the data queue, which runs I/O inline, through Linux AIO or on worker threads |
+//! | `path`, `async_device`, `threads` | the data queue, which runs I/O inline, through Linux AIO or on worker threads |
 //! | `device`, `nvme`, `claim` | the properties of this host's block devices, and which process owns one |
 //! | `identity` | the identifiers of a device, which a copy of its LUN does not share |
 //! | `passthrough`, `inquiry` | SCSI and NVMe commands for which the block layer has no interface |
 //! | `mapper`, `multipathd`, `loop_device` | device-mapper, the multipath daemon and loop devices |
 //! | `write_cache` | makes the kernel send flushes if it has missed the write cache of a LUN |
 
-mod aio;
 pub(crate) mod async_device;
 pub(crate) mod claim;
 pub mod device;

@@ -4,23 +4,18 @@
 //! A local file in memory completes an I/O in less time than it takes to wake another thread. A real disk does not: if its I/O ran inside the
 //! submitting call, a host would have only one I/O in flight.
 //!
-//! Completions arrive without help from the submitting threads, so [`DataQueue::poll_completions`] only submits what has been collected.
-//!
-//! Invariants: a FUSE reader thread never waits here for a slow disk or for the lease. No thread waits for space on a full LUN; such writes are
-//! queued in a [`Line`](crate::space::Line).
+//! Invariants: a lane never waits here for a slow disk or for the lease, unless another thread has replaced it. No thread waits for space on a
+//! full LUN; such writes are queued in a [`Line`](crate::space::Line).
 
-use std::cell::OnceCell;
-use std::os::fd::BorrowedFd;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
 
-use super::async_device::{AsyncDevice, Device, Done, MAX_IO_BYTES, is_completion_thread};
+use super::async_device::{AsyncDevice, Device, Done, MAX_IO_BYTES};
 use super::threads::Threads;
-use crate::polling::is_readable;
+use crate::aio::collected;
 use crate::space::Shortage;
-use crate::{DataQueue, Disk, Durability, ReadDone, WriteDone, lane};
+use crate::{DataQueue, Disk, Durability, ReadDone, WriteDone, buffers, lane};
 
 /// The queue depth for a device that does not report its own.
 const DEFAULT_DEPTH: usize = 128;
@@ -36,11 +31,9 @@ pub(crate) fn depth(accepted: Option<usize>) -> usize {
 pub(crate) struct PathQueue {
     disk: Arc<dyn Disk>,
     threads: Arc<Threads>,
-    /// The device until its first I/O. AIO starts lazily, so that commands that submit no I/O need no completion thread.
+    /// The device until its first I/O. AIO starts lazily, so that commands that submit no I/O need no context.
     unused: Mutex<Option<Device>>,
     device: OnceLock<Option<AsyncDevice>>,
-    /// More requests were pending in `/dev/fuse` after the last one. Running the next I/O on a FUSE reader thread would delay them.
-    has_backlog: AtomicBool,
 }
 
 impl PathQueue {
@@ -48,15 +41,15 @@ impl PathQueue {
     /// With `shortage`, writes are queued while the LUN is full; `disk` itself must not wait for space.
     pub(crate) fn new(disk: Arc<dyn Disk>, depth: usize, device: Option<Device>, shortage: Option<Arc<Shortage>>) -> Self {
         let threads = Threads::new(Arc::clone(&disk), depth, shortage);
-        Self { disk, threads, unused: Mutex::new(device), device: OnceLock::new(), has_backlog: AtomicBool::new(false) }
+        Self { disk, threads, unused: Mutex::new(device), device: OnceLock::new() }
     }
 
     /// Whether an I/O of `len` bytes should run on the calling thread.
     fn runs_inline(&self, len: usize, durability: Durability) -> bool {
         if !lane::is_lane() {
-            return !is_completion_thread() && self.disk.is_quick(durability);
+            return !collected::is_completing() && self.disk.is_quick(durability);
         }
-        let prefers_aio = self.has_backlog.load(Ordering::Relaxed) && durability == Durability::Plain && self.device(len).is_some();
+        let prefers_aio = lane::has_other_work() && durability == Durability::Plain && self.device(len).is_some();
         !prefers_aio && lane::may_wait_for(&*self.disk, durability)
     }
 
@@ -78,16 +71,16 @@ impl DataQueue for PathQueue {
             return lane::briefly(|| self.threads.inline.read(offset, len, done));
         }
         match self.device(len as usize) {
-            Some(device) => device.submit(self.threads.inline.buffers.take(len as usize), len as usize, offset, Done::Read(done)),
+            Some(device) => device.submit(buffers::take(len as usize), len as usize, offset, Done::Read(done)),
             None => self.threads.run(move |queue| queue.read(offset, len, done)),
         }
     }
 
     fn write(&self, offset: u64, data: &[u8], durability: Durability, done: WriteDone) {
-        if self.runs_inline(data.len(), durability) {
-            return lane::briefly(|| self.threads.write_here(offset, data, durability, done));
+        if lane::step_aside_for(data) || self.runs_inline(data.len(), durability) {
+            return self.threads.write_here(offset, data, durability, done);
         }
-        let copy = self.threads.copy(data);
+        let copy = buffers::copy(data);
         match self.device(data.len()).filter(|_| durability == Durability::Plain) {
             Some(device) => device.submit(copy, data.len(), offset, Done::Write(done)),
             None => self.threads.write(copy, data.len(), offset, durability, done),
@@ -105,21 +98,12 @@ impl DataQueue for PathQueue {
         self.send_buffered();
     }
 
-    fn poll_completions_until(&self, wake: BorrowedFd<'_>) -> bool {
-        let Some(device) = self.started_device() else { return false };
-        let polled = OnceCell::new();
-        let has_next_request = || *polled.get_or_init(|| is_readable(wake));
-        device.end_request(has_next_request);
-        if self.disk.is_quick(Durability::Plain) {
-            self.has_backlog.store(has_next_request(), Ordering::Relaxed);
-        }
-        polled.get() == Some(&true)
+    fn needs_receiver(&self) -> bool {
+        false
     }
 
     fn send_buffered(&self) {
-        if let Some(device) = self.started_device() {
-            device.submit_collected();
-        }
+        collected::submit();
     }
 
     fn recall(&self) {

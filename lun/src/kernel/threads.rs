@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Weak};
 
 use crate::space::{Line, Refused, Resend, Shortage};
-use crate::{AlignedBuf, Disk, Durability, InlineQueue, Workers, WriteDone};
+use crate::{AlignedBuf, Disk, Durability, InlineQueue, Workers, WriteDone, buffers, lane};
 
 /// A pool of worker threads for one disk.
 pub(crate) struct Threads {
@@ -23,7 +23,7 @@ impl Threads {
         })
     }
 
-    pub(crate) fn spawn(&self, job: impl FnOnce() + Send + 'static) {
+    fn spawn(&self, job: impl FnOnce() + Send + 'static) {
         self.workers.spawn(Box::new(job));
     }
 
@@ -32,35 +32,29 @@ impl Threads {
         self.spawn(move || request(&me.inline));
     }
 
-    /// Writes `len` bytes of `buffer`, which came from the buffers of [`Self::inline`].
+    /// Writes `len` bytes of `buffer`, which came from [`buffers`].
     pub(crate) fn write(self: &Arc<Self>, buffer: AlignedBuf, len: usize, offset: u64, durability: Durability, done: WriteDone) {
         let me = Arc::clone(self);
         self.spawn(move || {
             me.write_here(offset, &buffer.bytes()[..len], durability, done);
-            me.inline.buffers.give_back(buffer);
+            buffers::give_back(buffer);
         });
     }
 
     /// Writes on the calling thread.
     pub(crate) fn write_here(&self, offset: u64, data: &[u8], durability: Durability, done: WriteDone) {
-        match (self.inline.disk.write_at(data, offset, durability), &self.line) {
+        // `done` must not inherit the permission to wait, or all writes that queue behind this one would run here, one at a time.
+        match (lane::briefly(|| self.inline.disk.write_at(data, offset, durability)), &self.line) {
             (Err(error), Some(line)) if error.is_no_space() => line.wait(Refused { offset, data: data.to_vec(), durability, done }),
             (result, _) => done(result),
         }
-    }
-
-    /// Copies `data` into an aligned buffer from the pool.
-    pub(crate) fn copy(&self, data: &[u8]) -> AlignedBuf {
-        let mut copy = self.inline.buffers.take(data.len());
-        copy.bytes_mut()[..data.len()].copy_from_slice(data);
-        copy
     }
 }
 
 impl Resend for Threads {
     fn resend(self: Arc<Self>, writes: VecDeque<Refused>) {
         for Refused { offset, data, durability, done } in writes {
-            self.write(self.copy(&data), data.len(), offset, durability, done);
+            self.write(buffers::copy(&data), data.len(), offset, durability, done);
         }
     }
 }

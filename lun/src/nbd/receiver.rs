@@ -73,7 +73,6 @@ pub(crate) fn poll<'a>(queues: impl IntoIterator<Item = &'a Inner>, more: &dyn F
 /// [`crate::DataQueue::poll_completions_until`] for several queues.
 pub(crate) fn poll_until<'a>(queues: impl IntoIterator<Item = &'a Inner>, wake: BorrowedFd<'_>) -> bool {
     let mut seats = Seats::of(queues);
-    // A volume on block devices gets here after each request, and must not pay for a poll.
     if seats.0.is_empty() {
         return false;
     }

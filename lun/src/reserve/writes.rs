@@ -10,6 +10,8 @@ use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
 
+use crate::lock_times::timed;
+
 #[derive(Default)]
 struct State {
     in_flight: usize,
@@ -48,7 +50,7 @@ impl Writes {
 
     /// Counts a write, unless writes are stopped.
     pub(super) fn try_begin(self: &Arc<Self>) -> Option<WriteInFlight> {
-        let mut state = self.state.lock();
+        let mut state = timed(self.state.lock());
         if state.is_stopped {
             return None;
         }
@@ -78,7 +80,7 @@ impl Writes {
 
 impl Drop for WriteInFlight {
     fn drop(&mut self) {
-        let mut state = self.0.state.lock();
+        let mut state = timed(self.0.state.lock());
         state.in_flight -= 1;
         if state.in_flight == 0 && state.is_stopped {
             self.0.changed.notify_all();

@@ -3,7 +3,7 @@
 //! As with one LUN, the submitting threads also receive the replies of NBD servers (see [`DataQueue`]), here from all servers at once.
 //!
 //! Invariant: a completion can submit requests, and the thread that it runs in goes on to receive. If that thread does not receive from the
-//! LUN of the new request, [`Luns::attend`](super::luns::Luns::attend) makes another one do it: it may be the thread of a SAN device, or have begun before the LUN was
+//! LUN of the new request, [`Luns::attend`](super::luns::Luns::attend) makes another one do it: it may run the completion of a SAN device, or have begun before the LUN was
 //! opened.
 
 use std::os::fd::BorrowedFd;
@@ -225,6 +225,10 @@ impl DataQueue for Span {
         let luns = Arc::clone(&self.era.read().luns);
         luns.all().for_each(|lun| lun.queue.send_buffered());
         luns.call_helper();
+    }
+
+    fn needs_receiver(&self) -> bool {
+        self.era.read().luns.all().any(|lun| lun.queue.needs_receiver())
     }
 
     fn poll_completions_until(&self, wake: BorrowedFd<'_>) -> bool {

@@ -411,7 +411,7 @@ fn counters(mount: &MountState, v: &luna_fs::Volume, blocks: usize, dirty: usize
     let (lock_epoch, lock_open, lock_view_ms) = mount.host.inspect(|_, d, _| d.map_or((0, false, 0), luna_dlm::Core::status));
     let files = mount.fs().map(|fs| {
         let f = &fs.counters;
-        let (lane_takeovers, lane_waits) = fs.lanes.counts();
+        let lanes = fs.lane_counts();
         let freeing = fs.freeing().backlog();
         let discards = fs.volume.discard_counts();
         let defrag = fs.defragmenter().counts();
@@ -422,8 +422,12 @@ fn counters(mount: &MountState, v: &luna_fs::Volume, blocks: usize, dirty: usize
             io_buffered: f.buffered.load(Relaxed),
             io_parked: f.parked.load(Relaxed),
             revokes: f.revokes.load(Relaxed),
-            lane_takeovers,
-            lane_waits,
+            lanes: lanes.lanes,
+            lane_openings: lanes.openings,
+            lane_takeovers: lanes.takeovers,
+            lane_waits: lanes.waits,
+            uncopied_writes: lanes.uncopied_writes,
+            shared_lock_ns: luna_lun::lock_times::total_ns(),
             freeing_backlog_files: freeing.files,
             freeing_backlog_bytes: freeing.bytes,
             discard_backlog_bytes: discards.backlog_bytes,

@@ -164,6 +164,7 @@ pub(super) fn fuse_options(o: &MountOptions) -> FuseOptions {
         read_only: o.read_only,
         source: o.source.clone(),
         security_options: o.security_options.clone(),
+        lanes: o.lanes,
         ..FuseOptions::default()
     }
 }

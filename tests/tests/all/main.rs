@@ -49,6 +49,7 @@ mod integration_messages;
 mod interface;
 mod killable;
 mod killed_daemon;
+mod lanes;
 mod large;
 mod libvirt;
 mod like_local;

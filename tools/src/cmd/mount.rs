@@ -289,6 +289,7 @@ fn mount_options(args: &MountArgs, settings: &Settings, report: fn(&str)) -> Res
     options.dirsync = settings.dirsync;
     options.auto_defrag = !settings.noautodefrag;
     options.cache = settings.cache;
+    options.lanes = settings.lanes;
     options.nosuid = !settings.suid;
     options.nodev = !settings.dev;
     options.noexec = settings.noexec;

@@ -21,6 +21,7 @@ const MOUNT_HELP: &str = "Mount options:
   noautodefrag       Do not defragment images in the background. Snapshots then take less space,
                      but sequential reads become slower over time (default: autodefrag)
   cache=SIZE         Memory for extent maps, metadata and write buffers (at least 64M; default: follows the host's memory)
+  lanes=N            The most threads that serve I/O in parallel (1 to 16; default: auto)
   suid, dev          Honor set-user-ID bits and device nodes (default: ignore them)
   noexec             Do not allow execution of binaries on the volume
   nosymfollow        Do not follow symbolic links

@@ -65,7 +65,10 @@ pub fn resume(
     let _ = mount.disks.inherited_owner.set(saved.device_owner);
     let restored = saved.disks.iter().map(|disk| disk.restore(&fs).map(|restored| (disk.ino, Arc::new(restored))));
     let disks = restored.collect::<Result<_, _>>().map_err(|error| NodeError::Refused(error.to_string()))?;
-    let session = descriptors.require(saved::FUSE).and_then(|connection| saved.session.resume(&fs, connection)).map_err(takeover_error)?;
+    let session = descriptors
+        .require(saved::FUSE)
+        .and_then(|connection| saved.session.resume(&fs, connection, mount.options.lanes))
+        .map_err(takeover_error)?;
     let listener = descriptors.require(saved::CONTROL).map_err(takeover_error)?;
 
     commit().map_err(takeover_error)?;

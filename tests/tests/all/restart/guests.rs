@@ -109,7 +109,7 @@ fn restart_under_qemu(restarts: usize) -> Result {
     run_under_qemu(cluster, restarts, &|cluster, _| restart(cluster, 0).map(drop))
 }
 
-pub(super) fn run_under_qemu(cluster: Cluster, restarts: usize, restart: Restart<'_>) -> Result {
+pub(crate) fn run_under_qemu(cluster: Cluster, restarts: usize, restart: Restart<'_>) -> Result {
     let mut guests = ENGINES.iter().map(|engine| Guest::start(&cluster.path(0, engine), engine)).collect::<Result<Vec<_>>>()?;
     let is_over = &AtomicBool::new(false);
     let work = |guest: &mut Guest, seed| {

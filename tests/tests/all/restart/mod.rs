@@ -2,7 +2,7 @@
 
 mod failures;
 mod fencing;
-mod guests;
+pub(crate) mod guests;
 pub(crate) mod kit;
 mod processes;
 mod refusals;

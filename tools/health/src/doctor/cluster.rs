@@ -25,8 +25,8 @@ use std::{
 
 /// Timeout for a test connection to another host.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// How much of `fs.aio-max-nr` one mount takes.
-const AIO_EVENTS_PER_MOUNT: u64 = 1024;
+/// How much of `fs.aio-max-nr` a mount with eight lanes and two LUNs takes.
+const AIO_EVENTS_PER_MOUNT: u64 = 2560;
 /// How long `leftovers` waits for its search, which blocks while the LUN is unreachable.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(10);
 
