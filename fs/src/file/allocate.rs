@@ -236,11 +236,18 @@ impl FileIo {
 
 /// Marks runs as written whose data is on the LUN.
 pub(super) fn convert_runs(tx: &mut Tx<'_>, ino: Ino, runs: &[Run]) -> Step<()> {
+    let mut adoption = extent::Adoption::new(ino);
+    convert_runs_of_batch(tx, ino, runs, &mut adoption)?;
+    adoption.finish(tx)
+}
+
+/// Like [`convert_runs`], for one of several writes. The caller must finish `adoption`.
+pub(super) fn convert_runs_of_batch(tx: &mut Tx<'_>, ino: Ino, runs: &[Run], adoption: &mut extent::Adoption) -> Step<()> {
     for r in runs {
         match r.kind {
-            RunKind::Unwritten(_) => extent::convert(tx, ino, r.logical, r.len)?,
-            RunKind::Staged(_) => extent::adopt(tx, ino, r.logical, r.len)?,
-            RunKind::Spare { at, slot } => extent::adopt_spare(tx, ino, r.logical..r.logical + r.len, slot, at)?,
+            RunKind::Unwritten(_) => adoption.finish(tx).and_then(|()| extent::convert(tx, ino, r.logical, r.len))?,
+            RunKind::Staged(_) => adoption.finish(tx).and_then(|()| extent::adopt(tx, ino, r.logical, r.len))?,
+            RunKind::Spare { at, slot } => adoption.add(tx, r.logical..r.logical + r.len, slot, at)?,
             RunKind::Hole | RunKind::Written(_) | RunKind::Inherited(_) => {}
         }
     }

@@ -9,7 +9,7 @@
 //! |---|---|
 //! | allocate the blocks, submit the data | one worker per file; the caller only submits, if the blocks are allocated already |
 //! | the LUN completes the data | the one that receives the completion |
-//! | mark the blocks as written, reply | another worker per file |
+//! | mark the blocks as written, reply | that thread, for the writes that AIO has completed together; otherwise another worker per file |
 //!
 //! A write that is alone has no batch to wait for. It first tries each transaction on the thread where it is, without waiting for anything.
 //!
@@ -24,7 +24,7 @@ use super::pending::{AllocatingWrite, Guards, LockedWrite, PendingWrite, WriteRe
 use super::request::WriteRequest;
 use crate::error::FsError;
 use crate::file::ahead::range_to_allocate;
-use crate::file::allocate::{convert_runs, update_inode_after_write};
+use crate::file::allocate::{convert_runs_of_batch, update_inode_after_write};
 use crate::file::blocks_of;
 use crate::file::extent_cache::clip;
 use crate::file::io::FileIo;
@@ -110,24 +110,37 @@ impl FileIo {
 
     /// Marks the blocks of a write as written, whose data has just been completed. Never blocks.
     fn start_conversion(self: &Arc<Self>, inode: Arc<OpenInode>, write: AllocatingWrite, runs: Vec<Run>) {
-        let queue = &inode.allocating_writes.unconverted;
-        let io = Arc::clone(self);
-        // The write itself still counts. Moving the blocks of an attached image reloads its direct mapping, which takes a worker.
-        let is_alone = self.in_flight.load(Ordering::Acquire) == 1 && !inode.bypass.attachments.has_any();
-        if !is_alone || !queue.try_become_worker() {
-            if queue.push((write, runs)) {
-                self.pool.spawn_transaction(move || io.run_conversion_worker(&inode));
-            }
+        if !inode.allocating_writes.unconverted.push((write, runs)) {
             return;
         }
-        let mut batch = vec![(write, runs)];
-        if let Ok((1, seq)) = self.convert_batch(&inode, &batch, Wait::Never) {
+        let io = Arc::clone(self);
+        // The write itself still counts.
+        let is_alone = self.in_flight.load(Ordering::Acquire) == 1;
+        // Moving the blocks of an attached image reloads its direct mapping, which takes a worker.
+        if inode.bypass.attachments.has_any() || !is_alone && !luna_lun::is_completing() {
+            return self.pool.spawn_transaction(move || io.run_conversion_worker(&inode));
+        }
+        // An unmount waits for this counter.
+        self.in_flight.fetch_add(1, Ordering::AcqRel);
+        luna_lun::after_completions(move || {
+            io.convert_here(inode, is_alone);
+            io.in_flight.fetch_sub(1, Ordering::AcqRel);
+        });
+    }
+
+    /// Converts one batch on this thread if that needs no waiting, and leaves the rest to the worker.
+    fn convert_here(self: &Arc<Self>, inode: Arc<OpenInode>, is_alone: bool) {
+        let mut batch = take_unconverted(&inode);
+        if (is_alone || !self.volume.meta.is_locked())
+            && let Ok((count, seq)) = self.convert_batch(&inode, &batch, Wait::Never)
+        {
             inode.recently_written.store(true, Ordering::Relaxed);
-            self.finish_allocating_writes(inode.ino, batch.drain(..).map(|(write, _)| write).collect(), seq);
-            if !queue.has_more() {
+            self.finish_allocating_writes(inode.ino, batch.drain(..count).map(|(write, _)| write).collect(), seq);
+            if batch.is_empty() && !inode.allocating_writes.unconverted.has_more() {
                 return;
             }
         }
+        let io = Arc::clone(self);
         self.pool.spawn_transaction(move || {
             if io.convert_all(&inode, batch) {
                 io.run_conversion_worker(&inode);
@@ -285,7 +298,7 @@ impl FileIo {
     /// The worker that marks the blocks of completed writes as written.
     fn run_conversion_worker(self: &Arc<Self>, inode: &Arc<OpenInode>) {
         loop {
-            let batch = inode.allocating_writes.unconverted.take();
+            let batch = take_unconverted(inode);
             if batch.is_empty() || !self.convert_all(inode, batch) {
                 return;
             }
@@ -345,11 +358,13 @@ impl FileIo {
             let old_end = size.div_ceil(BLOCK_U64);
             let mut count = 0;
             let mut end = old_end;
+            let mut adoption = extent::Adoption::new(ino);
             for (write, runs) in batch {
                 if count > 0 && tx.changed() >= limit {
                     break;
                 }
                 if write.request.end_block() > end {
+                    adoption.finish(tx)?;
                     // Written blocks past the end of the file are left over from a crash during truncation.
                     let is_clean = !extent::map_all(tx, ino, end, write.request.end_block())?.iter().any(|r| r.kind.data().is_some());
                     match (is_clean, count) {
@@ -358,9 +373,10 @@ impl FileIo {
                         (false, _) => break,
                     }
                 }
-                convert_runs(tx, ino, runs)?;
+                convert_runs_of_batch(tx, ino, runs, &mut adoption)?;
                 count += 1;
             }
+            adoption.finish(tx)?;
             update_inode_after_write(tx, ino, (end > old_end).then_some(end * BLOCK_U64), Privileges::NONE)?;
             Ok((count, None))
         };
@@ -392,6 +408,13 @@ impl FileIo {
 /// while the caller holds the I/O lock.
 fn destinations(inode: &OpenInode, runs: &[Run]) -> Option<Vec<Run>> {
     if runs.is_empty() || has_holes(runs) { None } else { inode.spare.assign(&inode.cache.read().extents, runs) }
+}
+
+/// The next batch of completed writes, sorted so that those in one leaf follow each other.
+fn take_unconverted(inode: &OpenInode) -> Vec<(AllocatingWrite, Vec<Run>)> {
+    let mut batch = inode.allocating_writes.unconverted.take();
+    batch.sort_by_cached_key(|(write, _)| write.request.offset);
+    batch
 }
 
 fn has_holes(runs: &[Run]) -> bool {

@@ -115,11 +115,6 @@ impl<T> WaitingWrites<T> {
         queue.has_worker
     }
 
-    /// Makes the caller the worker, if the queue has none.
-    pub(super) fn try_become_worker(&self) -> bool {
-        !std::mem::replace(&mut self.queue.lock().has_worker, true)
-    }
-
     /// Takes a batch of writes, oldest first. After an empty batch the worker must stop, because the next `push` starts a new one.
     pub(super) fn take(&self) -> Vec<T> {
         let mut queue = self.queue.lock();

@@ -15,7 +15,7 @@
 //! - The hole is durable before the reply if the write is synchronous, or if flushes bypass the file (`guest.rs`).
 //! - Inherited blocks are unmapped under the shared I/O lock, like those that a copy-on-write replaces: a direct mapping is notified first,
 //!   and the old blocks keep their data for the reads in flight.
-//! - A copy-on-write that is in flight to such a block finds it no longer inherited, and counts as the earlier write (`extent::adopt_spare`).
+//! - A copy-on-write that is in flight to such a block finds it no longer inherited, and counts as the earlier write (`extent::Adoption`).
 
 use super::pending::{BoxedReply, Guards, LockedWrite, PendingWrite, WriteReply};
 use super::plan::inherited_whole_blocks;

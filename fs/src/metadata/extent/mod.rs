@@ -12,6 +12,7 @@
 //!
 //! Adjacent extents are merged only within a leaf. Inline data and file sizes are in `file`.
 
+mod adoption;
 mod compact;
 mod compare;
 #[cfg(test)]
@@ -22,11 +23,10 @@ mod staging;
 mod tests;
 mod tree;
 
+pub(crate) use adoption::Adoption;
 pub(crate) use compact::Compaction;
 pub use compare::{Change, compare, list_data, same_until};
-pub(crate) use staging::{
-    RELOCATION, SPARE, adopt_spare, allocate_fitted, allocate_spare, blank_inherited, move_data, prepare_fitted, stage_all,
-};
+pub(crate) use staging::{RELOCATION, SPARE, allocate_fitted, allocate_spare, blank_inherited, move_data, prepare_fitted, stage_all};
 pub use staging::{adopt, stage, write_targets};
 pub(crate) use tree::expect_neighbors;
 

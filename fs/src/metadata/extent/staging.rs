@@ -12,7 +12,6 @@
 use super::{Placement, RUNS_PER_BATCH, Run, RunKind, allocate, allocate_with, edit, map, map_all, push, report, tree, unmap, walk};
 use crate::error::{FsError, Step};
 use crate::metadata::inode;
-use crate::metadata::rule::Rule;
 use crate::metadata::transaction::{MAX_CHANGED_BLOCKS, Tx};
 use luna_format::inode::{EXTENT_UNWRITTEN, Extent, MAX_SIZE, STAGED};
 use luna_format::{BLOCK_U64, BlockNo, Ino};
@@ -116,18 +115,14 @@ pub(crate) fn blank_inherited(tx: &mut Tx<'_>, ino: Ino, start: u64, end: u64, b
     Ok(Some(pos).filter(|at| *at < end))
 }
 
-/// Maps `new` over blocks that are all mapped, and drops their old location. One change of the leaf: this is part of every copy-on-write.
+/// Maps `new` over blocks that are all mapped, and drops their old location.
 fn replace(tx: &mut Tx<'_>, ino: Ino, new: Extent) -> Step<()> {
     let new = new.born(inode::get(tx, ino)?.birth);
     let mut pos = new.logical;
     while pos < new.end() {
         let mut leaf = tree::load(tx, ino, pos)?;
         let stop = new.end().min(leaf.next.unwrap_or(u64::MAX));
-        let (replaced, _) = edit::cut(&mut leaf.extents, pos, stop, usize::MAX);
-        for old in replaced {
-            leaf.version.drop_data(tx, old.physical, old.len, old.birth())?;
-        }
-        edit::insert(&mut leaf.extents, edit::part(&new, pos, stop));
+        replace_in_leaf(tx, &mut leaf, edit::part(&new, pos, stop))?;
         tree::store(tx, leaf)?;
         pos = stop;
     }
@@ -136,6 +131,12 @@ fn replace(tx: &mut Tx<'_>, ino: Ino, new: Extent) -> Step<()> {
     }
     report(tx, ino, &new);
     Ok(())
+}
+
+pub(super) fn replace_in_leaf(tx: &mut Tx<'_>, leaf: &mut tree::Leaf, new: Extent) -> Step<()> {
+    let (replaced, _) = edit::cut(&mut leaf.extents, new.logical, new.end(), usize::MAX);
+    edit::insert(&mut leaf.extents, new);
+    replaced.into_iter().try_for_each(|old| leaf.version.drop_data(tx, old.physical, old.len, old.birth()))
 }
 
 /// Allocates the missing ones of these slots of the spare extent, as far as one transaction can, and reports the others again: the cache of
@@ -188,29 +189,6 @@ pub(crate) fn prepare_fitted(tx: &mut Tx<'_>, ino: Ino, slots: Range<u64>, len: 
     allocate_with(tx, ino, SPARE + slots.start, slots.end - slots.start, Placement::Ahead { len }).map(drop)
 }
 
-/// The data of a copy-on-write to `blocks` is in the spare extent, from `slot` and block `at` of the volume on. It replaces what is still
-/// inherited there.
-///
-/// A block that is no longer inherited was changed by a write that was in flight at the same time, so this one may count as the earlier of
-/// the two. Replacing that block would free it under the reads and overwrites that have begun since.
-pub(crate) fn adopt_spare(tx: &mut Tx<'_>, ino: Ino, blocks: Range<u64>, slot: u32, at: BlockNo) -> Step<()> {
-    let replaces_all = tx.meta.disabled.contains(Rule::FirstCopyOnWriteWins);
-    let mut inherited = Vec::<Range<u64>>::new();
-    for run in map_all(tx, ino, blocks.start, blocks.end)? {
-        match inherited.last_mut() {
-            _ if !matches!(run.kind, RunKind::Inherited(_)) && !replaces_all => {}
-            Some(last) if last.end == run.logical => last.end += run.len,
-            _ => inherited.push(run.logical..run.logical + run.len),
-        }
-    }
-    for part in inherited {
-        let offset = part.start - blocks.start;
-        let new = Extent { logical: part.start, physical: at + offset, len: (part.end - part.start) as u32, flags: 0 };
-        move_into_place(tx, ino, SPARE + u64::from(slot) + offset, new)?;
-    }
-    Ok(())
-}
-
 /// Replaces `old`, adjacent runs without holes, with their copy at block `at` of the volume, which is mapped from logical block `copy` on.
 /// Changes nothing if the file no longer has exactly these runs. Returns whether it has moved them.
 pub(crate) fn move_data(tx: &mut Tx<'_>, ino: Ino, old: &[Run], copy: u64, at: BlockNo) -> Step<bool> {
@@ -221,16 +199,18 @@ pub(crate) fn move_data(tx: &mut Tx<'_>, ino: Ino, old: &[Run], copy: u64, at: B
         return Ok(false);
     }
     let flags = if first.kind.data().is_some() { 0 } else { EXTENT_UNWRITTEN };
-    move_into_place(tx, ino, copy, Extent { logical: first.logical, physical: at, len: (end - first.logical) as u32, flags })?;
+    let new = Extent { logical: first.logical, physical: at, len: (end - first.logical) as u32, flags };
+    take_exactly(tx, ino, Extent { logical: copy, ..new })?;
+    replace(tx, ino, new)?;
     Ok(true)
 }
 
-/// Moves the blocks of `new` from logical block `from` to their real offset.
-fn move_into_place(tx: &mut Tx<'_>, ino: Ino, from: u64, new: Extent) -> Step<()> {
-    let taken = take(tx, ino, from, from + u64::from(new.len))?;
-    let is_there = taken.iter().all(|e| e.physical == new.physical + (e.logical - from));
-    if !is_there || taken.iter().map(|e| e.len).sum::<u32>() != new.len {
+/// Unmaps `staged`, whose blocks move to their real offset.
+pub(super) fn take_exactly(tx: &mut Tx<'_>, ino: Ino, staged: Extent) -> Step<()> {
+    let taken = take(tx, ino, staged.logical, staged.end())?;
+    let is_there = taken.iter().all(|e| e.physical == staged.physical + (e.logical - staged.logical));
+    if !is_there || taken.iter().map(|e| e.len).sum::<u32>() != staged.len {
         return Err(FsError::Damaged { ino, what: "the new location of data is no longer allocated" }.into());
     }
-    replace(tx, ino, new)
+    Ok(())
 }

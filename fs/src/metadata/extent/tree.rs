@@ -237,7 +237,10 @@ pub(super) fn load(tx: &mut Tx<'_>, ino: Ino, logical: u64) -> Step<Leaf> {
     version.check_writable()?;
     let mut p = find_leaf(tx, ino, &i, logical)?;
     own_path(tx, version, &mut p)?;
-    let extents = leaf_extents(tx, ino, &i, &p)?.to_vec();
+    let stored = leaf_extents(tx, ino, &i, &p)?;
+    // Splitting an extent adds two.
+    let mut extents = Vec::with_capacity(stored.len() + 2);
+    extents.extend_from_slice(stored);
     Ok(Leaf { version, extents, next: p.next, path: p.path, block: p.block })
 }
 
