@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use anyhow::Context;
 
 use crate::fio::{self, Job, Target, Task};
-use crate::report::median;
+use crate::statistics::median;
 use crate::world::{self, World};
 use crate::{product, site};
 

@@ -15,7 +15,7 @@ use anyhow::{Context, anyhow};
 use luna_tests::io::{Aligned, direct};
 
 use crate::product;
-use crate::report::median;
+use crate::statistics::median;
 use crate::world::{self, World};
 
 /// Size of the disk of the guest, and of the LUNs.

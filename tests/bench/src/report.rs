@@ -13,6 +13,7 @@ use crate::fio::{Job, RANDOM, SEQUENTIAL};
 use crate::product::Extra;
 use crate::rows::{Row, rows};
 use crate::site::Kind;
+use crate::statistics::median;
 
 /// What was measured for the table of limits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -98,18 +99,6 @@ pub struct Report {
     pub extra: Extra,
     /// What could not be measured, and why.
     pub missing: Vec<String>,
-}
-
-/// `None`: no samples.
-pub(crate) fn median(samples: &[f64]) -> Option<f64> {
-    let mut values = samples.to_vec();
-    values.sort_by(f64::total_cmp);
-    let middle = values.len() / 2;
-    match values.len() {
-        0 => None,
-        n if n % 2 == 1 => Some(values[middle]),
-        _ => Some(f64::midpoint(values[middle - 1], values[middle])),
-    }
 }
 
 fn ratio(value: Option<f64>, base: Option<f64>) -> Option<f64> {

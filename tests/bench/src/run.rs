@@ -11,6 +11,7 @@ use std::time::Duration;
 use anyhow::{Context, anyhow, ensure};
 
 use crate::fio::{self, Load, RANDOM, Target, Task};
+pub use crate::plan::Plan;
 use crate::report::{Report, Table};
 use crate::rows::{Measure, Row, rows};
 use crate::site::{Kind, Site, Subject};
@@ -24,42 +25,6 @@ const THIN: &str = "bench-thin";
 const PARTS: [&str; 2] = ["limits", "volume"];
 /// The part that measures the cost of an I/O.
 const DATA_PATH: &str = "data-path";
-
-/// Settings of a run.
-#[derive(Debug, Clone)]
-pub struct Plan {
-    /// Number of rounds.
-    pub rounds: usize,
-    /// Duration of one measurement, in each round.
-    pub time: Duration,
-    /// Latencies of the LUNs.
-    pub latencies_ms: Vec<u64>,
-    /// Kinds of LUNs.
-    pub kinds: Vec<Kind>,
-    /// Names of rows and parts. Empty: all.
-    pub only: Vec<String>,
-    /// One or two `luna` binaries. Empty: the one in the directory of this program.
-    pub luna: Vec<PathBuf>,
-    /// Mount options for the last binary. An older one may not know them.
-    pub newest_options: Option<String>,
-    /// Directory for LUN files and mount points.
-    pub medium: PathBuf,
-    /// The same for the data path, on a real disk.
-    pub disk: PathBuf,
-    /// File for the figures as JSON.
-    pub json: Option<PathBuf>,
-}
-
-impl Plan {
-    fn wants(&self, name: &str) -> bool {
-        self.only.is_empty() || self.only.iter().any(|only| only == name)
-    }
-
-    /// Random I/O on a simulated array mostly measures that array, so those rows run only if they are named.
-    fn wants_row(&self, row: &Row) -> bool {
-        self.wants(row.name) && !(self.only.is_empty() && matches!(row.measure, Measure::Data(_)))
-    }
-}
 
 /// All names for `--only`.
 pub fn names() -> Vec<&'static str> {

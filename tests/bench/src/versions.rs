@@ -17,8 +17,8 @@ use luna_tests::io::{Aligned, direct};
 
 use crate::fio::{self, Job, Load, RANDOM, SPAN_BYTES, Target, Task};
 use crate::product;
-use crate::report::median;
 use crate::site::{Kind, Site, fill};
+use crate::statistics::median;
 use crate::world::{self, World};
 
 /// Extents of the disk that is cloned, 1 MiB apart, and the number of clones.

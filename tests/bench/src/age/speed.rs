@@ -14,8 +14,8 @@ use luna_tests::{luna_bin, tool};
 use super::qcow2;
 use super::table::{Cell, Row, Unit};
 use crate::fio::{Job, RANDOM, SPAN_BYTES};
-use crate::report::median;
 use crate::site::{Kind, Site};
+use crate::statistics::median;
 use crate::versions::{self, Host};
 use crate::world::World;
 

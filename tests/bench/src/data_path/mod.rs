@@ -13,8 +13,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
+use crate::plan::Plan;
 use crate::product::{self, Mount};
-use crate::run::Plan;
 use crate::world::{self, World};
 use programs::{Programs, Sample};
 pub use table::Table;

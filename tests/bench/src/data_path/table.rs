@@ -3,7 +3,7 @@
 use serde::Serialize;
 
 use super::programs::Sample;
-use crate::report::median;
+use crate::statistics::median;
 
 const HEADER: &str = "| I/O | bare LUN, IOPS | floor/bare | Luna/bare | floor: CPU, us | Luna: CPU, us | CPU/floor | context switches \
     | busiest thread, % | under shared locks, us |\n|---|---|---|---|---|---|---|---|---|---|";

@@ -4,7 +4,7 @@ use std::fmt::Display;
 
 use luna_tests::aging::MIB;
 
-use crate::report;
+use crate::statistics;
 
 pub(super) fn header(title: &str) {
     println!("\n{title}\n\n| measure | figure | goal |\n|---|---|---|");
@@ -25,5 +25,5 @@ pub(super) fn mib(bytes: u64) -> String {
 
 /// The median of one figure over all rounds.
 pub(super) fn median<T>(rounds: &[T], figure: impl Fn(&T) -> f64) -> f64 {
-    report::median(&rounds.iter().map(figure).collect::<Vec<_>>()).unwrap_or(f64::NAN)
+    statistics::median(&rounds.iter().map(figure).collect::<Vec<_>>()).unwrap_or(f64::NAN)
 }
