@@ -4,6 +4,7 @@ use super::image_for_tests::{Image, settle, watched_mount};
 use super::tests::seek_to;
 use super::versions_tests::assert_clean;
 use crate::mount::{Fs, Rounds};
+use crate::testkit::{HookDisk, Request};
 use luna_format::BLOCK_U64;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -36,6 +37,24 @@ fn a_cached_extent_takes_at_most_20_bytes_until_its_file_is_closed() {
     fs.close(image.file);
     settle(&fs);
     assert_eq!(fs.cache_use().extent_bytes, 0);
+}
+
+fn evict_during_reads(lun: &Arc<HookDisk>, fs: Arc<Fs>, count: u32) {
+    fs.volume.meta.lock().evict(0);
+    if count > 0 {
+        let next = Arc::clone(lun);
+        lun.once(|request| matches!(request, Request::Read(..)), move || evict_during_reads(&next, fs, count - 1));
+    }
+}
+
+#[test]
+fn a_read_succeeds_even_if_its_tree_nodes_keep_being_evicted() {
+    let (_kit, lun, fs) = watched_mount();
+    let image = aged(&fs, "image", 2);
+    fs.volume.checkpoint().expect("checkpoint");
+    evict_during_reads(&lun, Arc::clone(&fs), 200);
+    assert!(misses(&image, 100));
+    assert!(lun.is_done());
 }
 
 #[test]
