@@ -10,11 +10,10 @@ SAN_second_sector=4096 san second 2G
 lunas -o lun=/dev/san/h1n
 head -c 1M /dev/urandom >$F; D=$(luna attach --bypass-writes $F)
 is "FUSE bypass" "\[0\]" direct "$D"
-sleep 2; writes=$(dmsetup ls | grep -o '^luna-.*-write')
-dmsetup suspend --nolockfs "$writes"; put "$D" stuck & stuck=$!
+stick_write "$D"
 is "a LUN is added beside a stuck write" "\[0\]" timeout 100 luna volume add /mnt/h1 /dev/san/h1n
-is "  which is still waiting" "\[0\]" kill -0 $stuck
-dmsetup resume "$writes"; wait $stuck
+is "  which is still waiting" "\[0\]" kill -0 "${stuck:?}"
+dmsetup resume "${writes:?}"; wait "$stuck"
 is "  and completes later" "^stuck" get $F
 sleep 11
 is "the device still accepts 512 bytes" "\[0\]" dd if=/dev/urandom of="$D" bs=512 seek=9 count=300 oflag=direct status=none

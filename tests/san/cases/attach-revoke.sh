@@ -43,14 +43,13 @@ done
 
 # A step that only gains speed must give up if I/O in flight is stuck. Here the stuck I/O is a write to a suspended device below the guest's. Reads
 # of blocks that are shared with a snapshot take another way.
-luna snapshot $F --name s >/dev/null; is "FUSE bypass for shared blocks" "\[0\]" direct "$D"; sleep 2
-writes=$(dmsetup ls | grep -o '^luna-.*-write')
-dmsetup suspend --nolockfs "$writes"; put "$D" stuck & stuck=$!
+luna snapshot $F --name s >/dev/null; is "FUSE bypass for shared blocks" "\[0\]" direct "$D"
+stick_write "$D"
 # Many allocating writes make the daemon reroute the guest's flushes.
 for n in {1..40}; do printf '%4096s' x; done | dd of=$F bs=4096 seek=8192 iflag=fullblock oflag=direct conv=notrunc status=none
 sleep 1
 is "  the guest keeps reading beside a stuck write" "\[0\]" timeout 60 dd if="$D" of=/dev/null bs=4096 skip=16 count=50 iflag=direct status=none
-is "  which is still waiting" "\[0\]" kill -0 $stuck
-dmsetup resume "$writes"; wait $stuck
+is "  which is still waiting" "\[0\]" kill -0 "${stuck:?}"
+dmsetup resume "${writes:?}"; wait "$stuck"
 is "  and completes later" "^stuck" get $G
 finish
