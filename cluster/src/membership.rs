@@ -154,6 +154,9 @@ impl Membership {
             r.store_setting(&untext(&d.name), d.setting_value());
         } else if self.fits(layout, d) {
             let index = r.index;
+            if d.kind == DECIDE_EVICT {
+                r.count_eviction();
+            }
             match d.kind {
                 DECIDE_MAP => {
                     let front = if d.method == 1 { d.map_version() } else { r.map.front };

@@ -24,6 +24,7 @@ pub mod disks;
 pub mod locks;
 pub mod qmp;
 pub mod reply;
+pub mod resume;
 pub mod retained;
 pub mod state;
 pub mod status;

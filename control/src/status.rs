@@ -43,6 +43,9 @@ pub struct Status {
     pub rung: Option<Fencing>,
     /// The outages that this host survives.
     pub outage: Option<Outage>,
+    /// `None` without the mount option `resume`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub resume: Option<crate::resume::Resume>,
     /// `None` until the file system has started, like `journal`, `locks`, `counters` and `times`.
     pub space: Option<Space>,
     /// The journal of this host.

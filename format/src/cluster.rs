@@ -218,6 +218,10 @@ pub const EVENT_DEFRAG_FAILED: u16 = 25;
 pub const EVENT_BAD_BLOCK: u16 = 26;
 /// Event: such a block was rewritten.
 pub const EVENT_BAD_BLOCK_REWRITTEN: u16 = 27;
+/// Event: the host has resumed its open files after a pause of `argument` milliseconds. `name` says what had interrupted it.
+pub const EVENT_RESUMED: u16 = 28;
+/// Event: an open file was not resumed. `name` is the end of its path, and `argument` the number of further files that have no event.
+pub const EVENT_NOT_RESUMED: u16 = 29;
 
 /// What a record decides: the value that Disk Paxos chooses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, FromBytes, IntoBytes, Immutable, KnownLayout)]
@@ -376,6 +380,12 @@ pub struct Record {
     pub map: MapState,
     /// 3912: the setting [`RETENTION_KEY`]: how long deleted images are retained; 0 = not at all.
     pub retention_seconds: u64,
+    /// 3920: index of the record with the setting [`RESUME_KEY`]; 0 = no host may resume files, so writers store no epochs.
+    pub resumable_since: u64,
+    /// 3928: grows with each eviction while `resumable_since` is set, and never decreases.
+    pub writer_epoch: u32,
+    /// 3932: zero.
+    pub zero: u32,
 }
 const _: () = assert!(HEADER_BYTES + size_of::<Record>() <= BLOCK_BYTES);
 const _: () = assert!(std::mem::offset_of!(Record, settings) == 3848 - 64);
@@ -388,15 +398,22 @@ impl Record {
         Self::new_zeroed()
     }
 
-    /// Like [`Settings::get`], including the setting that is stored outside of [`Settings`].
+    /// Like [`Settings::get`], including the settings that are stored outside of [`Settings`].
     pub fn setting(&self, key: &str) -> Option<u32> {
-        if key == RETENTION_KEY { u32::try_from(self.retention_seconds).ok() } else { self.settings.get(key) }
+        match key {
+            RETENTION_KEY => u32::try_from(self.retention_seconds).ok(),
+            RESUME_KEY => Some((self.resumable_since != 0).into()),
+            _ => self.settings.get(key),
+        }
     }
 
     /// Whether a host may propose this setting.
     pub fn allows_setting(&self, key: &str, value: u64) -> bool {
         if key == RETENTION_KEY {
             return self.settings.level >= RETENTION_LEVEL && value <= u64::from(MAX_RETENTION_SECONDS);
+        }
+        if key == RESUME_KEY {
+            return self.settings.level >= RESUME_LEVEL && value == 1;
         }
         self.settings.clone().set(key, value)
     }
@@ -407,7 +424,18 @@ impl Record {
         if key == RETENTION_KEY && self.settings.level >= RETENTION_LEVEL {
             self.retention_seconds = value;
         }
+        if key == RESUME_KEY && self.settings.level >= RESUME_LEVEL && self.resumable_since == 0 {
+            self.resumable_since = self.index;
+        }
         self.settings.store(key, value);
+    }
+
+    /// Begins a new writer epoch for an eviction. At the last epoch, nothing can be resumed any more.
+    pub fn count_eviction(&mut self) {
+        match self.writer_epoch.checked_add((self.resumable_since != 0).into()) {
+            Some(next) => self.writer_epoch = next,
+            None => self.resumable_since = 0,
+        }
     }
 }
 
@@ -455,7 +483,12 @@ pub struct Settings {
 /// | 6 | POSIX ACLs (`acl`), `FLAG_IMMUTABLE` and `FLAG_APPEND_ONLY` |
 /// | 7 | the decision RESTART |
 /// | 8 | an inherited extent may have any birth generation of its owner |
-pub const FEATURE_LEVEL: u32 = 8;
+/// | 9 | writer epochs in records and inodes |
+pub const FEATURE_LEVEL: u32 = 9;
+/// The first level at which a host may resume its open files after an eviction. Earlier releases would write to them without a trace.
+pub const RESUME_LEVEL: u32 = 9;
+/// The name of the setting with which the first host that has the mount option `resume` starts the writer epochs.
+pub const RESUME_KEY: &str = "resume";
 /// The first level at which inherited extents are merged. The fsck of earlier releases would take them for damage.
 pub const COMPACTION_LEVEL: u32 = 8;
 /// The first level at which a host may replace its daemon without leaving the cluster.

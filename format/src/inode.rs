@@ -164,8 +164,8 @@ pub struct Inode {
     pub parent: u64,
     /// 168: slot whose orphan directory lists the inode, if [`FLAG_ORPHAN`] is set.
     pub orphan_slot: u32,
-    /// 172: zero.
-    pub zero: u32,
+    /// 172: the [`crate::cluster::Record::writer_epoch`] in which a host has last used the file as a writer.
+    pub writer_epoch: u32,
     /// 176: number of entries; directories only.
     pub entries: u64,
     /// 184: birth generation of new allocations; 0 if `family` is 0.

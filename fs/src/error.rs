@@ -178,6 +178,16 @@ impl FsError {
         matches!(self, Self::Lun(error) if error.is_no_space())
     }
 
+    /// Whether this host has lost the volume, as opposed to one request having failed.
+    pub(crate) fn is_loss_of_volume(&self) -> bool {
+        match self {
+            Self::Withdrawn(_) | Self::Lun(LunError::Gone(_) | LunError::Refused(_) | LunError::Aborted(_) | LunError::Unsent(_)) => true,
+            // A target rejects the requests of a fenced host with one of these.
+            Self::Lun(error) => matches!(error.errno(), libc::EBADE | libc::EPERM),
+            _ => false,
+        }
+    }
+
     /// The error for a change that depends on earlier data of the same file, which the full LUN cannot accept.
     pub(crate) fn data_without_space() -> Self {
         Self::Lun(LunError::io("write", 0, std::io::Error::from_raw_os_error(libc::ENOSPC)))

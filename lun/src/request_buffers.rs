@@ -4,6 +4,7 @@
 //! again, and the test of `uncopied_writes` fails.
 
 use std::alloc::{GlobalAlloc, Layout};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 const PAGE: usize = 4096;
 /// `BUFFER_SIZE` of `fuser`.
@@ -19,8 +20,27 @@ const PADDED: Layout = match Layout::from_size_align(REQUESTED.size() + PADDING_
 /// An allocator that pads request buffers, and passes everything else to `A` unchanged.
 pub struct AlignedPayloads<A>(pub A);
 
-fn skip_padding(start: *mut u8) -> *mut u8 {
-    if start.is_null() { start } else { start.wrapping_add(PADDING_BYTES) }
+/// The part of a buffer that the largest request fills.
+const USED_BYTES: usize = (1 << 20) + 2 * PAGE;
+static POPULATES: AtomicBool = AtomicBool::new(false);
+
+/// Gives later buffers their memory in advance. If a process is killed while the kernel faults in a page for a request, the kernel fails that
+/// request with EIO, and no other process can answer it.
+pub fn populate_in_advance() {
+    POPULATES.store(true, Ordering::Relaxed);
+}
+
+/// # Safety
+/// `start` is null, or a new allocation of [`PADDED`].
+unsafe fn skip_padding(start: *mut u8) -> *mut u8 {
+    if start.is_null() {
+        return start;
+    }
+    for offset in (0..USED_BYTES).step_by(PAGE).filter(|_| POPULATES.load(Ordering::Relaxed)) {
+        // SAFETY: the offset is within the allocation.
+        unsafe { start.add(offset).write_volatile(0) };
+    }
+    start.wrapping_add(PADDING_BYTES)
 }
 
 // SAFETY: every method maps `REQUESTED`, which needs no alignment, to the end of an allocation of `PADDED`.

@@ -3,6 +3,9 @@
 /// Why a mount or unmount failed.
 #[derive(Debug, thiserror::Error)]
 pub enum NodeError {
+    /// No daemon may resume the files of the previous one.
+    #[error("{0}")]
+    NotResumable(String),
     /// The LUN could not be opened or read.
     #[error("{0}")]
     Lun(#[from] luna_lun::LunError),

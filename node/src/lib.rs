@@ -36,7 +36,8 @@ pub mod takeover;
 
 pub use devices::descriptors::Descriptors;
 pub use error::NodeError;
-pub use luna_fs::fuse::FuseMount;
+pub use luna_fs::file::Mirror;
+pub use luna_fs::fuse::{FuseMount, resend};
 pub use mount::{MountedHost, mount};
 pub use options::MountOptions;
 pub use state::ending::Ending;

@@ -63,6 +63,8 @@ pub struct MountOptions {
     pub trust_lun: bool,
     /// The other hosts evict this one a few seconds after it has lost all its links, even if none of them waits for it.
     pub quick_evict: bool,
+    /// Set for the mount option `resume`.
+    pub supervision: Option<Supervision>,
     /// Whether to fence with PREEMPT AND ABORT. `None` leaves the choice to [`luna_lun::reserve`].
     pub preempt_abort: Option<bool>,
     /// QMP socket of the `qemu-storage-daemon` that serves the LUN.
@@ -73,6 +75,17 @@ pub struct MountOptions {
     pub commit: &'static str,
     /// Called with the reason if mounting takes long.
     pub report: fn(&str),
+}
+
+/// What a daemon needs whose supervisor replaces it after a crash or an eviction.
+#[derive(Clone, Debug)]
+pub struct Supervision {
+    /// The state that outlives the daemon.
+    pub mirror: std::sync::Arc<luna_fs::file::Mirror>,
+    /// The supervisor, as the owner of attached devices.
+    pub device_owner: luna_lun::mapper::Number,
+    /// Ends this process at once, because it has lost the volume.
+    pub exit: fn() -> !,
 }
 
 impl MountOptions {
@@ -108,6 +121,7 @@ impl MountOptions {
             fence_watchdog: false,
             trust_lun: false,
             quick_evict: false,
+            supervision: None,
             preempt_abort: None,
             fence_qmp: None,
             timing: luna_cluster::Timing::default(),

@@ -111,6 +111,8 @@ pub struct Settings {
     pub trust_lun: bool,
     /// `quick_evict`: recover this host quickly after a power loss, at the price of not surviving short outages.
     pub quick_evict: bool,
+    /// `resume`: open files survive a crash of the daemon and an eviction.
+    pub resume: bool,
     /// `preempt_abort=`: whether to fence with PREEMPT AND ABORT; `None` is `auto`.
     pub preempt_abort: Option<bool>,
     /// `fence_qmp=`: the control socket of the `qemu-storage-daemon` that serves the LUN.
@@ -187,6 +189,7 @@ impl Settings {
             None => match word {
                 "ro" => self.read_only = true,
                 "standalone" => self.standalone = true,
+                "resume" => self.resume = true,
                 "quick_evict" => self.quick_evict = true,
                 "trust_lun" => self.trust_lun = true,
                 "discard" => self.discard = Some(true),

@@ -81,6 +81,8 @@ impl Core {
                 }
             }
             Input::Waits(waiter) => self.monitor.note_wait(waiter, self.now),
+            // This one is repeated until it succeeds, and must not displace that of an administrator.
+            Input::Set { key: luna_format::cluster::RESUME_KEY, .. } if self.wanted_setting.is_some() => {}
             Input::Set { key, value } => self.wanted_setting = Some((key, value)),
             Input::Event(event) => self.add_event(event),
             Input::TimeOfDay(ms) => self.day_offset_ms = ms.saturating_sub(self.now),

@@ -18,6 +18,18 @@ impl Core {
         self.membership.record.setting(RETENTION_KEY).unwrap_or(MAX_RETENTION_SECONDS)
     }
 
+    /// See [`Record::resumable_since`].
+    pub fn resumable_since(&self) -> u64 {
+        self.membership.record.resumable_since
+    }
+
+    /// The epoch that writers must store in inodes, if any. A host never gets the one that its own eviction has begun, because it would then
+    /// take the marks of its rivals for its own.
+    pub fn writer_epoch(&self) -> Option<u32> {
+        let (slot, incarnation) = self.me?;
+        (self.resumable_since() != 0 && self.membership.is_owner(slot, incarnation)).then_some(self.membership.record.writer_epoch)
+    }
+
     /// Whether an event of this host is not in the log yet.
     pub fn has_queued_events(&self) -> bool {
         !self.events.is_empty()

@@ -60,7 +60,7 @@ impl FileIo {
     /// Whether the file has buffered data and no name. While `_writer` is held, the buffer stays open, so this host keeps EX.
     fn has_appends_without_name(&self, inode: &OpenInode, _writer: &MutexGuard<'_, Writer>) -> bool {
         let is_removed = |tx: &mut Tx<'_>| Ok(inode::get(tx, inode.ino)?.nlink == 0);
-        inode.io_lock.has_appends() && matches!(self.transact(inode, &InodeAccess::Appends, Wait::Yes, is_removed), Ok(Some((true, _))))
+        inode.io_lock.has_appends() && matches!(self.transact(inode, &InodeAccess::Borrowed, Wait::Yes, is_removed), Ok(Some((true, _))))
     }
 
     /// Fails the waiting appends to a deleted file when the LUN is full. The file's space is freed only once its writers close it.
@@ -189,7 +189,7 @@ impl FileIo {
         self.volume.check_active()?;
         let ino = inode.ino;
         let end = chunk.end();
-        let access = InodeAccess::Appends;
+        let access = InodeAccess::Borrowed;
         let (first, last) = blocks_of(chunk.at, chunk.len as u64);
         let Some((runs, _)) = self.transact(inode, &access, wait, |tx| extent::map_all(tx, ino, first, last))? else { return Ok(false) };
         if runs.iter().any(|r| r.kind.write_target().is_none()) {

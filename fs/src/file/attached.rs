@@ -7,6 +7,7 @@
 use super::OpenFile;
 use super::bypass::{Counted, MoveWatcher};
 use super::io::FileIo;
+use super::mirror::table::Entry;
 use super::open_inode::OpenInode;
 use super::pages::InodeAccess;
 use super::passthrough::Passthrough;
@@ -41,12 +42,27 @@ pub struct Served {
     pub discards: u64,
 }
 
+impl Drop for AttachedFile {
+    fn drop(&mut self) {
+        if let Some(mirror) = self.io.mirror.get() {
+            // The file may have been attached again already.
+            let mut is_first = true;
+            mirror.table.lock().remove(self.inode.ino, |entry| entry == Entry::Attachment && std::mem::take(&mut is_first));
+        }
+    }
+}
+
 impl AttachedFile {
     pub(crate) fn new(io: &Arc<FileIo>, file: &OpenFile) -> Result<Self, FsError> {
         let hold = io.volume.locks.hold(file.inode.handle.name(), Mode::Cr).map_err(|e| FsError::Withdrawn(e.to_string()))?;
         // This loads the QoS limit of the image.
         io.map_from(&file.inode, &InodeAccess::Held(hold), 0)?;
-        Ok(Self::without_limit(io, file))
+        if let Some(mirror) = io.mirror.get() {
+            mirror.table.lock().add(file.ino(), Entry::Attachment);
+        }
+        let attached = Self::without_limit(io, file);
+        // The ring does not get the writes to an attached image, so older ones must not stay in it.
+        io.empty_ring().map(|()| attached)
     }
 
     /// Never waits. The first transfer loads the QoS limit.

@@ -82,6 +82,7 @@ impl FileIo {
             if from < self.map_range(&file.inode, access, 0, 1)?.size {
                 return Ok(Some(false));
             }
+            self.mark_under(&file.inode, access, Wait::Yes)?;
             Ok(self.grow(&file.inode, access, end, Wait::Yes)?.map(|()| true))
         })?;
         done.ok_or(FsError::WouldBlock)

@@ -13,7 +13,7 @@ use crate::metadata::change_time::stamp;
 use crate::metadata::extent::{self, Run, RunKind};
 use crate::metadata::inode;
 use crate::metadata::retained::MIN_IMAGE_BYTES;
-use crate::metadata::transaction::Tx;
+use crate::metadata::transaction::{Effect, Tx};
 use crate::metadata::version::Version;
 use crate::volume::{Purpose, SPACE_RETRY_INTERVAL, Ticket, Wait};
 use luna_dlm::Mode;
@@ -74,11 +74,18 @@ impl FileIo {
         let keep = mode & FALLOC_KEEP_SIZE != 0;
         let bypass = &inode.bypass;
         (if mode & FALLOC_PUNCH_HOLE != 0 { &bypass.discards } else { &bypass.changes }).fetch_add(1, Ordering::Relaxed);
+        let begin = |access: &InodeAccess| {
+            ticket.pin()?;
+            Ok::<_, FsError>(self.is_marked_for_write(inode) || self.mark_for_resize(inode, access, wait)?)
+        };
+        let record = |zeroed: Option<()>| zeroed.map(|()| self.record_zeroes(inode, offset..end, mode)).transpose();
         let done = match mode & !FALLOC_KEEP_SIZE {
             0 => loop {
                 let preallocate = |access: &InodeAccess| {
-                    ticket.pin()?;
-                    self.preallocate(inode, access, offset, end, keep, wait)
+                    if !begin(access)? {
+                        return Ok(None);
+                    }
+                    self.preallocate(inode, access, offset, end, keep, wait)?.map(|()| self.empty_ring()).transpose()
                 };
                 match self.with_ex(inode, wait, preallocate) {
                     Err(FsError::SpaceComing) => self.volume.sleep(SPACE_RETRY_INTERVAL),
@@ -87,15 +94,16 @@ impl FileIo {
             },
             FALLOC_PUNCH_HOLE if keep => self.change_with_ex(inode, wait, |access| {
                 let size = self.map_range(inode, access, 0, 1)?.size;
-                ticket.pin()?;
-                self.zero_range(inode, access, offset, end.min(size.next_multiple_of(BLOCK_U64).max(offset)), false, wait)
-            }),
-            FALLOC_ZERO_RANGE => self.change_with_ex(inode, wait, |access| {
-                ticket.pin()?;
-                if self.zero_range(inode, access, offset, end, true, wait)?.is_none() {
+                if !begin(access)? {
                     return Ok(None);
                 }
-                if keep { self.update_times(inode, access, end, wait) } else { self.grow(inode, access, end, wait) }
+                record(self.zero_range(inode, access, offset, end.min(size.next_multiple_of(BLOCK_U64).max(offset)), false, wait)?)
+            }),
+            FALLOC_ZERO_RANGE => self.change_with_ex(inode, wait, |access| {
+                if !begin(access)? || self.zero_range(inode, access, offset, end, true, wait)?.is_none() {
+                    return Ok(None);
+                }
+                record(if keep { self.update_times(inode, access, end, wait) } else { self.grow(inode, access, end, wait) }?)
             }),
             _ => Err(FsError::NotSupported("this kind of fallocate")),
         }?;
@@ -205,7 +213,7 @@ impl FileIo {
     ///
     /// Invariant: the data changes only when the file has all the blocks that this needs. So a request for which there is too little space
     /// changes no data. With `keep_space`, the file keeps its blocks, so a preallocated image does not lose its space on a full volume.
-    fn zero_range(
+    pub(super) fn zero_range(
         &self,
         inode: &Arc<OpenInode>,
         access: &InodeAccess,
@@ -288,6 +296,7 @@ impl FileIo {
             let to = end.min(have) as usize;
             if from < to {
                 inode::body_mut(tx, ino)?[from..to].fill(0);
+                tx.effect(Effect::Inode(ino));
             }
             let now = tx.now_ns;
             inode::update(tx, ino, |i| i.mtime_ns = stamp(i, now))

@@ -33,6 +33,17 @@ impl OpenMode {
         self.read && self.write
     }
 
+    /// The inverse of [`Self::from_flags`].
+    pub(crate) fn flags(self) -> i32 {
+        let access = match (self.read, self.write) {
+            (true, true) => libc::O_RDWR,
+            (false, true) => libc::O_WRONLY,
+            (_, false) => libc::O_RDONLY,
+        };
+        let options = [(self.append, libc::O_APPEND), (self.sync, libc::O_DSYNC), (self.direct, libc::O_DIRECT)];
+        options.into_iter().fold(access, |flags, (is_set, flag)| if is_set { flags | flag } else { flags })
+    }
+
     /// From the flags of open(2). A handle that may write is never `cached`: the kernel would show its data to readers of this host before
     /// the write is ordered among the hosts.
     pub fn from_flags(flags: i32) -> Self {
@@ -83,11 +94,11 @@ impl OpenFile {
     }
 }
 
-/// The open files by index, and the indexes that are free.
+/// The open files by number, and the numbers that may be reused.
 #[derive(Debug, Default)]
 struct Slots {
-    files: Vec<Option<Arc<OpenFile>>>,
-    free: Vec<usize>,
+    files: BTreeMap<u64, Arc<OpenFile>>,
+    free: Vec<u64>,
 }
 
 /// Open files by FUSE handle number.
@@ -101,62 +112,57 @@ impl HandleTable {
     pub(crate) fn insert(&self, f: Arc<OpenFile>) -> u64 {
         let mut guard = self.slots.write();
         let Slots { files, free } = &mut *guard;
-        let at = free.pop().unwrap_or_else(|| {
-            files.push(None);
-            files.len() - 1
-        });
-        files[at] = Some(f);
-        at as u64 + 1
+        // Release 0.3.0 needs small numbers to take over the mount.
+        let number = free.pop().unwrap_or_else(|| files.keys().next_back().map_or(1, |last| last + 1));
+        files.insert(number, f);
+        number
+    }
+
+    /// Adds a file whose number is given. No number is reused after that.
+    pub(crate) fn insert_as(&self, number: u64, file: Arc<OpenFile>) {
+        let mut slots = self.slots.write();
+        slots.free.clear();
+        slots.files.insert(number, file);
     }
 
     pub(crate) fn get(&self, fh: u64) -> Option<Arc<OpenFile>> {
-        let at = usize::try_from(fh.checked_sub(1)?).ok()?;
-        self.slots.read().files.get(at)?.clone()
+        self.slots.read().files.get(&fh).cloned()
     }
 
     pub(crate) fn remove(&self, fh: u64) -> Option<Arc<OpenFile>> {
-        let at = usize::try_from(fh.checked_sub(1)?).ok()?;
-        let mut guard = self.slots.write();
-        let f = guard.files.get_mut(at)?.take()?;
-        guard.free.push(at);
-        Some(f)
+        let mut slots = self.slots.write();
+        let file = slots.files.remove(&fh)?;
+        slots.free.push(fh);
+        Some(file)
     }
 
     /// The names under which these files are open.
     pub(crate) fn names_of(&self, wanted: &BTreeSet<Ino>) -> BTreeMap<Ino, Hint> {
         let slots = self.slots.read();
-        let files = slots.files.iter().flatten().filter(|file| wanted.contains(&file.ino()));
+        let files = slots.files.values().filter(|file| wanted.contains(&file.ino()));
         files.filter_map(|file| Some((file.ino(), file.name.lock().clone()?))).collect()
     }
 
     /// Examines the open files without keeping a reference, which would delay their close.
     pub(crate) fn filter_map<T>(&self, examine: impl Fn(&OpenFile) -> Option<T>) -> Vec<T> {
-        self.slots.read().files.iter().flatten().filter_map(|file| examine(file)).collect()
+        self.slots.read().files.values().filter_map(|file| examine(file)).collect()
     }
 
     /// Takes all handles of these files for those of VMs.
     pub(crate) fn mark_disks(&self, disks: &BTreeSet<Ino>) {
-        for file in self.slots.read().files.iter().flatten().filter(|file| disks.contains(&file.ino())) {
+        for file in self.slots.read().files.values().filter(|file| disks.contains(&file.ino())) {
             file.is_disk.store(true, Ordering::Relaxed);
         }
     }
 
     /// All open files, with their handle numbers.
     pub(super) fn all(&self) -> Vec<(u64, Arc<OpenFile>)> {
-        (1..).zip(&self.slots.read().files).filter_map(|(number, file)| Some((number, file.clone()?))).collect()
-    }
-
-    /// Fills an empty table with handles whose numbers the kernel already has.
-    pub(super) fn restore(&self, mut handles: BTreeMap<u64, Arc<OpenFile>>) {
-        let last = handles.keys().next_back().copied().unwrap_or(0);
-        let files: Vec<_> = (1..=last).map(|number| handles.remove(&number)).collect();
-        let free = (0..files.len()).filter(|at| files[*at].is_none()).collect();
-        *self.slots.write() = Slots { files, free };
+        self.slots.read().files.clone().into_iter().collect()
     }
 
     pub(crate) fn remove_all(&self) -> Vec<Arc<OpenFile>> {
         let mut guard = self.slots.write();
         guard.free.clear();
-        std::mem::take(&mut guard.files).into_iter().flatten().collect()
+        std::mem::take(&mut guard.files).into_values().collect()
     }
 }

@@ -7,6 +7,7 @@ use super::copy_pool::{Admission, CopyPool};
 use super::counters::Counters;
 use super::limiter::Job;
 use super::losses::{CacheLosses, Losses};
+use super::mirror::Mirror;
 use super::open_inode::{OpenInode, OpenInodes};
 use super::pages::InodeAccess;
 use super::pool::Pool;
@@ -76,6 +77,8 @@ pub(crate) struct FileIo {
     pub(crate) is_draining: AtomicBool,
     /// Requests that wait for space on a full LUN.
     pub(super) space: Arc<SpaceWaiters>,
+    /// Set on a mount with the option `resume`, before it serves requests.
+    pub(crate) mirror: OnceLock<Arc<Mirror>>,
     pub(crate) disabled: DisabledRules,
 }
 
@@ -104,6 +107,7 @@ impl FileIo {
             is_unmounting: AtomicBool::new(false),
             is_draining: AtomicBool::new(false),
             space: Arc::default(),
+            mirror: OnceLock::new(),
             disabled: DisabledRules::default(),
         }
     }

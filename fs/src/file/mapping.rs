@@ -130,11 +130,7 @@ impl FileIo {
             Ok(FileMapping { size: i.size, inline, is_inline: !blocks, privileges, coverage })
         })?;
         self.inodes.trim_extent_caches_briefly();
-        match ran {
-            Some((mapping, _)) => Ok(mapping),
-            None if luna_lun::lane::is_lane() => Err(FsError::WouldBlock),
-            None => Err(FsError::Invalid("mapping a file needed another lock")),
-        }
+        ran.map(|(mapping, _)| mapping).ok_or(FsError::WouldBlock)
     }
 
     fn load_runs_into_cache(&self, tx: &mut Tx<'_>, inode: &OpenInode, blocks: Range<u64>, load: Load) -> Step<Coverage> {

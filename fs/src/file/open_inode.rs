@@ -121,6 +121,12 @@ pub(crate) struct OpenInode {
     /// The QoS limit of the image (`luna limit`), and the requests that wait for it.
     pub(super) limiter: Limiter,
     pub(super) bypass: Bypass,
+    /// The journal batch with the last change of the size or the mapping (`recording.rs`).
+    pub(crate) last_change: AtomicU64,
+    /// A writer epoch that is known to be durable in the inode.
+    pub(crate) marked_epoch: AtomicU32,
+    /// The writer epoch in which the inode lock was last granted.
+    pub(crate) granted_epoch: AtomicU32,
 }
 
 impl std::fmt::Debug for OpenInode {
@@ -164,6 +170,9 @@ impl OpenInode {
             allocating_writes: AllocatingWrites::default(),
             usage: FileUsage::new(Arc::clone(&mount.times)),
             limiter: Limiter::default(),
+            last_change: AtomicU64::new(0),
+            marked_epoch: AtomicU32::new(0),
+            granted_epoch: AtomicU32::new(0),
         }
     }
 
@@ -241,6 +250,8 @@ pub(crate) struct OpenInodes {
     /// The files that the eviction has yet to visit in this lap. Its hand is in the last one.
     eviction_lap: Mutex<Vec<Ino>>,
     times: Arc<TransferTimes>,
+    /// The last journal batch that has stored a writer epoch. Its inode may have left the table since.
+    pub(crate) last_mark: AtomicU64,
     table: RwLock<HashMap<Ino, (Arc<OpenInode>, u32)>>,
 }
 

@@ -152,8 +152,8 @@ impl std::fmt::Debug for PageCache {
 #[derive(Debug)]
 pub(crate) enum InodeAccess {
     Held(Hold),
-    /// For writing buffered appends. This host has the lock in EX until they are written.
-    Appends,
+    /// Something else keeps the lock in EX until the transfer ends: an open append buffer, or the caller of a redo.
+    Borrowed,
     /// For a transfer that fills or writes back cached pages.
     Pages(Arc<PageTransfer>),
 }
@@ -162,7 +162,7 @@ impl InodeAccess {
     pub(crate) fn mode(&self) -> Mode {
         match self {
             Self::Held(h) => h.mode(),
-            Self::Appends => Mode::Ex,
+            Self::Borrowed => Mode::Ex,
             Self::Pages(t) => t.mode(),
         }
     }
@@ -170,7 +170,11 @@ impl InodeAccess {
     /// The lock for a transfer that must wait for space. A page keeps it: some kernels regard a page as clean as soon as its write-back is sent. Then
     /// only this transfer has its data, and another host must not use the file before the LUN has it. Other transfers give their lock up.
     pub(super) fn for_wait(&self) -> Option<Self> {
-        if let Self::Pages(transfer) = self { Some(Self::Pages(Arc::clone(transfer))) } else { None }
+        match self {
+            Self::Pages(transfer) => Some(Self::Pages(Arc::clone(transfer))),
+            Self::Borrowed => Some(Self::Borrowed),
+            Self::Held(_) => None,
+        }
     }
 
     /// The lock as an argument for `Volume::run_given`, which then does not take it again. `inode` is the handle of the same lock.
@@ -255,7 +259,7 @@ impl PageCache {
     }
 
     /// Takes over the pages that a predecessor has filled. If `mode` does not cover them, they were invalidated for a downgrade.
-    pub(super) fn inherit(&self, mappers: u32, is_present: bool, mode: Mode) {
+    pub(crate) fn inherit(&self, mappers: u32, is_present: bool, mode: Mode) {
         let mut s = self.state.lock();
         s.mappers = mappers;
         s.present = is_present && mode.covers(s.required_mode());

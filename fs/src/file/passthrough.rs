@@ -19,7 +19,7 @@ use crate::error::FsError;
 use crate::metadata::extent::{self, Run, RunKind};
 use crate::metadata::rule::Rule;
 use crate::metadata::{inode, lock_names};
-use crate::volume::Wait;
+use crate::volume::{Ticket, Wait};
 use luna_dlm::{Mode, Pin};
 use luna_format::BLOCK_U64;
 use luna_format::inode::Layout;
@@ -82,11 +82,11 @@ impl Passthrough {
     }
 
     /// Whether this permission must end: another host or an application on this host waits for that, or the file may have been given a QoS
-    /// limit.
+    /// limit, or needs a new writer epoch.
     pub fn is_wanted(&self) -> bool {
         let inode = &self.inode;
         let is_awaited = !inode.handle.available_mode().covers(Mode::Cw) || inode.io_lock.is_wanted() || inode.pages.has_parked();
-        is_awaited || !inode.cache.read().loaded || inode.limiter.has_limit.load(Ordering::Relaxed)
+        is_awaited || !self.io.is_marked_for_write(inode) || !inode.cache.read().loaded || inode.limiter.has_limit.load(Ordering::Relaxed)
     }
 
     /// The kernel has served more reads and writes: number, bytes and total nanoseconds. Writes set the modification time.
@@ -114,6 +114,7 @@ impl FileIo {
         let withdrawn = |e: luna_dlm::LockError| FsError::Withdrawn(e.to_string());
         let (hold, no_pages) = loop {
             self.volume.check_active()?;
+            self.mark(inode, Wait::Yes, &Ticket::default())?;
             let hold = self.volume.locks.hold(&name, Mode::Cw).map_err(withdrawn)?;
             if let Some(no_pages) = inode.pages.try_direct_write() {
                 break (hold, no_pages);
@@ -131,7 +132,7 @@ impl FileIo {
         let access = InodeAccess::Held(hold);
         let io_guard = self.lock_shared(inode);
         // A defragmentation must see every write.
-        if inode.write_tracker.is_active() {
+        if inode.write_tracker.is_active() || !self.is_marked_for_write(inode) {
             return Err(FsError::WouldBlock);
         }
         // This also loads the QoS limit of the image.

@@ -6,6 +6,11 @@ use std::sync::Arc;
 /// As many zeroes as the largest request has bytes.
 pub(super) static ZEROES: [u8; 1 << 20] = [0; 1 << 20];
 
+/// Maps all of [`ZEROES`] now. If this process is killed while the kernel faults in a page of a reply, that request fails.
+pub(crate) fn populate_zeroes() {
+    std::hint::black_box(&ZEROES).iter().step_by(4096).for_each(|byte| _ = std::hint::black_box(*byte));
+}
+
 /// Whether `data` is a part of [`ZEROES`]. The comparison ends at the first difference.
 pub(super) fn is_zeroes(data: &[u8]) -> bool {
     ZEROES.starts_with(data)

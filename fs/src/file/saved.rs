@@ -126,7 +126,6 @@ impl FileIo {
         let cache_losses = self.follow_losses().count;
         self.cache_losses.0.lock().failure_before = saved.failure_before_cache_loss;
         self.losses.0.lock().clone_from(&saved.losses);
-        let mut files = BTreeMap::new();
         for (ino, saved_inode) in &saved.inodes {
             let reference = || inodes.get_or_insert(*ino, &self.volume.locks);
             let inode = reference();
@@ -143,10 +142,9 @@ impl FileIo {
                     is_disk: (handle.mode.write && handle.mode.direct && handle.name.is_some()).into(),
                     qemu_pid: 0.into(),
                 };
-                files.insert(handle.number, Arc::new(file));
+                handles.insert_as(handle.number, Arc::new(file));
             }
         }
-        handles.restore(files);
         Ok(())
     }
 }

@@ -168,6 +168,11 @@ impl FileIo {
         if size > MAX_SIZE {
             return Err(FsError::TooBig);
         }
+        if !self.mark_for_resize(inode, access, wait)? {
+            return Ok(None);
+        }
+        // A redo of earlier writes must not follow a truncation that a crash has interrupted.
+        self.empty_ring()?;
         if size == 0 && !self.volume.retention().period().is_zero() {
             if wait != Wait::Yes {
                 return Ok(None);
@@ -207,7 +212,7 @@ impl FileIo {
     ///
     /// While the application waits, the kernel writes back no dirty page of the file. So a host that wants the lock may have to wait for
     /// this change. For this reason no thread waits for the lock here, and the change may run under a lock that is being released.
-    pub(crate) fn resize<T>(
+    pub(crate) fn resize<T: Send + 'static>(
         self: &Arc<Self>,
         inode: OpenInodeRef,
         (size, kill_priv): (u64, bool),
@@ -215,7 +220,7 @@ impl FileIo {
         then: impl Fn(&mut Tx<'_>) -> Step<T> + Send + 'static,
         done: impl FnOnce(Result<T, FsError>) + Send + 'static,
     ) {
-        self.resize_to(inode, NewSize { size, kill_priv, is_set: Cell::new(false) }, first, then, done);
+        self.resize_to(inode, NewSize { size, kill_priv, is_set: Cell::new(false) }, first, then, self.after_journal(done));
     }
 
     fn resize_to<T>(

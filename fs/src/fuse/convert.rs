@@ -21,6 +21,7 @@ pub(super) fn to_ino(n: INodeNo, root: Ino) -> Ino {
 
 /// The errno of an error. Damage and LUN errors are logged here, because the replies that report them pass through this function.
 pub(super) fn errno(e: &FsError) -> Errno {
+    super::resend::check_for_loss(e);
     match e {
         FsError::Corrupt(_) | FsError::Damaged { .. } | FsError::Lun(_) | FsError::Invalid("operation restarted without end") => {
             tracing::error!(error = %e, "FUSE request failed");

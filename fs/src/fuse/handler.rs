@@ -8,9 +8,10 @@ use super::attr_ttl::{NO_TTL, may_cache, read_needs};
 use super::caller::{self, cred};
 use super::convert::{self, attr, errno, new_time, reply_empty, reply_setxattr, reply_with, reply_xattr, to_fuse, to_ino};
 use super::creating::Creation;
-use super::locks;
+use super::locks::{self, LockRequest};
 use super::opening::{fopen_flags, open_checked};
 use super::request::{FuseHandler, RunOn};
+use super::resend::{FAILED_HANDLE, is_resent};
 use super::signals::is_killed;
 use super::transfers::Transfer;
 use crate::error::FsError;
@@ -138,7 +139,7 @@ impl Filesystem for FuseHandler {
         atime: Option<TimeOrNow>,
         mtime: Option<TimeOrNow>,
         ctime: Option<SystemTime>,
-        _fh: Option<FileHandle>,
+        fh: Option<FileHandle>,
         _crtime: Option<SystemTime>,
         _chgtime: Option<SystemTime>,
         _bkuptime: Option<SystemTime>,
@@ -147,6 +148,10 @@ impl Filesystem for FuseHandler {
         reply: ReplyAttr,
     ) {
         let (request, reply) = self.begin_killable(req, reply);
+        // Only a handle that was resumed proves that no other host has used the file since the first attempt.
+        if fh.map_or(is_resent(req), |fh| request.file(fh).is_none()) {
+            return reply.error(FAILED_HANDLE);
+        }
         let ino = to_ino(ino, self.root);
         let root = self.root;
         let cred = cred(req, 0);
@@ -184,6 +189,7 @@ impl Filesystem for FuseHandler {
             let a = op::setattr(tx, ino, &set, &cred)?;
             known.check_generation(tx, ino).map(|()| fs.with_pending_writes(a))
         };
+        let done = self.fs.io.after_journal(done);
         request.run_op(body, move |_, got| done(got));
     }
 
@@ -196,7 +202,7 @@ impl Filesystem for FuseHandler {
     }
 
     fn mknod(&self, req: &Request, parent: INodeNo, name: &OsStr, mode: u32, umask: u32, rdev: u32, _owner: Owner, reply: ReplyEntry) {
-        let (request, reply) = self.begin_killable(req, reply);
+        let Some((request, reply)) = self.begin_once(req, reply) else { return };
         let parent = to_ino(parent, self.root);
         let name = name.as_bytes().to_vec();
         let cred = cred(req, umask);
@@ -204,7 +210,7 @@ impl Filesystem for FuseHandler {
     }
 
     fn mkdir(&self, req: &Request, parent: INodeNo, name: &OsStr, mode: u32, umask: u32, _owner: Owner, reply: ReplyEntry) {
-        let (request, reply) = self.begin_killable(req, reply);
+        let Some((request, reply)) = self.begin_once(req, reply) else { return };
         let parent = to_ino(parent, self.root);
         let name = name.as_bytes().to_vec();
         let cred = cred(req, umask);
@@ -212,21 +218,21 @@ impl Filesystem for FuseHandler {
     }
 
     fn unlink(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        let (request, reply) = self.begin_killable(req, reply);
+        let Some((request, reply)) = self.begin_once(req, reply) else { return };
         let parent = to_ino(parent, self.root);
         let name = name.as_bytes().to_vec();
         request.run_removal(request.checked([parent], move |tx| op::unlink(tx, parent, &name)), reply);
     }
 
     fn rmdir(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        let (request, reply) = self.begin_killable(req, reply);
+        let Some((request, reply)) = self.begin_once(req, reply) else { return };
         let parent = to_ino(parent, self.root);
         let name = name.as_bytes().to_vec();
         request.run_change(request.checked([parent], move |tx| op::rmdir(tx, parent, &name)), move |_, got| reply_empty(got, reply));
     }
 
     fn symlink(&self, req: &Request, parent: INodeNo, link_name: &OsStr, target: &Path, _owner: Owner, reply: ReplyEntry) {
-        let (request, reply) = self.begin_killable(req, reply);
+        let Some((request, reply)) = self.begin_once(req, reply) else { return };
         let parent = to_ino(parent, self.root);
         let name = link_name.as_bytes().to_vec();
         let cred = cred(req, 0);
@@ -245,7 +251,7 @@ impl Filesystem for FuseHandler {
         _owner: Option<Owner>,
         reply: ReplyEmpty,
     ) {
-        let (request, reply) = self.begin_killable(req, reply);
+        let Some((request, reply)) = self.begin_once(req, reply) else { return };
         let parent = to_ino(parent, self.root);
         let name = name.as_bytes().to_vec();
         let newparent = to_ino(newparent, self.root);
@@ -263,7 +269,7 @@ impl Filesystem for FuseHandler {
     }
 
     fn link(&self, req: &Request, ino: INodeNo, newparent: INodeNo, newname: &OsStr, reply: ReplyEntry) {
-        let (request, reply) = self.begin_killable(req, reply);
+        let Some((request, reply)) = self.begin_once(req, reply) else { return };
         let ino = to_ino(ino, self.root);
         let parent = to_ino(newparent, self.root);
         let name = newname.as_bytes().to_vec();
@@ -276,6 +282,10 @@ impl Filesystem for FuseHandler {
     fn open(&self, req: &Request, ino: INodeNo, flags: OpenFlags, _kill_suid_gid: bool, reply: ReplyOpen) {
         let (request, reply) = self.begin_killable(req, reply);
         let ino = to_ino(ino, self.root);
+        let id = request.id;
+        if is_resent(req) {
+            self.fs.close_unanswered(id);
+        }
         let how = OpenMode::from_flags(flags.0);
         let known = Arc::clone(&self.known);
         let ticket = request.ticket.clone();
@@ -285,7 +295,7 @@ impl Filesystem for FuseHandler {
             move |fs, got| match (got, reply.take()) {
                 (Ok(file), Some(reply)) => {
                     let flags = fopen_flags(&file);
-                    reply.send(|reply| reply.opened(FileHandle(fs.files.insert(file)), flags));
+                    reply.send(|reply| reply.opened(FileHandle(fs.add_handle(file, id)), flags));
                 }
                 (Ok(file), None) => fs.close(file),
                 (Err(e), Some(reply)) => reply.error(errno(&e)),
@@ -306,7 +316,7 @@ impl Filesystem for FuseHandler {
         _owner: Owner,
         reply: ReplyCreate,
     ) {
-        let (request, reply) = self.begin_killable(req, reply);
+        let Some((request, reply)) = self.begin_once(req, reply) else { return };
         let parent = to_ino(parent, self.root);
         let name = Hint { parent, name: name.as_bytes().to_vec() };
         request.create_and_open(Creation { name, mode, flags, kill_priv: kill_suid_gid, cred: cred(req, umask) }, reply);
@@ -323,7 +333,7 @@ impl Filesystem for FuseHandler {
         _owner: Owner,
         reply: ReplyCreate,
     ) {
-        let (request, reply) = self.begin_killable(req, reply);
+        let Some((request, reply)) = self.begin_once(req, reply) else { return };
         let parent = to_ino(parent, self.root);
         let cred = cred(req, umask);
         let known = Arc::clone(&self.known);
@@ -361,6 +371,9 @@ impl Filesystem for FuseHandler {
         reply: ReplyWrite,
     ) {
         let request = self.begin();
+        if is_resent(req) && flags.0 & libc::O_APPEND != 0 {
+            return reply.error(Errno::EIO);
+        }
         request.write_data(Transfer { tid: req.pid(), fh, offset, flags }, ino, data, write_flags, reply);
     }
 
@@ -376,14 +389,14 @@ impl Filesystem for FuseHandler {
                     Some(e) => reply.error(errno(&e)),
                 });
             }
-            None => reply.error(Errno::EBADF),
+            None => reply.error(FAILED_HANDLE),
         }
     }
 
     fn release(
         &self,
         _req: &Request,
-        _ino: INodeNo,
+        ino: INodeNo,
         fh: FileHandle,
         _flags: OpenFlags,
         _lock_owner: Option<LockOwner>,
@@ -399,15 +412,13 @@ impl Filesystem for FuseHandler {
             }
         }
         drop(precedence);
-        if let Some(file) = self.fs.files.remove(fh.0) {
-            self.fs.close(file);
-        }
+        self.fs.close_handle(to_ino(ino, self.root), fh.0);
         reply.ok();
     }
 
     fn fsync(&self, req: &Request, _ino: INodeNo, fh: FileHandle, datasync: bool, reply: ReplyEmpty) {
         let (request, reply) = self.begin_killable(req, reply);
-        let Some(file) = request.file(fh) else { return reply.error(Errno::EBADF) };
+        let Some(file) = request.file(fh) else { return reply.error(FAILED_HANDLE) };
         let ticket = request.ticket.clone();
         request.run_work(
             RunOn::FuseThreadIfQuick(Durability::Fua),
@@ -526,7 +537,7 @@ impl Filesystem for FuseHandler {
     }
 
     fn setxattr(&self, req: &Request, ino: INodeNo, name: &OsStr, value: &[u8], flags: i32, _position: u32, reply: ReplyEmpty) {
-        let (request, reply) = self.begin_killable(req, reply);
+        let Some((request, reply)) = self.begin_once(req, reply) else { return };
         let ino = to_ino(ino, self.root);
         let name = name.as_bytes().to_vec();
         let value = value.to_vec();
@@ -537,7 +548,7 @@ impl Filesystem for FuseHandler {
             let caller = caller::uid(req);
             let ticket = request.ticket.clone();
             let make = move |fs: &Arc<Fs>| fs.snapshots_for(ticket.clone()).make_version(ino, &value, caller);
-            return request.run_long(ino, make, move |got| reply_setxattr(got, reply));
+            return request.run_long(ino, make, self.fs.io.after_journal(move |got| reply_setxattr(got, reply)));
         }
         if name == QUOTA {
             let caller = req.pid();
@@ -546,7 +557,7 @@ impl Filesystem for FuseHandler {
                 fs.io.begin_changes(&ticket)?;
                 fs.change_quota(ino, &value, &|| !is_killed(caller))
             };
-            return request.run_long(ino, change, move |got| reply_setxattr(got, reply));
+            return request.run_long(ino, change, self.fs.io.after_journal(move |got| reply_setxattr(got, reply)));
         }
         request.run_empty(request.checked([ino], move |tx| xattr::set(tx, ino, &name, &value, flags as u32)), reply);
     }
@@ -582,7 +593,7 @@ impl Filesystem for FuseHandler {
     }
 
     fn removexattr(&self, req: &Request, ino: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        let (request, reply) = self.begin_killable(req, reply);
+        let Some((request, reply)) = self.begin_once(req, reply) else { return };
         let ino = to_ino(ino, self.root);
         let name = name.as_bytes().to_vec();
         if is_acl_name(&name) {
@@ -603,14 +614,17 @@ impl Filesystem for FuseHandler {
         reply: ReplyIoctl,
     ) {
         let (request, reply) = self.begin_killable(req, reply);
+        if is_resent(req) && !in_data.is_empty() {
+            return reply.error(Errno::EIO);
+        }
         request.ioctl(to_ino(ino, self.root), cmd, in_data, out_size as usize, cred(req, 0), reply);
     }
 
     fn getlk(
         &self,
         req: &Request,
-        ino: INodeNo,
-        _fh: FileHandle,
+        _ino: INodeNo,
+        fh: FileHandle,
         lock_owner: LockOwner,
         start: u64,
         end: u64,
@@ -620,13 +634,15 @@ impl Filesystem for FuseHandler {
     ) {
         let (request, reply) = self.begin_killable(req, reply);
         self.readers.lanes.wait_for_precedents();
-        locks::get_lock(&self.fs, &request.lock_request(req, ino, lock_owner, (start, end), typ, pid), reply);
+        let Some(file) = request.file(fh) else { return reply.error(FAILED_HANDLE) };
+        let lock = LockRequest { inode: Arc::clone(&file.inode), handle: fh.0, owner: lock_owner.0, start, end, typ, pid, tid: req.pid() };
+        locks::get_lock(&self.fs, &lock, reply);
     }
 
     fn setlk(
         &self,
         req: &Request,
-        ino: INodeNo,
+        _ino: INodeNo,
         fh: FileHandle,
         lock_owner: LockOwner,
         start: u64,
@@ -637,19 +653,19 @@ impl Filesystem for FuseHandler {
         reply: ReplyEmpty,
     ) {
         let request = self.begin();
-        let Some(file) = request.file(fh) else { return reply.error(Errno::EBADF) };
-        let lock = request.lock_request(req, ino, lock_owner, (start, end), typ, pid);
+        let Some(file) = request.file(fh) else { return reply.error(FAILED_HANDLE) };
+        let lock = LockRequest { inode: Arc::clone(&file.inode), handle: fh.0, owner: lock_owner.0, start, end, typ, pid, tid: req.pid() };
         if typ != libc::F_UNLCK {
             self.readers.lanes.wait_for_precedents();
             self.owners.add(file.ino(), fh.0, lock_owner.0);
             crate::mount::open_disks::note_lock(&file, start, end, pid);
         }
-        locks::set_lock(&self.fs, &self.waiters, &file.inode, &lock, sleep, self.watcher.count(reply));
+        locks::set_lock(&self.fs, &self.waiters, &lock, sleep, self.watcher.count(reply));
     }
 
     fn fallocate(&self, req: &Request, _ino: INodeNo, fh: FileHandle, offset: u64, length: u64, mode: i32, reply: ReplyEmpty) {
         let (request, reply) = self.begin_killable(req, reply);
-        let Some(file) = request.file(fh) else { return reply.error(Errno::EBADF) };
+        let Some(file) = request.file(fh) else { return reply.error(FAILED_HANDLE) };
         let change = if mode & !libc::FALLOC_FL_KEEP_SIZE == 0 { ContentChange::Allocate } else { ContentChange::Overwrite };
         let cred = cred(req, 0);
         let tid = req.pid();
@@ -667,7 +683,7 @@ impl Filesystem for FuseHandler {
 
     fn lseek(&self, req: &Request, _ino: INodeNo, fh: FileHandle, offset: i64, whence: i32, reply: ReplyLseek) {
         let (request, reply) = self.begin_killable(req, reply);
-        let Some(file) = request.file(fh) else { return reply.error(Errno::EBADF) };
+        let Some(file) = request.file(fh) else { return reply.error(FAILED_HANDLE) };
         let Ok(offset) = u64::try_from(offset) else { return reply.error(Errno::ENXIO) };
         if !matches!(whence, libc::SEEK_DATA | libc::SEEK_HOLE) {
             return reply.error(Errno::EINVAL);
@@ -700,8 +716,8 @@ impl Filesystem for FuseHandler {
         reply: ReplyWrite,
     ) {
         let (request, reply) = self.begin_killable(req, reply);
-        let Some(from) = request.file(fh_in) else { return reply.error(Errno::EBADF) };
-        let Some(to) = request.file(fh_out) else { return reply.error(Errno::EBADF) };
+        let Some(from) = request.file(fh_in) else { return reply.error(FAILED_HANDLE) };
+        let Some(to) = request.file(fh_out) else { return reply.error(FAILED_HANDLE) };
         // The count in the reply has 32 bits. Its limit is rounded down to whole blocks, so that the next call stays aligned.
         let max_bytes = u64::from(u32::MAX) / BLOCK_U64 * BLOCK_U64;
         let cred = cred(req, 0);
@@ -712,7 +728,8 @@ impl Filesystem for FuseHandler {
             move |fs, _| {
                 fs.prepare_change(&to, ContentChange::Overwrite, &ticket, || caller::with_groups(&cred, tid))?;
                 fs.io.begin_changes(&ticket)?;
-                fs.copy_range((&from, offset_in), (&to, offset_out), len.min(max_bytes), len >= max_bytes).map(Some)
+                fs.copy_range((&from, offset_in), (&to, offset_out), len.min(max_bytes), len >= max_bytes)
+                    .and_then(|copied| fs.io.empty_ring().map(|()| Some(copied)))
             },
             move |_, got| reply_with(got, reply, |n, reply| reply.written(n as u32)),
         );

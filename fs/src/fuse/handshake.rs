@@ -18,6 +18,8 @@ const BUFFER_BYTES: usize = 16 << 10;
 /// The offsets of `flags` and `flags2` in the request (`fuse_in_header`, `fuse_init_in`) and in the reply (`fuse_out_header`, `fuse_init_out`).
 const FLAG_OFFSETS: [(usize, usize); 2] = [(52, 28), (56, 48)];
 const MAX_WRITE_OFFSET: usize = 36;
+/// In `flags2`.
+const FUSE_HAS_RESEND: u32 = 1 << 7;
 
 /// The two messages, as they were sent.
 #[derive(Clone, Deserialize, Serialize)]
@@ -59,6 +61,11 @@ fn initialize(
 }
 
 impl Handshake {
+    pub(super) fn offers_resend(&self) -> bool {
+        let [_, (offered, _)] = FLAG_OFFSETS;
+        field(&self.request, offered) & FUSE_HAS_RESEND != 0
+    }
+
     /// Answers the INIT of a new connection.
     pub(super) fn perform(handler: FuseHandler, allow_other: bool, connection: &OwnedFd) -> io::Result<(Session<FuseHandler>, Self)> {
         let request = receive(connection)?;

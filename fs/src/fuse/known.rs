@@ -9,6 +9,7 @@
 
 use super::shrink::shrink_if_sparse;
 use crate::error::{FsError, Step};
+use crate::file::mirror::{Mirror, table};
 use crate::metadata::inode;
 use crate::metadata::transaction::Tx;
 use crate::mount::Fs;
@@ -18,6 +19,7 @@ use luna_format::Ino;
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
+use std::sync::{Arc, OnceLock};
 
 /// An inode that the kernel knows, and the number of lookup replies that it has not forgotten.
 #[derive(Clone, Debug, serde::Deserialize, serde::Serialize)]
@@ -29,14 +31,44 @@ pub(super) struct KnownInode {
 
 /// The inodes that the kernel knows.
 #[derive(Debug, Default)]
-pub(super) struct KnownInodes(pub(super) Mutex<HashMap<Ino, KnownInode>>);
+pub(super) struct KnownInodes {
+    pub(super) all: Mutex<HashMap<Ino, KnownInode>>,
+    /// With the number of the root directory.
+    mirror: OnceLock<(Arc<Mirror>, Ino)>,
+}
 
 impl KnownInodes {
+    /// Directories are mirrored, because working directories and bind mounts are never looked up again.
+    pub(super) fn use_mirror(&self, mirror: &Arc<Mirror>, root: Ino) {
+        let _ = self.mirror.set((Arc::clone(mirror), root));
+    }
+
+    /// Adds an inode that an earlier daemon has told the kernel about.
+    pub(super) fn inherit(&self, ino: Ino, generation: u64) {
+        self.all.lock().entry(ino).or_insert(KnownInode { generation, readers: Readers::of(0, 0, 0), lookups: 1 });
+    }
+
+    fn mirror_directory(&self, ino: Ino, generation: Option<u64>) {
+        if let Some((mirror, _)) = self.mirror.get() {
+            let mut table = mirror.table.lock();
+            table.remove(ino, |entry| matches!(entry, table::Entry::Directory { .. }));
+            generation.into_iter().for_each(|generation| table.add(ino, table::Entry::Directory { generation }));
+        }
+    }
+
+    /// Checks an inode that is not in the table. If a daemon that knew it has failed, ESTALE makes the kernel look it up again.
+    fn check_unknown(&self, ino: Ino) -> Result<(), FsError> {
+        if self.mirror.get().is_some_and(|(mirror, root)| mirror.has_resumed() && ino != *root) { Err(FsError::Stale) } else { Ok(()) }
+    }
+
     /// Call this for each reply that tells the kernel about an inode. If the number was reused, the newer generation counts.
     pub(super) fn add_lookup(&self, a: &Attr) {
-        let mut known = self.0.lock();
+        let mut known = self.all.lock();
         let readers = Readers::of(a.mode, a.uid, a.gid);
         let inode = known.entry(a.ino).or_insert(KnownInode { generation: a.generation, readers, lookups: 0 });
+        if inode.lookups == 0 || inode.generation < a.generation {
+            self.mirror_directory(a.ino, crate::op::is_dir(a.mode).then_some(a.generation));
+        }
         if inode.generation <= a.generation {
             inode.generation = a.generation;
             inode.readers = readers;
@@ -46,18 +78,19 @@ impl KnownInodes {
 
     /// Call this for each other reply with attributes.
     pub(super) fn update(&self, a: &Attr) {
-        if let Some(inode) = self.0.lock().get_mut(&a.ino).filter(|inode| inode.generation == a.generation) {
+        if let Some(inode) = self.all.lock().get_mut(&a.ino).filter(|inode| inode.generation == a.generation) {
             inode.readers = Readers::of(a.mode, a.uid, a.gid);
         }
     }
 
     /// The kernel forgets `lookups` replies.
     pub(super) fn forget(&self, ino: Ino, lookups: u64) {
-        let mut known = self.0.lock();
+        let mut known = self.all.lock();
         if let Entry::Occupied(mut inode) = known.entry(ino) {
             inode.get_mut().lookups = inode.get().lookups.saturating_sub(lookups);
             if inode.get().lookups == 0 {
                 inode.remove();
+                self.mirror_directory(ino, None);
                 shrink_if_sparse(&mut known);
             }
         }
@@ -65,17 +98,18 @@ impl KnownInodes {
 
     /// The generation that the kernel got with this number, and who can read the file. The kernel has checked permissions with that.
     pub(super) fn readers(&self, ino: Ino) -> Option<(u64, Readers)> {
-        self.0.lock().get(&ino).map(|inode| (inode.generation, inode.readers))
+        self.all.lock().get(&ino).map(|inode| (inode.generation, inode.readers))
     }
 
     /// The file that the kernel means with this number. The kernel never looks up the root directory, whose number is never reused.
     pub(super) fn file(&self, fs: &Fs, ino: Ino) -> Result<File, FsError> {
-        self.readers(ino).map_or_else(|| fs.file(ino), |(generation, _)| Ok(File::new(ino, generation)))
+        self.readers(ino)
+            .map_or_else(|| self.check_unknown(ino).and_then(|()| fs.file(ino)), |(generation, _)| Ok(File::new(ino, generation)))
     }
 
     /// Fails with ESTALE if the inode number was reused. Call it after the operation, which has taken the lock that this needs.
     pub(super) fn check_generation(&self, tx: &mut Tx<'_>, ino: Ino) -> Step<()> {
-        let Some(expected) = self.0.lock().get(&ino).map(|g| g.generation) else { return Ok(()) };
+        let Some(expected) = self.all.lock().get(&ino).map(|g| g.generation) else { return Ok(self.check_unknown(ino)?) };
         if inode::get(tx, ino)?.generation == expected { Ok(()) } else { Err(FsError::Stale.into()) }
     }
 }
@@ -116,7 +150,7 @@ mod tests {
         let attributes = k.vol.run(|tx| op::getattr(tx, root)).expect("getattr");
         (0..50_000).for_each(|ino| known.add_lookup(&Attr { ino, ..attributes }));
         (10..50_000).for_each(|ino| known.forget(ino, 1));
-        assert!(known.0.lock().capacity() < 5000);
+        assert!(known.all.lock().capacity() < 5000);
         assert!((0..10).all(|ino| known.readers(ino).is_some()));
     }
 

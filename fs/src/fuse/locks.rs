@@ -17,8 +17,8 @@
 
 use super::killable::{Killable, Unsent};
 use super::signals::has_signal;
+use crate::error::FsError;
 use crate::file::open_inode::OpenInode;
-use crate::metadata::lock_names;
 use crate::mount::Fs;
 use fuser::{Errno, ReplyEmpty, ReplyLock};
 use luna_dlm::posix::{Op, PosixError, PosixLock, PosixResult, Space, Token};
@@ -35,9 +35,10 @@ const SIGNAL_POLL: Duration = Duration::from_millis(200);
 const SIGNAL_RECHECK_DELAY: Duration = Duration::from_millis(10);
 
 /// A lock request from FUSE.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct LockRequest {
-    pub(super) ino: Ino,
+    pub(super) inode: Arc<OpenInode>,
+    pub(super) handle: u64,
     pub(super) owner: u64,
     pub(super) start: u64,
     pub(super) end: u64,
@@ -48,6 +49,10 @@ pub(super) struct LockRequest {
 }
 
 impl LockRequest {
+    fn start(&self, fs: &Arc<Fs>, op: Op, done: impl FnOnce(PosixResult) + Send + 'static) -> Token {
+        fs.start_file_lock(&self.inode, self.handle, op, Box::new(done))
+    }
+
     fn lock(&self, fs: &Fs) -> PosixLock {
         // FUSE sends the greatest offset for "to the end".
         let end = if self.end >= i64::MAX as u64 { u64::MAX } else { self.end };
@@ -112,12 +117,12 @@ fn errno(e: PosixError) -> Errno {
         PosixError::Deadlock => Errno::from_i32(libc::EDEADLK),
         PosixError::NoLocks => Errno::from_i32(libc::ENOLCK),
         PosixError::Invalid => Errno::EINVAL,
-        PosixError::Withdrawn => Errno::EIO,
+        PosixError::Withdrawn => super::convert::errno(&FsError::Withdrawn(e.to_string())),
     }
 }
 
 /// F_GETLK.
-pub(super) fn get_lock(fs: &Fs, request: &LockRequest, reply: Killable<ReplyLock>) {
+pub(super) fn get_lock(fs: &Arc<Fs>, request: &LockRequest, reply: Killable<ReplyLock>) {
     let done = move |got: PosixResult| {
         let Some(reply) = reply.take() else { return };
         match got {
@@ -129,7 +134,7 @@ pub(super) fn get_lock(fs: &Fs, request: &LockRequest, reply: Killable<ReplyLock
             Err(e) => reply.send(|reply| reply.error(errno(e))),
         }
     };
-    fs.posix.start(&lock_names::posix(request.ino), Op::Get(request.lock(fs)), Box::new(done));
+    request.start(fs, Op::Get(request.lock(fs)), done);
 }
 
 fn send_reply(reply: Unsent<ReplyEmpty>, got: PosixResult) {
@@ -140,38 +145,29 @@ fn send_reply(reply: Unsent<ReplyEmpty>, got: PosixResult) {
 }
 
 /// F_SETLK, F_SETLKW and flock(2).
-pub(super) fn set_lock(
-    fs: &Arc<Fs>,
-    waiters: &Arc<LockWaiters>,
-    inode: &OpenInode,
-    request: &LockRequest,
-    sleep: bool,
-    reply: Unsent<ReplyEmpty>,
-) {
-    let name = lock_names::posix(request.ino);
+pub(super) fn set_lock(fs: &Arc<Fs>, waiters: &Arc<LockWaiters>, request: &LockRequest, sleep: bool, reply: Unsent<ReplyEmpty>) {
     let lock = request.lock(fs);
     if request.typ == libc::F_UNLCK {
         let op = Op::Unset { space: lock.space, owner: lock.owner, start: lock.start, end: lock.end };
-        fs.posix.start(&name, op, Box::new(move |got| send_reply(reply, got)));
+        request.start(fs, op, move |got| send_reply(reply, got));
         return;
     }
-    inode.has_posix_locks.store(true, Ordering::Release);
     let whole = lock.start == 0 && lock.end == u64::MAX;
     if sleep && !whole {
         return wait_for_lock(fs, waiters, request, reply);
     }
     let theirs = Arc::clone(fs);
     let waiters = Arc::clone(waiters);
-    let request = *request;
+    let refused = request.clone();
     let done = move |got: PosixResult| {
         if whole && got == Err(PosixError::WouldBlock) {
             let fs = Arc::clone(&theirs);
-            theirs.pool.spawn(move || retry_refused(&fs, &waiters, &request, sleep, reply));
+            theirs.pool.spawn(move || retry_refused(&fs, &waiters, &refused, sleep, reply));
         } else {
             send_reply(reply, got);
         }
     };
-    fs.posix.start(&name, Op::Set { lock, wait: false }, Box::new(done));
+    request.start(fs, Op::Set { lock, wait: false }, done);
 }
 
 /// A request for the whole file was refused. For flock(2), releases the old lock of the owner. Then waits, if the request is a blocking
@@ -179,7 +175,9 @@ pub(super) fn set_lock(
 fn retry_refused(fs: &Arc<Fs>, waiters: &Arc<LockWaiters>, request: &LockRequest, sleep: bool, reply: Unsent<ReplyEmpty>) {
     if is_in_flock(request.tid) {
         let op = Op::release_owner(Space::Range, fs.posix.owner(request.owner));
-        if let Err(e) = fs.posix.run(&lock_names::posix(request.ino), op) {
+        let (sender, released) = std::sync::mpsc::channel();
+        request.start(fs, op, move |result| _ = sender.send(result));
+        if let Ok(Err(e)) = released.recv() {
             return reply.error(errno(e));
         }
     }
@@ -187,7 +185,7 @@ fn retry_refused(fs: &Arc<Fs>, waiters: &Arc<LockWaiters>, request: &LockRequest
 }
 
 /// Replies when the lock is granted or the caller receives a signal.
-fn wait_for_lock(fs: &Fs, waiters: &Arc<LockWaiters>, request: &LockRequest, reply: Unsent<ReplyEmpty>) {
+fn wait_for_lock(fs: &Arc<Fs>, waiters: &Arc<LockWaiters>, request: &LockRequest, reply: Unsent<ReplyEmpty>) {
     let key = waiters.next.fetch_add(1, Ordering::Relaxed);
     let theirs = Arc::clone(waiters);
     let answered = Arc::new(Mutex::new(false));
@@ -197,7 +195,7 @@ fn wait_for_lock(fs: &Fs, waiters: &Arc<LockWaiters>, request: &LockRequest, rep
         theirs.list.lock().remove(&key);
         send_reply(reply, got);
     };
-    let token = fs.posix.start(&lock_names::posix(request.ino), Op::Set { lock: request.lock(fs), wait: true }, Box::new(done));
+    let token = request.start(fs, Op::Set { lock: request.lock(fs), wait: true }, done);
     let answered = answered.lock();
     if !*answered {
         waiters.list.lock().insert(key, (token, request.tid));
@@ -206,12 +204,12 @@ fn wait_for_lock(fs: &Fs, waiters: &Arc<LockWaiters>, request: &LockRequest, rep
 }
 
 /// Releases all locks of an owner on the file, then calls `then`.
-pub(super) fn release_owner(fs: &Fs, inode: &OpenInode, owner: u64, then: impl FnOnce() + Send + 'static) {
+pub(super) fn release_owner(fs: &Arc<Fs>, inode: &Arc<OpenInode>, owner: u64, then: impl FnOnce() + Send + 'static) {
     if !inode.has_posix_locks.load(Ordering::Acquire) {
         return then();
     }
     let op = Op::release_owner(Space::Range, fs.posix.owner(owner));
-    fs.posix.start(&lock_names::posix(inode.ino), op, Box::new(move |_| then()));
+    fs.start_file_lock(inode, 0, op, Box::new(move |_| then()));
 }
 
 /// Starts the thread that checks waiting processes for signals, unless it is running.

@@ -21,6 +21,7 @@ mod look_ahead;
 mod opening;
 mod readers;
 mod request;
+pub mod resend;
 pub mod restart;
 mod root_attr;
 mod shrink;
@@ -129,17 +130,23 @@ pub fn mount(fs: &Arc<Fs>, dir: &Path, opts: &FuseOptions) -> io::Result<FuseMou
     mount.state = Arc::downgrade(&state);
     let (session, handshake) = Handshake::perform(FuseHandler::new(fs, &state), opts.allow_other, &mount.connection)?;
     mount.handshake = Some(handshake);
-    mount.invalidations = connect(fs, &session, &state)?;
-    *mount.session.lock() = Some(session.spawn()?);
+    mount.invalidations = connect(fs, &session, &state);
+    *mount.session.lock() = Some(serve(fs, session, &state)?);
     Ok(mount)
 }
 
-/// Lets the file system poll the connection and invalidate the kernel's caches. Returns [`FuseMount::invalidations`].
-fn connect(fs: &Fs, session: &Session<FuseHandler>, state: &SessionState) -> io::Result<Arc<RwLock<()>>> {
-    luna_dlm::on_wait(luna_lun::lane::waits_for_host);
+/// Starts to read requests. Until now, every thread has received its own completions.
+fn serve(fs: &Fs, session: Session<FuseHandler>, state: &SessionState) -> io::Result<BackgroundSession> {
     // A second mount would use the descriptor of the first one, and nothing would invalidate what its kernel caches.
     let again = |_| io::Error::new(io::ErrorKind::AlreadyExists, "this file system was mounted before");
     fs.io.lanes.set(Arc::clone(&state.readers.lanes)).map_err(again)?;
+    state.follow_mirror(fs);
+    session.spawn()
+}
+
+/// Lets the file system invalidate the kernel's caches. Returns [`FuseMount::invalidations`].
+fn connect(fs: &Fs, session: &Session<FuseHandler>, state: &SessionState) -> Arc<RwLock<()>> {
+    luna_dlm::on_wait(luna_lun::lane::waits_for_host);
     let notifier = session.notifier();
     let root = fs.volume.sb().root_ino;
     let ttls = Arc::clone(&state.ttls);
@@ -151,7 +158,7 @@ fn connect(fs: &Fs, session: &Session<FuseHandler>, state: &SessionState) -> io:
         notifier.inval_inode(INodeNo(convert::to_fuse(ino, root)), offset as i64, len as i64)
     };
     let _ = fs.kernel.invalidate.set(Box::new(invalidate));
-    Ok(invalidations)
+    invalidations
 }
 
 /// Mounts `dir` and returns the connection to the kernel. `fuser` can do this too. But when its session ends, it unmounts whatever is mounted

@@ -5,23 +5,25 @@
 
 use super::attr_ttl::{AttributeTtls, NO_TTL, may_cache, read_needs};
 use super::caller;
-use super::convert::{self, attr, errno, reply_empty, reply_xattr, to_ino};
+use super::convert::{self, attr, errno, reply_empty, reply_xattr};
 use super::killable::{Killable, Reply, Watcher};
 use super::known::KnownInodes;
-use super::locks::{LockOwners, LockRequest, LockWaiters};
+use super::locks::{LockOwners, LockWaiters};
 use super::look_ahead::LookAhead;
 use super::opening::{Opened, fopen_flags};
 use super::readers::Readers;
+use super::resend::{first_id, is_resent};
 use super::root_attr::RootAttributes;
 use crate::error::{FsError, Step};
 use crate::file::OpenFile;
+use crate::file::mirror::table::{Entry, Handle};
 use crate::metadata::name_hints::Hint;
 use crate::metadata::transaction::{LockModes, Tx};
 use crate::mount::Fs;
 use crate::mount::file_identity::File;
 use crate::op::Attr;
 use crate::volume::{Needs, RunResult, Ticket, Wait};
-use fuser::{FileHandle, INodeNo, LockOwner, ReplyCreate, ReplyEmpty, ReplyEntry, ReplyXattr, Request};
+use fuser::{FileHandle, ReplyCreate, ReplyEmpty, ReplyEntry, ReplyXattr, Request};
 use luna_format::Ino;
 use luna_journal::Sequence;
 use luna_lun::{Durability, lane};
@@ -88,6 +90,20 @@ impl SessionState {
             readers,
         }
     }
+
+    /// Learns from the mirror, if there is one, what the kernel expects this daemon to know. Call it before the first request.
+    pub(super) fn follow_mirror(&self, fs: &Fs) {
+        let Some(mirror) = fs.io.mirror.get() else { return };
+        self.known.use_mirror(mirror, fs.volume.sb().root_ino);
+        let entries = mirror.table.lock().entries();
+        for (ino, entry) in entries {
+            match entry {
+                Entry::Handle(Handle { generation, .. }) | Entry::Directory { generation } => self.known.inherit(ino, generation),
+                Entry::Lock(lock) => self.owners.add(ino, lock.handle, lock.owner),
+                Entry::FailedHandle { .. } | Entry::Attachment => {}
+            }
+        }
+    }
 }
 
 impl std::ops::Deref for FuseHandler {
@@ -113,6 +129,8 @@ pub(super) struct FuseRequest<'a> {
     handler: &'a FuseHandler,
     pub(super) ticket: Ticket,
     may_pause: bool,
+    /// The ID that the kernel has given a killable request.
+    pub(super) id: u64,
 }
 
 impl std::ops::Deref for FuseRequest<'_> {
@@ -143,7 +161,7 @@ impl FuseHandler {
 
     pub(super) fn begin(&self) -> FuseRequest<'_> {
         self.readers.lanes.begin();
-        FuseRequest { handler: self, ticket: Ticket::default(), may_pause: true }
+        FuseRequest { handler: self, ticket: Ticket::default(), may_pause: true, id: 0 }
     }
 
     /// For a handler that `fuser` may call several times for one request. A restart in between would lose the other calls.
@@ -160,7 +178,19 @@ impl FuseHandler {
         let mut request = self.begin();
         let reply = self.watcher.watch(req.pid(), reply);
         request.ticket = reply.ticket();
+        request.id = first_id(req);
         (request, reply)
+    }
+
+    /// Like [`Self::begin_killable`], for a request that must not take effect twice. It fails if the previous daemon may have executed it.
+    pub(super) fn begin_once<R: Reply>(&self, req: &Request, reply: R) -> Option<(FuseRequest<'_>, Killable<R>)> {
+        let (request, reply) = self.begin_killable(req, reply);
+        if is_resent(req) {
+            self.fs.close_unanswered(request.id);
+            reply.error(fuser::Errno::EIO);
+            return None;
+        }
+        Some((request, reply))
     }
 }
 
@@ -292,6 +322,7 @@ impl FuseRequest<'_> {
         done: impl FnOnce(Result<T, FsError>) + Send + 'static,
     ) {
         let known = Arc::clone(&self.known);
+        let done = self.fs.io.after_journal(done);
         self.run_pinned(move |fs| work(fs, known.file(fs, ino)?), move |_, got| done(got));
     }
 
@@ -315,12 +346,13 @@ impl FuseRequest<'_> {
     pub(super) fn created_reply(&self, name: Option<Hint>, reply: Killable<ReplyCreate>) -> impl FnOnce(&Arc<Fs>, Opened) + Send + 'static {
         let root = self.root;
         let known = Arc::clone(&self.known);
+        let id = self.id;
         move |fs, got| match (got, reply.take()) {
             (Ok((a, file)), Some(reply)) => {
                 known.add_lookup(&a);
                 *file.name.lock() = name;
                 let flags = fopen_flags(&file);
-                let fh = FileHandle(fs.files.insert(file));
+                let fh = FileHandle(fs.add_handle(file, id));
                 reply.send(|reply| reply.created(&NO_TTL, &attr(&a, root), convert::generation(&a), fh, flags));
             }
             (Ok((_, file)), None) => fs.close(file),
@@ -423,24 +455,12 @@ impl FuseRequest<'_> {
     }
 
     pub(super) fn run_empty(&self, body: impl FnMut(&mut Tx<'_>) -> Step<()> + Send + 'static, reply: Killable<ReplyEmpty>) {
-        self.run_op(body, move |_, got| reply_empty(got, reply));
+        let done = self.fs.io.after_journal(move |got| reply_empty(got, reply));
+        self.run_op(body, move |_, got| done(got));
     }
 
     pub(super) fn file(&self, fh: FileHandle) -> Option<Arc<OpenFile>> {
         self.fs.files.get(fh.0)
-    }
-
-    pub(super) fn lock_request(
-        &self,
-        req: &Request,
-        ino: INodeNo,
-        owner: LockOwner,
-        (start, end): (u64, u64),
-        typ: i32,
-        pid: u32,
-    ) -> LockRequest {
-        let ino = to_ino(ino, self.root);
-        LockRequest { ino, owner: owner.0, start, end, typ, pid, tid: req.pid() }
     }
 
     pub(super) fn run_xattr(

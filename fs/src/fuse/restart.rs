@@ -7,7 +7,7 @@ use super::handshake::Handshake;
 use super::known::KnownInode;
 use super::readers::Readers;
 use super::request::{FuseHandler, SessionState};
-use super::{FuseMount, connect};
+use super::{FuseMount, connect, serve};
 use crate::mount::Fs;
 use fuser::Session;
 use luna_format::Ino;
@@ -23,7 +23,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 /// What the kernel expects the daemon to remember.
-#[derive(Deserialize, Serialize)]
+#[derive(Clone, Deserialize, Serialize)]
 pub struct SavedSession {
     device: String,
     handshake: Handshake,
@@ -68,6 +68,18 @@ impl FuseMount {
         self.connection.try_clone()
     }
 
+    /// The part of the session that never changes; the mirror has the rest. `None` if the kernel cannot resend requests.
+    pub fn save_for_crash(&self) -> Option<SavedSession> {
+        Some(SavedSession {
+            device: self.device.clone(),
+            handshake: self.handshake.clone().filter(Handshake::offers_resend)?,
+            known: HashMap::new(),
+            unlinked: BTreeSet::new(),
+            lock_owners: BTreeSet::new(),
+            has_abandoned: true,
+        })
+    }
+
     /// Begins to stop the readers. Only one pause may exist at a time.
     ///
     /// # Errors
@@ -94,7 +106,7 @@ impl PausedSession<'_> {
     /// Call this once the session is drained. `None` if an invalidation has not ended within `limit`.
     pub fn save(&mut self, limit: Duration) -> Option<SavedSession> {
         self.no_invalidations = Some(self.mount.invalidations.try_write_for(limit)?);
-        let known = self.state.known.0.lock().clone();
+        let known = self.state.known.all.lock().clone();
         let unlinked = self.state.ttls.unlinked.lock().clone();
         Some(SavedSession {
             device: self.mount.device.clone(),
@@ -126,12 +138,12 @@ impl SavedSession {
     /// This version cannot serve the connection as it was negotiated.
     pub fn resume(self, fs: &Arc<Fs>, connection: OwnedFd, lanes: Option<usize>) -> io::Result<ResumedSession> {
         let state = Arc::new(SessionState::new(Readers::new(lanes, &connection)?));
-        *state.known.0.lock() = self.known;
+        *state.known.all.lock() = self.known;
         *state.ttls.unlinked.lock() = self.unlinked;
         *state.owners.all.lock() = self.lock_owners;
         state.watcher.inherit(self.has_abandoned);
         let session = self.handshake.replay(FuseHandler::new(fs, &state), &connection)?;
-        let invalidations = connect(fs, &session, &state)?;
+        let invalidations = connect(fs, &session, &state);
         Ok(ResumedSession { device: self.device, handshake: self.handshake, connection, session, state, invalidations })
     }
 }
@@ -141,12 +153,12 @@ impl ResumedSession {
     ///
     /// # Errors
     /// No thread can be started.
-    pub fn start(self, dir: &Path) -> io::Result<FuseMount> {
+    pub fn start(self, fs: &Fs, dir: &Path) -> io::Result<FuseMount> {
         Ok(FuseMount {
             dir: dir.to_owned(),
             device: self.device,
             connection: self.connection,
-            session: Mutex::new(Some(self.session.spawn()?)),
+            session: Mutex::new(Some(serve(fs, self.session, &self.state)?)),
             handshake: Some(self.handshake),
             state: Arc::downgrade(&self.state),
             invalidations: self.invalidations,

@@ -5,6 +5,7 @@
 use super::convert::{reply_with, to_ino};
 use super::killable::{Killable, Reply};
 use super::request::FuseRequest;
+use super::resend::FAILED_HANDLE;
 use crate::error::FsError;
 use crate::file::{OpenMode, SECTOR, WriteOptions};
 use fuser::{Errno, FileHandle, INodeNo, OpenFlags, ReplyData, ReplyWrite, WriteFlags};
@@ -33,7 +34,7 @@ impl FuseRequest<'_> {
     /// `is_page`: the kernel fills its page cache.
     pub(super) fn read_data(&self, Transfer { tid, fh, offset, flags }: Transfer, size: u32, is_page: bool, reply: ReplyData) {
         let is_refused = !is_page && is_misaligned(flags, offset | u64::from(size));
-        let Some(file) = self.file(fh) else { return reply.error(Errno::EBADF) };
+        let Some(file) = self.file(fh) else { return reply.error(FAILED_HANDLE) };
         let reply = self.watch_transfer(tid, is_page, reply);
         let timer = file.inode.usage.begin(offset);
         self.fs.io.read_within_limit(&file, offset, size, is_page, move |got: Result<&[u8], FsError>| match got {
@@ -54,7 +55,7 @@ impl FuseRequest<'_> {
             return reply.error(Errno::EINVAL);
         }
         let file = self.file(fh).filter(|f| f.ino() == to_ino(ino, self.root));
-        let Some(file) = file else { return reply.error(Errno::EBADF) };
+        let Some(file) = file else { return reply.error(FAILED_HANDLE) };
         if (is_writeback || !append) && file.is_append_only.load(Ordering::Relaxed) {
             return reply.error(Errno::EPERM);
         }

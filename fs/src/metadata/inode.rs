@@ -3,7 +3,7 @@
 //! An inode is verified when its block enters the cache (`format::inode::check`). Reads need CR, changes need EX.
 
 use crate::error::{Fetch, FsError, Step, Stop};
-use crate::metadata::transaction::Tx;
+use crate::metadata::transaction::{Effect, Tx};
 use crate::metadata::{alloc, lock_names};
 use luna_format::inode::{BODY_AT, BODY_BYTES, Inode};
 use luna_format::{Block, BlockNo, HEADER_BYTES, Ino, Kind};
@@ -24,7 +24,8 @@ pub fn create(tx: &mut Tx<'_>, near: BlockNo, set: impl FnOnce(&mut Inode)) -> S
     let (ino, floor) = alloc::meta_block(tx, near)?;
     tx.need(lock_names::inode(ino), luna_dlm::Mode::Ex)?;
     // All earlier files with this inode number had lower generations.
-    let mut new = Inode { generation: floor + 1, ctime_ns: tx.now_ns, btime_ns: tx.now_ns, ..Inode::empty() };
+    let mut new =
+        Inode { generation: floor + 1, ctime_ns: tx.now_ns, btime_ns: tx.now_ns, writer_epoch: tx.writer_epoch, ..Inode::empty() };
     set(&mut new);
     let block = tx.create(fetch_of(ino), floor)?;
     *block.view_mut::<Inode>(HEADER_BYTES).ok_or_else(|| damaged(ino))? = new;
@@ -38,6 +39,16 @@ pub fn update<R>(tx: &mut Tx<'_>, ino: Ino, f: impl FnOnce(&mut Inode) -> R) -> 
     let block = tx.change(fetch_of(ino))?;
     let Some(fields) = block.view_mut::<Inode>(HEADER_BYTES) else { return Err(damaged(ino)) };
     Ok(f(fields))
+}
+
+/// Records that the file is used by a writer in the current epoch. Needs EX only if the inode does not say so yet.
+pub(crate) fn store_writer_epoch(tx: &mut Tx<'_>, ino: Ino) -> Step<()> {
+    let epoch = tx.writer_epoch;
+    if get(tx, ino)?.writer_epoch < epoch {
+        update(tx, ino, |inode| inode.writer_epoch = epoch)?;
+        tx.effect(Effect::WriterEpoch);
+    }
+    Ok(())
 }
 
 /// Adds to the number of blocks of an inode.

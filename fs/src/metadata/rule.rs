@@ -4,7 +4,7 @@
 //! `DisabledRules` has no state and no setter, and the compiler removes the branches that depend on it.
 
 #[cfg(any(test, feature = "fault-injection"))]
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 
 /// A safety rule of the file system.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,13 +49,45 @@ pub enum Rule {
     AbandonInterruptedMove,
     /// The copy of a defragmentation is durable before the mapping that leads to it.
     FlushBeforeMove,
+    /// Opening a file for writing stores the writer epoch.
+    MarkAtOpen,
+    /// So does a write.
+    MarkAtWrite,
+    /// So does a file lock of a writer.
+    MarkAtLock,
+    /// So do a truncation and fallocate(2).
+    MarkAtResize,
+    /// So does a rollback.
+    MarkAtRollback,
+    /// The writer epoch is durable before the file is used.
+    MarkDurably,
+    /// The ring has the overwrites of a file whose last change is not durable.
+    RecordOverwrites,
+    /// A write that is not in the ring waits for the journal.
+    JournalIfRingIsFull,
+    /// An entry stays in the ring until it is durable.
+    TrimOnlyDurable,
+    /// The entries of a file leave the ring before its lock is released.
+    TrimAtRelease,
+    /// Durable entries leave the ring before their file is opened again.
+    TrimAtOpen,
+    /// The entries of a file leave the ring before it is rolled back.
+    TrimBeforeRollback,
+    /// A file is resumed only with its file locks.
+    RetakeFileLocks,
+    /// The changes in the ring are repeated.
+    Redo,
+    /// Only the newest change of each range is repeated.
+    RedoOnlyNewest,
+    /// A file whose redo has failed is not resumed.
+    FailWithRedo,
 }
 
 /// The set of rules that a test has switched off.
 #[derive(Debug, Default)]
 pub(crate) struct DisabledRules {
     #[cfg(any(test, feature = "fault-injection"))]
-    bits: AtomicU32,
+    bits: AtomicU64,
 }
 
 #[cfg(any(test, feature = "fault-injection"))]

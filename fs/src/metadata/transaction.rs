@@ -86,6 +86,8 @@ pub enum Effect {
         /// New size in bytes.
         size: u64,
     },
+    /// An inode has a new writer epoch.
+    WriterEpoch,
     /// The inode lost its last name. The reaper may free it when no host has it open.
     Orphan(Ino),
     /// The inode was freed.
@@ -122,6 +124,8 @@ pub struct Tx<'a> {
     pending_mtime: &'a dyn Fn(Ino) -> i64,
     /// Where the buffered appends of a file end, which the size in its inode does not include yet; 0 if it has none.
     pub(crate) appended_size: &'a dyn Fn(Ino) -> u64,
+    /// The current writer epoch.
+    pub(crate) writer_epoch: u32,
     /// The operation only improves the layout, so it fails rather than cost a retained image.
     pub(crate) is_optional: bool,
     pub(crate) staged: BTreeMap<BlockNo, Staged>,
@@ -165,6 +169,7 @@ impl<'a> Tx<'a> {
             locks: lock_modes,
             pending_mtime,
             appended_size: &|_| 0,
+            writer_epoch: 0,
             is_optional: false,
             staged: BTreeMap::new(),
             freed: Vec::new(),

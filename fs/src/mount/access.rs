@@ -103,6 +103,6 @@ impl Fs {
             inode::update(tx, ino, |i| i.mode &= if caller.lacks_group(i.gid) { !S_ISGID } else { !0 })
         })?;
         self.forget_attributes([ino]);
-        Ok(())
+        self.io.empty_ring()
     }
 }

@@ -196,6 +196,7 @@ impl Fs {
         let mut needs = Needs::from([(lock_names::inode(part.source), Mode::Cr)]);
         for _ in 0..MAX_ATTEMPTS {
             let done = self.io.with_ex(&to.inode, Wait::Yes, |access| {
+                self.io.mark_under(&to.inode, access, Wait::Yes)?;
                 self.io.clear_up_to(&to.inode, access, part.at / BLOCK_U64)?;
                 let ran = self.volume.run_given(&access.held_locks(&to.inode.handle), &mut needs, Wait::ForLun, |tx| extend(tx, part))?;
                 Ok(if let RunResult::Done(n, _) = ran { Some(n) } else { None })

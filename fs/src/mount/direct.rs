@@ -61,7 +61,8 @@ impl Fs {
 
     /// ftruncate(2).
     pub fn ftruncate(&self, file: &OpenFile, size: u64) -> Result<(), FsError> {
-        self.io.truncate(&file.inode, size, false, Wait::Yes)?.ok_or(FsError::WouldBlock)
+        self.io.truncate(&file.inode, size, false, Wait::Yes)?.ok_or(FsError::WouldBlock)?;
+        self.io.empty_ring()
     }
 
     /// fallocate(2).

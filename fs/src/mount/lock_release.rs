@@ -70,7 +70,9 @@ impl Hooks for FsHooks {
             }
             Some((Class::Inode, ino)) => {
                 fs.volume.follow_clock(i64::try_from(value[0]).unwrap_or(0));
-                if let Some(inode) = fs.inodes.find(ino).filter(|_| from == Mode::Nl) {
+                let Some(inode) = fs.inodes.find(ino) else { return };
+                inode.granted_epoch.store(fs.volume.cluster.writer_epochs().current, Ordering::SeqCst);
+                if from == Mode::Nl {
                     inode.invalidate();
                 }
             }
@@ -173,6 +175,9 @@ impl Fs {
         let value = inode.as_ref().and_then(|n| n.mtime_value());
         if from == Mode::Ex {
             self.volume.write_back(name)?;
+            if !self.io.disabled.contains(Rule::TrimAtRelease) {
+                self.io.trim_ring();
+            }
         }
         // Another host that reads this data and calls fsync cannot know that it is not durable yet.
         if from.writes() && !to.writes() {

@@ -9,11 +9,13 @@ mod defrag;
 mod direct;
 mod file_handle;
 pub(crate) mod file_identity;
+mod file_locks;
 mod find_path;
 mod freeing;
 mod freeze;
 mod lock_holders;
 mod lock_release;
+mod mirroring;
 mod miss_trend;
 mod open_close;
 pub(crate) mod open_disks;
@@ -23,7 +25,10 @@ mod operation;
 mod quota_tests;
 mod quota_use;
 pub(crate) mod quotas;
+mod reclaim;
 mod restart;
+#[cfg(test)]
+mod resume_tests;
 pub(crate) mod snapshots;
 #[cfg(test)]
 mod tests;
@@ -39,6 +44,7 @@ pub use defrag::{DefragCounts, DefragStep, Defragmenter};
 pub use freeing::{Freeing, FreeingBacklog};
 pub use freeze::HeldWrites;
 pub use open_disks::{DeletedDisk, OpenDisks};
+pub use reclaim::{LossCause, LostFile, Reclaimed};
 pub use restart::SavedFs;
 pub use snapshots::Snapshots;
 pub use undelete::{RetainedImage, Undelete, UndeleteError};
@@ -121,11 +127,13 @@ impl Listener for CommitObserver {
         self.signal.start_round();
     }
 
-    fn committed(&self, effects: &[Effect]) {
+    fn committed(&self, effects: &[Effect], sequence: luna_journal::Sequence) {
+        // The batch comes first, because a write may use the new mapping as soon as it is cached.
+        let changed = |ino| self.inodes.find(ino).inspect(|inode| _ = inode.last_change.fetch_max(sequence, Ordering::SeqCst));
         for e in effects {
             match *e {
                 Effect::Unmapped { ino, start, end } => {
-                    if let Some(n) = self.inodes.find(ino) {
+                    if let Some(n) = changed(ino) {
                         let mut v = n.cache.write();
                         v.extents.remove(start, end);
                         // An inline file may have gained blocks or changed its size, so it must be reloaded.
@@ -138,7 +146,7 @@ impl Listener for CommitObserver {
                     }
                 }
                 Effect::Mapped { ino, extent } => {
-                    if let Some(n) = self.inodes.find(ino) {
+                    if let Some(n) = changed(ino) {
                         let mut v = n.cache.write();
                         v.extents.insert(&[StoredRun::of(&extent)]);
                         // An inline file has gained blocks, so it must be reloaded.
@@ -146,15 +154,16 @@ impl Listener for CommitObserver {
                     }
                 }
                 Effect::Inode(ino) | Effect::Unlinked(ino) => {
-                    if let Some(n) = self.inodes.find(ino) {
+                    if let Some(n) = changed(ino) {
                         n.cache.write().loaded = false;
                     }
                 }
                 Effect::Size { ino, size } => {
-                    if let Some(n) = self.inodes.find(ino) {
+                    if let Some(n) = changed(ino) {
                         n.cache.write().size = size;
                     }
                 }
+                Effect::WriterEpoch => self.inodes.last_mark.store(sequence, Ordering::SeqCst),
                 Effect::Orphan(ino) => {
                     let open = self.inodes.find(ino).is_some_and(|n| {
                         let mut o = n.opens.lock();

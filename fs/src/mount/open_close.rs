@@ -7,6 +7,7 @@ use crate::error::FsError;
 use crate::file::ahead::has_unused;
 use crate::file::open_inode::OpenInodeRef;
 use crate::file::{OpenFile, OpenMode};
+use crate::metadata::rule::Rule;
 use crate::metadata::transaction::{LockModes, Tx};
 use crate::metadata::{inode, lock_names};
 use crate::op;
@@ -29,6 +30,25 @@ impl Fs {
 
     /// Like [`Self::open`], for a request that may be abandoned.
     pub(crate) fn open_for(
+        self: &Arc<Self>,
+        ticket: &Ticket,
+        ino: Ino,
+        how: OpenMode,
+        wait: Wait,
+    ) -> Result<Option<Arc<OpenFile>>, FsError> {
+        let Some(file) = self.open_unmarked(ticket, ino, how, wait)? else { return Ok(None) };
+        let needs_mark = how.write && !self.io.disabled.contains(Rule::MarkAtOpen);
+        match if needs_mark { self.io.mark(&file.inode, wait, ticket) } else { Ok(true) } {
+            Ok(true) => Ok(Some(file)),
+            unmarked => {
+                self.close(file);
+                unmarked.map(|_| None)
+            }
+        }
+    }
+
+    /// Like [`Self::open_for`], for a file that an earlier daemon had open. It stores no writer epoch.
+    pub(super) fn open_unmarked(
         self: &Arc<Self>,
         ticket: &Ticket,
         ino: Ino,
@@ -99,6 +119,13 @@ impl Fs {
                 inode.is_unnamed.store(false, Ordering::Release);
                 inode.must_sweep.fetch_or(i.flags & FLAG_SWEEP != 0, Ordering::AcqRel);
                 inode.allocated_ahead.fetch_or(has_unused(tx, inode.ino, &i)?, Ordering::AcqRel);
+                if self.io.mirror.get().is_some() {
+                    // The ring may have entries from before the last close. Later writes must follow those that are not durable.
+                    inode.last_change.fetch_max(tx.meta.last_change(inode.handle.name()).unwrap_or(0), Ordering::SeqCst);
+                    if !self.io.disabled.contains(Rule::TrimAtOpen) {
+                        self.io.trim_ring();
+                    }
+                }
                 let hold = open.try_hold(Mode::Pr);
                 // Count the handle under the metadata mutex: the reaper of this host checks it there (`Listener::is_open`).
                 let mut o = inode.opens.lock();

@@ -13,7 +13,7 @@ use crate::error::FsError;
 use crate::file::saved::SavedFiles;
 use crate::file::{AttachedFile, OpenFile, OpenMode};
 use crate::metadata::lock_names;
-use crate::volume::{Wait, apply_news};
+use crate::volume::{Ticket, Wait, apply_news};
 use luna_dlm::CarriedLocks;
 use luna_format::Ino;
 use serde::{Deserialize, Serialize};
@@ -51,6 +51,7 @@ impl Fs {
         self.write_back_metadata()?;
         let journal = &self.volume.journal;
         journal.store_damage().and_then(|()| journal.persist_tail()).map_err(|e| self.volume.journal_failed(&e))?;
+        self.io.trim_ring();
         self.flush_lun()
     }
 
@@ -86,7 +87,9 @@ impl Fs {
     /// # Errors
     /// Its loop device no longer has it open.
     pub fn restore_attachment(self: &Arc<Self>, ino: Ino) -> Result<(Arc<OpenFile>, AttachedFile), FsError> {
-        let file = self.open(ino, OpenMode::from_flags(libc::O_WRONLY | libc::O_DIRECT), Wait::No)?.ok_or(FsError::WouldBlock)?;
+        let file = self
+            .open_unmarked(&Ticket::default(), ino, OpenMode::from_flags(libc::O_WRONLY | libc::O_DIRECT), Wait::No)?
+            .ok_or(FsError::WouldBlock)?;
         let attached = AttachedFile::without_limit(&self.io, &file);
         Ok((file, attached))
     }

@@ -79,6 +79,8 @@ impl Fs {
         v.journal.store_damage().map_err(|e| v.journal_failed(&e))?;
         let running = v.journal.running();
         v.journal.flush_to(running).map_err(|e| v.journal_failed(&e))?;
+        self.io.trim_ring();
+        self.io.follow_writer_epoch();
         if now.saturating_sub(r.last_flush) >= FLUSH_EVERY {
             r.last_flush = now;
             v.flush_data()?;

@@ -155,7 +155,7 @@ mod tests {
     struct ForwardChanges(Arc<WakeSignal>);
 
     impl Listener for ForwardChanges {
-        fn committed(&self, _: &[Effect]) {}
+        fn committed(&self, _: &[Effect], _: u64) {}
 
         fn changed(&self) {
             self.0.note_change();

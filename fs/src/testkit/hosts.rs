@@ -7,7 +7,7 @@ use super::VOLUME;
 use crate::metadata::lock_names;
 use crate::mount::Fs;
 use crate::volume::Runtime;
-use crate::volume::{Cluster, Volume, VolumeConfig};
+use crate::volume::{Cluster, Volume, VolumeConfig, WriterEpochs};
 use luna_dlm::posix::Op;
 use luna_dlm::{
     Core, Input, Job, LockCache, Member, Mode, Name, Output, PosixClient, PosixRequester, Requester, Threads, ValueBlock, View,
@@ -239,7 +239,8 @@ pub(crate) fn hosts(n: u16, runtime: impl Fn(u16) -> Option<Arc<dyn Runtime>>) -
         let disk: Arc<dyn Disk> = tap.clone();
         let journal = Journal::open(disk.clone(), VOLUME, sb.journal_region(slot), slot, 1).expect("journal");
         let queue = Arc::new(InlineQueue::new(disk.clone()));
-        let cluster = Arc::new(FakeCluster { feature_level: FEATURE_LEVEL.into(), newest_failure: 0.into() });
+        let cluster =
+            Arc::new(FakeCluster { feature_level: FEATURE_LEVEL.into(), newest_failure: 0.into(), writer_epochs: Mutex::default() });
         let parts = VolumeConfig {
             sb,
             id: VOLUME,
@@ -283,6 +284,7 @@ pub(crate) fn until_wanted(fs: &Fs, ino: Ino) {
 pub(crate) struct FakeCluster {
     pub(crate) feature_level: AtomicU32,
     pub(crate) newest_failure: AtomicU64,
+    pub(crate) writer_epochs: Mutex<WriterEpochs>,
 }
 
 impl Cluster for FakeCluster {
@@ -304,6 +306,10 @@ impl Cluster for FakeCluster {
 
     fn newest_failure(&self) -> u64 {
         self.newest_failure.load(Ordering::SeqCst)
+    }
+
+    fn writer_epochs(&self) -> WriterEpochs {
+        *self.writer_epochs.lock()
     }
 
     fn has_remote_writer(&self, _ino: Ino) -> bool {

@@ -5,6 +5,15 @@
 use luna_format::Ino;
 use luna_format::cluster::FEATURE_LEVEL;
 
+/// The epochs that writers store in inodes (`file/writer_epoch.rs`). Both are 0 on a volume whose hosts resume no files.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct WriterEpochs {
+    /// Grows with each eviction of another host, before any of its locks is granted here.
+    pub current: u32,
+    /// The value of `current` when there was last no host to recover.
+    pub recovered: u32,
+}
+
 /// The cluster in which a volume is mounted. Any thread may call these methods. Only [`Self::detach_idle`] and
 /// [`Self::report_at_writer`] may wait for another host.
 pub trait Cluster: Send + Sync {
@@ -19,6 +28,9 @@ pub trait Cluster: Send + Sync {
 
     /// A number that increases whenever a host fails, before its locks are granted to another host.
     fn newest_failure(&self) -> u64;
+
+    /// Every write asks, so this must take no lock.
+    fn writer_epochs(&self) -> WriterEpochs;
 
     /// Whether another host has reported that it has the image open for writing.
     fn has_remote_writer(&self, ino: Ino) -> bool;
@@ -67,6 +79,10 @@ impl Cluster for NoCluster {
 
     fn newest_failure(&self) -> u64 {
         0
+    }
+
+    fn writer_epochs(&self) -> WriterEpochs {
+        WriterEpochs::default()
     }
 
     fn has_remote_writer(&self, _ino: Ino) -> bool {

@@ -32,7 +32,7 @@ mod ticket;
 mod trim;
 mod unflushed;
 
-pub use cluster::{Cluster, NoCluster};
+pub use cluster::{Cluster, NoCluster, WriterEpochs};
 pub use discard::DiscardCounts;
 pub(crate) use free_space::SPACE_RETRY_INTERVAL;
 pub use free_space::{Totals, statfs};
@@ -74,8 +74,8 @@ pub(crate) trait Listener: Send + Sync {
     /// The metadata cache has reached its limits: the write-back thread must run now.
     fn cache_full(&self);
 
-    /// A transaction was committed. `effects` says what it changed.
-    fn committed(&self, effects: &[Effect]);
+    /// A transaction was committed. `effects` says what it changed, and `sequence` is its journal batch, or 0 if it needs none.
+    fn committed(&self, effects: &[Effect], sequence: Sequence);
 
     /// Where the buffered appends of a file end; 0 if it has none.
     fn appended_size(&self, ino: luna_format::Ino) -> u64;

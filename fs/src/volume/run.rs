@@ -437,6 +437,7 @@ impl Volume {
         let appended_size = |ino| self.listener.get().map_or(0, |listener| listener.appended_size(ino));
         let mut tx = Tx::new(&sb, self.id, self.slot, self.now_ns(), &mut meta, lock_modes, &pending_mtime);
         tx.appended_size = &appended_size;
+        tx.writer_epoch = self.cluster.writer_epochs().current;
         let done = body(&mut tx).and_then(|()| quota::settle(&mut tx));
         unneeded.append(&mut tx.unneeded);
         *ahead = std::mem::take(&mut tx.ahead);
@@ -453,7 +454,7 @@ impl Volume {
         }
         if let Some(l) = self.listener.get() {
             if !effects.is_empty() {
-                l.committed(&effects);
+                l.committed(&effects, if changes { sequence } else { 0 });
             }
             if changes {
                 l.changed();

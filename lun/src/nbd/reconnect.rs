@@ -103,6 +103,7 @@ impl Target {
         }
         geometry.read_only |= options.read_only;
         let refused = refused_flushes(Path::new(&what));
+        refused.instance.lock().clone_from(&offer.instance);
         let target = Self {
             refused: (Arc::clone(&refused), refused.count.load(Ordering::SeqCst)),
             spec: spec.clone(),
@@ -206,6 +207,7 @@ impl Target {
                 // a newer connection may already have seen a newer token
                 return Err(LunError::io("connect", 0, std::io::Error::from(std::io::ErrorKind::ConnectionAborted)));
             }
+            self.refused.0.instance.lock().clone_from(&offered);
             // another server has no token, and never proves anything
             *token = offered.or(token.take());
             self.instance.fetch_add(1, Ordering::SeqCst);

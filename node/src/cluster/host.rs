@@ -19,10 +19,11 @@ use luna_cluster::{self as cluster, LinkState};
 use luna_dlm as dlm;
 use luna_dlm::{LockCache, PosixClient};
 use luna_format::{Incarnation, Slot};
+use luna_fs::volume::WriterEpochs;
 use luna_lun::LeaseGate;
 use parking_lot::{Condvar, Mutex};
 use std::collections::VecDeque;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -64,6 +65,9 @@ pub struct Host {
     claim: Arc<LeaseGate>,
     register: Arc<LeaseGate>,
     newest_failure: AtomicU64,
+    writer_epoch: AtomicU32,
+    recovered_writer_epoch: AtomicU32,
+    last_heartbeat_ms: AtomicU64,
     /// Number of messages from other hosts that could not be decoded.
     pub garbage: AtomicU64,
 }
@@ -90,6 +94,9 @@ impl Host {
             claim: LeaseGate::new(),
             register: LeaseGate::new(),
             newest_failure: AtomicU64::new(0),
+            writer_epoch: AtomicU32::new(0),
+            recovered_writer_epoch: AtomicU32::new(0),
+            last_heartbeat_ms: AtomicU64::new(0),
             garbage: AtomicU64::new(0),
         })
     }
@@ -247,6 +254,29 @@ impl Host {
         self.newest_failure.load(Ordering::Acquire)
     }
 
+    /// Takes no lock.
+    pub(crate) fn writer_epochs(&self) -> WriterEpochs {
+        WriterEpochs { recovered: self.recovered_writer_epoch.load(Ordering::Acquire), current: self.writer_epoch.load(Ordering::Acquire) }
+    }
+
+    /// When this host has sent the last heartbeat that was written under a valid lease. Takes no lock.
+    pub(crate) fn last_heartbeat_ms(&self) -> u64 {
+        self.last_heartbeat_ms.load(Ordering::Relaxed)
+    }
+
+    /// The file system must know these before it gets a lock of a failed host.
+    fn publish(&self, router: &Router) {
+        self.newest_failure.store(router.newest_failure(), Ordering::Release);
+        let Some(epoch) = router.cluster().writer_epoch() else { return };
+        self.writer_epoch.store(epoch, Ordering::Release);
+        if router.view().is_some_and(|view| view.dead.is_empty()) {
+            self.recovered_writer_epoch.store(epoch, Ordering::Release);
+        }
+        if self.gate.is_open() {
+            self.last_heartbeat_ms.store(router.cluster().last_written_heartbeat_ms(), Ordering::Relaxed);
+        }
+    }
+
     fn apply(&self, c: &mut Cores, i: RouterInput) {
         let now = now_ms();
         let epoch = c.router.cluster().epoch();
@@ -262,7 +292,7 @@ impl Host {
         });
         self.claim.open_until(c.router.cluster().claim_until().unwrap_or(0));
         self.register.open_until(c.router.cluster().register_until().unwrap_or(0));
-        self.newest_failure.store(c.router.newest_failure(), Ordering::Release);
+        self.publish(&c.router);
         let is_peer_change = c.outputs.iter().any(|o| matches!(o, RouterOutput::UpdatePeer(..)));
         for o in c.outputs.drain(..) {
             self.execute(o);

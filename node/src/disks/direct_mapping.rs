@@ -160,7 +160,7 @@ impl DirectMapping {
             Ok::<_, MapperError>(device)
         };
         let packed = create_revocable(stale::LUN_SUFFIX, &tables.packed, layout.packed_on_loop())?;
-        let flush = tables.flush.map(|table| create_revocable("flush", &table, layout.all_on_loop())).transpose();
+        let flush = tables.flush.map(|table| create_revocable(stale::FLUSH_SUFFIX, &table, layout.all_on_loop())).transpose();
         let flush = flush.inspect_err(|_| packed.remove_when_closed())?;
         let access = Turn::new(Some(access), waiter);
         Ok(Self {

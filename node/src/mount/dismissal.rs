@@ -25,6 +25,7 @@ pub(super) fn receive(mount: &Arc<MountState>, from: Slot, message: &[u8]) {
     let withdraw = move || {
         std::thread::sleep(READ_LOG_DELAY);
         if let Some(volume) = mount.volume().filter(|_| !mount.is_leaving()) {
+            mount.rule_out_resume("this host is cut off from the LUN, and has on_evict set");
             volume.withdraw(&format!("this host was evicted while it could not reach the LUN, as the host in slot {from} reports"));
         }
     };

@@ -26,20 +26,13 @@ use std::time::Duration;
 /// headers itself, because programs delete snapshots when statfs shows too little free space.
 const FIRST_READ: Duration = Duration::from_secs(1);
 
-/// Opens the journal, starts the file system and mounts it. This host must be a member.
-pub(super) fn start_fs(
-    mount: &Arc<MountState>,
-    data: &Arc<Span>,
-    beats: &Arc<Span>,
-    slot: Slot,
-    incarnation: Incarnation,
-) -> Result<(FuseMount, Control), NodeError> {
-    let fs = create_fs(mount, data, beats, (slot, incarnation), None)?;
-    start_mail(mount, beats, (slot, incarnation))?;
+/// Starts the threads in the background, and mounts the file system.
+pub(super) fn mount_fs(mount: &Arc<MountState>, fs: &Arc<Fs>) -> Result<(FuseMount, Control), NodeError> {
+    super::readiness::begin(mount);
     let _ = start_background(mount)?.recv_timeout(FIRST_READ);
     fs.volume.read_unknown_groups();
     let o = &mount.options;
-    let fuse = luna_fs::fuse::mount(&fs, &o.dir, &fuse_options(o)).map_err(NodeError::system("cannot mount through FUSE"))?;
+    let fuse = luna_fs::fuse::mount(fs, &o.dir, &fuse_options(o)).map_err(NodeError::system("cannot mount through FUSE"))?;
     let _ = mount.disks.file_system.set(fuse.device().to_owned());
     let control =
         Control::start(fuse.device(), commands(mount)).map_err(NodeError::system("cannot open the control socket in /run/luna"))?;

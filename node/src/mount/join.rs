@@ -102,6 +102,7 @@ pub(super) fn start_cluster(
         running: OnceLock::new(),
         stop: AtomicBool::new(false),
         restarts: Restarts::default(),
+        resumption: OnceLock::new(),
         departure: Departure::default(),
         ending: Arc::default(),
         options,

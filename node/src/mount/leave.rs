@@ -57,6 +57,7 @@ pub(super) fn limit_unmount_time(mount: &MountState, fuse: &FuseMount, over: &At
         if mount.host.gate().is_open() || fuse.is_attached() {
             closed_since = None;
         } else if now_ms() >= *closed_since.get_or_insert_with(now_ms) + LEAVE.as_millis() as u64 {
+            mount.rule_out_resume("the volume was unmounted");
             return mount.host.gate().close_forever("unmounted without a lease; the other hosts or the next mount will recover this host");
         }
         mount.host.changes.pause(LEAVE / 40);

@@ -7,6 +7,7 @@ use crate::state::ending::{Ending, FirstEnding};
 use luna_cluster::Input;
 use luna_format::{Ino, Slot};
 use luna_fs::Cluster;
+use luna_fs::volume::WriterEpochs;
 use std::sync::{Arc, Weak};
 
 /// The cluster as one of its members sees it.
@@ -42,6 +43,10 @@ impl Cluster for Membership {
         self.host.newest_failure()
     }
 
+    fn writer_epochs(&self) -> WriterEpochs {
+        self.host.writer_epochs()
+    }
+
     fn has_remote_writer(&self, ino: Ino) -> bool {
         self.mount.upgrade().is_some_and(|mount| mount.activity.has_remote_writer(ino, self.slot))
     }
@@ -62,6 +67,7 @@ impl Cluster for Membership {
     }
 
     fn on_withdraw(&self, reason: &str) {
+        self.mount.upgrade().iter().for_each(|mount| mount.exit_if_resumable(reason));
         self.host.queue(RouterInput::Cluster(Input::Withdraw { reason: reason.to_owned() }));
         self.host.wake();
         self.ending.set(Ending::Lost(reason.to_owned()));

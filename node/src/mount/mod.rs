@@ -21,6 +21,8 @@ mod memory;
 mod notices;
 mod origin;
 mod overwritten;
+mod readiness;
+pub mod reclaim;
 pub mod restart;
 pub mod standalone;
 mod threads;
@@ -37,7 +39,7 @@ use crate::options::{self, MountOptions};
 use crate::state::MountState;
 use crate::state::ending::Ending;
 use crossbeam_channel::Receiver;
-use file_system::start_fs;
+use file_system::{create_fs, mount_fs, start_mail};
 use join::{join, reconnect_with_name, start_cluster, store_fence_setting, use_newest_level};
 use leave::{leave, limit_unmount_time, stop_watchdog_when_idle};
 use luna_cluster as cluster;
@@ -45,6 +47,7 @@ use luna_format::superblock::COMPAT_NEWEST_LEVEL;
 use luna_format::{BLOCK_U64, Incarnation, Slot, VolumeId};
 use luna_fs::fuse::FuseMount;
 use luna_lun::{Disk, LunSpec, OpenOptions, Reminder};
+use reclaim::Interrupted;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -65,13 +68,23 @@ pub struct MountedHost {
 }
 
 /// Mounts a volume. Returns when the directory is usable.
-pub fn mount(mut options: MountOptions) -> Result<MountedHost, NodeError> {
+pub fn mount(options: MountOptions) -> Result<MountedHost, NodeError> {
+    join_and_serve(options, None)
+}
+
+/// Like [`mount`], for a mount whose daemon has crashed or was evicted, and was reaped.
+pub fn mount_again(mut options: MountOptions, interrupted: &Interrupted<'_>) -> Result<MountedHost, NodeError> {
+    interrupted.prepare(&mut options)?;
+    join_and_serve(options, Some(interrupted))
+}
+
+fn join_and_serve(mut options: MountOptions, interrupted: Option<&Interrupted<'_>>) -> Result<MountedHost, NodeError> {
     if let LunSpec::Path(path) = &mut options.lun {
         // The LUN is opened several times from here on. udev may let a symbolic link lead to a copy of it meanwhile.
         *path = path.canonicalize().map_err(NodeError::system("cannot find the LUN"))?;
     }
     for _ in 0..MAP_CHANGES {
-        match mount_once(options.clone()) {
+        match mount_once(options.clone(), interrupted) {
             Err(NodeError::Join(cluster::Refusal::MapChanged)) => {}
             result => return result,
         }
@@ -79,7 +92,7 @@ pub fn mount(mut options: MountOptions) -> Result<MountedHost, NodeError> {
     Err(NodeError::Join(cluster::Refusal::MapChanged))
 }
 
-fn mount_once(mut options: MountOptions) -> Result<MountedHost, NodeError> {
+fn mount_once(mut options: MountOptions, interrupted: Option<&Interrupted<'_>>) -> Result<MountedHost, NodeError> {
     let report = options.report;
     let name = options.source.clone();
     let reminder = Reminder::new(move || report(&format!("waiting for {name}: no reply; check its paths")));
@@ -89,6 +102,7 @@ fn mount_once(mut options: MountOptions) -> Result<MountedHost, NodeError> {
     let first = volume.span(&mut |_, spec| luns::open(&options, spec, OpenOptions::default()))?;
     let (volume_id, sb) = luna_label::superblock::read_superblock_to_write(&*first)?;
     drop(reminder);
+    interrupted.map_or(Ok(()), |interrupted| interrupted.require_volume(volume_id))?;
     let provenance = origin::examine(&options, &volume, &first, volume_id, &sb);
     let found = claim::scan_members(&*first, volume_id, &sb, &options.name)?;
     // A copy that now has another use must not get the advice to resignature it.
@@ -128,17 +142,24 @@ fn mount_once(mut options: MountOptions) -> Result<MountedHost, NodeError> {
         .and_then(|()| reject_if_replaced(&*unnamed, mount.volume_id))
         .and_then(|()| reconnect_with_name(&mount, &unnamed, (slot, incarnation)))
         .inspect(|(data, _)| provenance.record(data))
-        .and_then(|(data, beats)| start_fs(&mount, &data, &beats, slot, incarnation));
-    match started {
-        Ok((fuse, control)) => {
+        .and_then(|(data, beats)| {
+            let fs = create_fs(&mount, &data, &beats, (slot, incarnation), None)?;
+            start_mail(&mount, &beats, (slot, incarnation))?;
+            let (fuse, control) = interrupted.map_or_else(|| mount_fs(&mount, &fs), |interrupted| interrupted.take_over(&mount, &fs))?;
             store_fence_setting(&mount, &found.settings);
             if found.is_new && sb.compat & COMPAT_NEWEST_LEVEL != 0 {
                 use_newest_level(&mount);
             }
+            readiness::follow(&mount, &fuse).map(|()| (fuse, control))
+        });
+    match started {
+        Ok((fuse, control)) => {
             start_protection(&mount);
             Ok(MountedHost { mount, fuse: Arc::new(fuse), left, control, luns: held })
         }
         Err(e) => {
+            // Leaving begins no writer epoch.
+            mount.rule_out_resume("the previous daemon has left the cluster");
             let _ = leave(&mount, &left);
             stop_threads(&mount);
             mount.fencer.target.leave(slot, incarnation);
@@ -182,6 +203,7 @@ impl MountedHost {
         spawn("luna-patience", move || limit_unmount_time(&s, &f, &over))?;
         // Whatever ended the session: what this host has in memory must still reach the LUN.
         let ended = fuse.join().map_err(NodeError::system("a FUSE thread failed"));
+        mount.rule_out_resume("the volume was unmounted");
         mount.ending.set(ended.as_ref().map_or_else(|error| Ending::Lost(error.to_string()), |()| Ending::Unmounted));
         // another mount may have its device number from here on
         drop(control);
@@ -221,6 +243,14 @@ impl MountedHost {
     /// The owner in the IDs of this mount's attached devices; see [`luna_lun::mapper::stale`].
     pub fn device_owner(&self) -> luna_lun::mapper::Number {
         self.mount.disks.owner()
+    }
+
+    /// Copies of `/dev/fuse` and of the control socket, which a supervisor keeps open.
+    pub fn connections(&self) -> std::io::Result<Descriptors> {
+        let mut descriptors = Descriptors::default();
+        descriptors.put(restart::FUSE, self.fuse.connection()?);
+        descriptors.put(restart::CONTROL, self.control.socket.listener.try_clone()?);
+        Ok(descriptors)
     }
 
     /// The file system, to unmount it.

@@ -13,6 +13,7 @@ pub(crate) mod inquiries;
 pub(crate) mod known_label;
 pub(crate) mod lun_migration;
 pub(crate) mod restarts;
+pub(crate) mod resumption;
 
 use crate::cluster::blocks::ClusterDisk;
 use crate::cluster::host::{Host, RouterInput};
@@ -90,11 +91,27 @@ pub(crate) struct MountState {
     pub(crate) running: OnceLock<RunningFs>,
     pub(crate) stop: AtomicBool,
     pub(crate) restarts: Restarts,
+    /// Set with the mount option `resume`, before the first request is served.
+    pub(crate) resumption: OnceLock<resumption::Resumption>,
     pub(crate) departure: Departure,
     pub(crate) ending: Arc<FirstEnding>,
 }
 
 impl MountState {
+    /// This host has lost the volume. Returns only if no other daemon can resume its files.
+    pub(crate) fn exit_if_resumable(&self, reason: &str) {
+        if let Some(resumption) = self.resumption.get() {
+            resumption.exit_if_possible(reason, self.host.last_heartbeat_ms());
+        }
+    }
+
+    /// From now on, a crash or an eviction ends the mount.
+    pub(crate) fn rule_out_resume(&self, reason: &str) {
+        if let Some(resumption) = self.resumption.get() {
+            resumption.update(|note| _ = note.end.get_or_insert_with(|| reason.to_owned()));
+        }
+    }
+
     /// Changes what this host announces in its heartbeats.
     pub(crate) fn announce(&self, change: impl FnOnce(&mut KnownSize)) {
         let mut known = self.known_size.lock();

@@ -57,11 +57,17 @@ certify_luns() {
     done
 }
 
+can_resume() {
+    "$luna" mount --help | grep '^  resume ' >/dev/null
+}
+
 # The addresses of killed hosts stay on the volume, and later hosts try them. No other process should ever listen there.
 mount_host() {
     local name=$1
     local port=$2
-    "$luna" mount "${luns[0]}" "$work/$name" --name "$name" --listen "127.76.85.1:$port" --log "$work/$name.log" --foreground &
+    local options=(--foreground)
+    [ "$name" = a ] || ! can_resume || options+=(-o resume)
+    "$luna" mount "${luns[0]}" "$work/$name" --name "$name" --listen "127.76.85.1:$port" --log "$work/$name.log" "${options[@]}" &
     daemons+=($!)
     until mountpoint -q "$work/$name"; do
         kill -0 "${daemons[-1]}"
@@ -151,9 +157,18 @@ merge_inherited_extents() {
     done
 }
 
+# From feature level 9 on, the files that are written after this crash have a writer epoch.
+begin_writer_epoch() {
+    can_resume || return 0
+    pkill -KILL --parent "${daemons[1]}" --full -- --successor
+    sleep 1
+    ls "$b" >/dev/null
+}
+
 populate() {
     "$luna" tune "$a" failover=100s >/dev/null
     create_images
+    begin_writer_epoch
     merge_inherited_extents
     create_other_files
     restrict_access

@@ -1,4 +1,4 @@
-//! Model of resuming open files after a crash or an eviction. The daemon does not implement this yet.
+//! Model of resuming open files after a crash or an eviction.
 //!
 //! The cluster recovers the host as usual, while its FUSE connection, a ring of its last writes and a mirror of its file locks survive. A
 //! new daemon joins, checks the inode's *writer epoch*, retakes the locks, and repeats the writes in the ring.

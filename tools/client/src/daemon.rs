@@ -51,7 +51,7 @@ pub fn prompt_status(dir: &Path) -> Result<Reply<Status>> {
     status(dir)
 }
 
-/// No daemon replies, because `luna restart` is replacing it.
+/// No daemon replies, because its supervisor is replacing it.
 #[derive(Debug, thiserror::Error)]
 #[error("the daemon of {} has been restarting for {} s; its I/O waits for the new daemon", escaped(.dir), .elapsed.as_secs())]
 pub struct Restarting {
@@ -288,8 +288,14 @@ impl Daemon {
         self.pid
     }
 
-    /// Kills the process (SIGKILL). The other hosts then recover this host.
+    /// Kills the process (SIGKILL), and its supervisor, which might replace it. The other hosts then recover this host.
     pub fn kill(&self) {
+        self.supervisor.iter().for_each(|supervisor| _ = pidfd_send_signal(supervisor, Signal::KILL));
+        self.crash();
+    }
+
+    /// Kills only the process itself.
+    pub fn crash(&self) {
         let _ = pidfd_send_signal(&self.fd, Signal::KILL);
     }
 

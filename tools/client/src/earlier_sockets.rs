@@ -101,8 +101,14 @@ impl Link {
             // of a daemon of an earlier version, which has no other socket
             return false;
         }
-        let _ = remove_file(&self.path);
-        self.made = if !is_shared && symlink(&self.target, &self.path).is_ok() { self.found() } else { None };
+        // Commands keep using the link while a new daemon replaces it.
+        let next = self.path.with_extension("next");
+        let _ = remove_file(&next);
+        let is_placed = !is_shared && symlink(&self.target, &next).and_then(|()| std::fs::rename(&next, &self.path)).is_ok();
+        if !is_placed {
+            let _ = remove_file(&self.path);
+        }
+        self.made = self.found().filter(|_| is_placed);
         self.made.is_some()
     }
 }

@@ -137,6 +137,7 @@ fn events_of(r: &Record, story: &mut Story) -> Vec<Event> {
         DECIDE_SETTING => match &*untext(&d.name) {
             "shape" if d.method == TELLS_GROWTH => vec![],
             "shape" => vec![event("grown", String::new(), "the volume was grown".into())],
+            RESUME_KEY => vec![event("setting", String::new(), format!("{by} is the first host to use the mount option resume"))],
             "level" if is_first_mount(r) => vec![],
             key => vec![event("setting", String::new(), format!("{by} changed a setting: {key} {}", in_words(key, d.setting_value())))],
         },
@@ -188,6 +189,13 @@ fn noticed(r: &Record, story: &Story) -> Option<(&'static str, String)> {
         }
         EVENT_DEFRAG_FAILED => {
             Some(("defrag-failed", format!("{host} could not defragment {subject} at byte {}; see its log", d.event_value())))
+        }
+        EVENT_RESUMED => {
+            Some(("resumed", format!("{host} resumed after {subject}; its I/O was paused for {:.1} s", d.event_value() as f64 / 1000.0)))
+        }
+        EVENT_NOT_RESUMED => {
+            let others = if d.event_value() > 0 { format!(" and {} more", d.event_value()) } else { String::new() };
+            Some(("not-resumed", format!("{host} could not resume {subject}{others}; see 'luna status' there")))
         }
         EVENT_FULL => Some(("full", format!("the volume is full: a process on {host} got an error"))),
         EVENT_SPACE => Some(("space", format!("the volume has space again: {} free", human(d.event_value())))),

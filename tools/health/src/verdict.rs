@@ -66,6 +66,10 @@ pub enum Kind {
     TwoWriters,
     /// An image was deleted while a VM uses it.
     DeletedInUse,
+    /// A process still has a file open that was not resumed.
+    NotResumed,
+    /// The mount option `resume` has no effect.
+    CannotResume,
     /// The direct mapping of an image cannot be revoked.
     BypassStuck,
     /// A failed host is being fenced.
@@ -138,6 +142,8 @@ impl Kind {
             Self::DamagedSlot => "is damaged, so no host can mount, unmount or be recovered",
             Self::Damage => "this host found damaged metadata",
             Self::TwoWriters => "concurrently, which corrupts the image",
+            Self::NotResumed => "was not resumed",
+            Self::CannotResume => "the mount option resume has no effect",
             Self::DeletedInUse => "was deleted, but is still in use on",
             Self::BypassStuck => "others that need the image are waiting",
             Self::BeingFenced => "has failed and is being fenced",
@@ -177,6 +183,8 @@ impl Kind {
             Self::Stopped => "This host has stopped",
             Self::LunAway | Self::LunSlow | Self::BypassStuck => "The LUN is unreachable",
             Self::Damage | Self::DamagedSlot => "The volume is damaged",
+            Self::NotResumed => "A file was not resumed",
+            Self::CannotResume => "VMs would not survive a crash",
             Self::DeletedInUse => "An image was deleted",
             Self::TwoWriters => "Two hosts write to the same image",
             Self::BeingFenced | Self::BeingReplayed | Self::Silent | Self::NotLeft | Self::Missing => "A host has failed",
@@ -245,6 +253,7 @@ pub fn without_links(r: &Status, target: &str) -> Vec<Problem> {
         damage,
         conflicts,
         deleted_in_use,
+        resume,
         stuck_bypass,
         failed_hosts,
         restarting_hosts,
@@ -457,6 +466,22 @@ fn deleted_in_use(status: &Status, target: &str) -> Vec<Problem> {
         Problem { kind: Kind::DeletedInUse, health: Health::Degraded, why, action }
     };
     status.deleted_in_use.iter().map(one).collect()
+}
+
+fn resume(status: &Status, _target: &str) -> Vec<Problem> {
+    let Some(resume) = status.resume.as_ref().filter(|_| status.reason.is_empty()) else { return Vec::new() };
+    let lost = resume.lost_files.iter().filter(|lost| lost.is_open).map(|lost| Problem {
+        kind: Kind::NotResumed,
+        health: Health::Degraded,
+        why: format!("{} was not resumed ({}), so its process on this host gets I/O errors", word(&lost.file), lost.cause),
+        action: "stop that VM or process here; before you start it again, check that it is not running on another host".into(),
+    });
+    let unready = resume.obstacle.iter().map(|obstacle| {
+        let (cause, action) = obstacle.split_once("; ").unwrap_or((obstacle, "unmount the volume and mount it again"));
+        let why = format!("the mount option resume has no effect, because {cause}");
+        Problem { kind: Kind::CannotResume, health: Health::Degraded, why, action: action.into() }
+    });
+    lost.chain(unready).collect()
 }
 
 fn stuck_bypass(r: &Status, target: &str) -> Vec<Problem> {

@@ -213,6 +213,7 @@ fn inode(disk: &dyn Disk, volume: VolumeId, n: u64) -> Result<Rows> {
     row(&mut r, "attributes", if i.xattr_block == 0 { "none".into() } else { format!("block {}", i.xattr_block) });
     row(&mut r, "parent", i.parent);
     row(&mut r, "orphan slot", i.orphan_slot);
+    row(&mut r, "writer epoch", i.writer_epoch);
     row(&mut r, "entries", i.entries);
     body(&mut r, &i, &block);
     Ok(r)

@@ -10,6 +10,7 @@
 use super::{mount_args::MountArgs, mount_checks, predecessor, remount};
 use crate::daemon::guard::Guard;
 use crate::daemon::log::LogFile;
+use crate::daemon::restart::first_daemon::FirstDaemon;
 use crate::daemon::restart::predecessor::{Process, Restartable};
 use crate::daemon::restart::successor;
 use crate::daemon::signals::act_as_daemon;
@@ -179,7 +180,7 @@ fn run_daemon(args: &MountArgs, settings: &Settings) -> Result<()> {
     wait_for_unmount(args, host)
 }
 
-/// Runs as the daemon that a restart has started. Nothing here may access the mount before it is served again.
+/// Runs as the daemon that a supervisor has started. Nothing here may access the mount before it is served.
 ///
 /// It keeps the working directory, because a daemon in the foreground may have relative paths.
 fn run_successor(args: &MountArgs, mut settings: Settings) -> Result<()> {
@@ -189,11 +190,10 @@ fn run_successor(args: &MountArgs, mut settings: Settings) -> Result<()> {
     act_as_daemon(LogFile::of_stderr())?;
     raise_limits();
     crate::daemon::oom::protect();
-    // The saved state has these LUNs as they were resolved at the time.
-    settings.more_luns.clear();
+    let more_luns = std::mem::take(&mut settings.more_luns);
     let options = mount_options(args, &settings, |why| tracing::info!(why, "the restart takes longer"))?;
     let mut process = Process { arguments: args.for_daemon(&settings)?, dir: args.dir.clone(), ..Process::default() };
-    let host = successor::take_over(options, &mut process)?;
+    let host = successor::take_over(options, &more_luns, &mut process)?;
     if let Some(pipe) = &process.on_evict {
         on_evict::report_ending(&host, pipe.try_clone()?, None);
     }
@@ -230,7 +230,8 @@ fn run_in_foreground(args: &MountArgs, settings: &Settings, on_mounted: impl FnO
 /// A mounted volume and its guard process.
 struct Mounted {
     kind: MountKind,
-    file_system: Arc<FuseMount>,
+    /// `None` if a child serves it.
+    file_system: Option<Arc<FuseMount>>,
     guard: Option<Guard>,
 }
 
@@ -238,6 +239,8 @@ enum MountKind {
     /// With the link by which commands of an earlier version find the control socket.
     Member(Box<Restartable>, Option<earlier_sockets::Link>),
     Standalone(standalone::StandaloneMount),
+    /// With the option `resume`.
+    Supervised(Box<FirstDaemon>, Box<Process>),
 }
 
 /// Why `-o ro` falls back to a standalone mount after this error. `None`: it does not.
@@ -253,6 +256,9 @@ fn fallback_cause(error: &NodeError) -> Option<&'static str> {
 fn mount(args: &MountArgs, settings: &Settings, report: fn(&str)) -> Result<Mounted> {
     raise_limits();
     let options = mount_options(args, settings, report)?;
+    if settings.resume && (settings.read_only || settings.standalone) {
+        report("warning: the option 'resume' has no effect on a read-only mount");
+    }
     if !settings.standalone {
         let predecessors = predecessor::wait(&args.lun, report);
         let joined = mount_as_member(args, settings, options.clone());
@@ -265,7 +271,7 @@ fn mount(args: &MountArgs, settings: &Settings, report: fn(&str)) -> Result<Moun
     let mounted = standalone::mount(&options).with_context(|| cannot_mount(args))?;
     let guard = crate::daemon::guard::start(&args.dir, &options.lun);
     systemd::mark_as_network(&args.dir);
-    Ok(Mounted { file_system: mounted.file_system(), kind: MountKind::Standalone(mounted), guard })
+    Ok(Mounted { file_system: Some(mounted.file_system()), kind: MountKind::Standalone(mounted), guard })
 }
 
 fn cannot_mount(args: &MountArgs) -> String {
@@ -323,14 +329,15 @@ fn mount_as_member(args: &MountArgs, settings: &Settings, options: MountOptions)
         on_evict: runner.as_ref().map(on_evict::Runner::pipe).transpose()?,
         ..Process::default()
     };
+    if settings.resume && !settings.read_only {
+        return match FirstDaemon::mount(&process, options.report) {
+            Ok(daemon) => serve_supervised(daemon, process, runner.as_ref()),
+            Err(error) => give_up(args, error, process, runner),
+        };
+    }
     let host = match luna_node::mount(options) {
         Ok(host) => host,
-        Err(error) => {
-            // The runner waits until all copies of its pipe are closed.
-            drop(process);
-            runner.into_iter().for_each(on_evict::Runner::dismiss);
-            return Err(error).context(cannot_mount(args));
-        }
+        Err(error) => return give_up(args, error.into(), process, runner),
     };
     let guard = crate::daemon::guard::start(&args.dir, host.lun());
     if let Some(runner) = runner {
@@ -340,18 +347,36 @@ fn mount_as_member(args: &MountArgs, settings: &Settings, options: MountOptions)
     serve_member(host, process, guard)
 }
 
+fn give_up(args: &MountArgs, error: anyhow::Error, process: Process, runner: Option<on_evict::Runner>) -> Result<Mounted> {
+    // The runner waits until all copies of its pipe are closed.
+    drop(process);
+    runner.into_iter().for_each(on_evict::Runner::dismiss);
+    Err(error.context(cannot_mount(args)))
+}
+
+fn serve_supervised(daemon: FirstDaemon, mut process: Process, runner: Option<&on_evict::Runner>) -> Result<Mounted> {
+    let guard = crate::daemon::guard::start(&process.dir, &daemon.lun);
+    process.guard_pid = guard.as_ref().map(Guard::pid);
+    if let Some(runner) = runner {
+        runner.report_mount(&daemon.device, luna_lun::mapper::stale::owner_of_process(std::process::id()));
+    }
+    systemd::mark_as_network(&process.dir);
+    daemon.commit()?;
+    Ok(Mounted { kind: MountKind::Supervised(Box::new(daemon), Box::new(process)), file_system: None, guard })
+}
+
 fn serve_member(host: MountedHost, mut process: Process, guard: Option<Guard>) -> Result<Mounted> {
     let started = process.metrics.as_ref().map(|listener| super::serve_metrics::start(listener, &process.dir));
     process.metrics_pid = started.and_then(|started| started.inspect_err(|error| tracing::warn!(%error, "cannot serve metrics")).ok());
     process.guard_pid = guard.as_ref().map(Guard::pid);
     let link = earlier_sockets::Link::new(&process.dir);
-    let file_system = host.file_system();
+    let file_system = Some(host.file_system());
     Ok(Mounted { kind: MountKind::Member(Box::new(Restartable::new(host, process)?), link), file_system, guard })
 }
 
 /// From now on, a signal that stops the daemon unmounts `dir`. The daemon exits when the volume has no other mount and no user.
 fn unmount_on_signal(mounted: Mounted, dir: &Path) -> Result<Mounted> {
-    let file_system = Arc::clone(&mounted.file_system);
+    let Some(file_system) = mounted.file_system.clone() else { return Ok(mounted) };
     let mount = mounts::at(dir)?;
     signals::on_signal(signals::STOP, move |signal| {
         tracing::info!(signal, "unmounting after a signal");
@@ -370,6 +395,7 @@ fn wait_for_unmount(args: &MountArgs, Mounted { kind, guard, .. }: Mounted) -> R
     crate::daemon::oom::start_trimming();
     let ended = match kind {
         MountKind::Member(host, _link) => host.wait(),
+        MountKind::Supervised(daemon, process) => return daemon.supervise(&process),
         MountKind::Standalone(mounted) => mounted.wait().map_err(Into::into),
     };
     ended.with_context(|| format!("unmounting {}", args.dir.display()))?;

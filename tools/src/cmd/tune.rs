@@ -31,7 +31,7 @@ const TUNE_HELP: &str = "Settings, with their defaults:
   beat=400ms       Heartbeat interval; at most 1/15 of the lease
   undelete=off     How long deleted disk images are kept for 'luna undelete', for example 24h or 7d.
                    Needs level 5. 'off' frees the images that are kept now
-  level=8          Feature level. Raise it after upgrading all hosts, to enable new features.
+  level=9          Feature level. Raise it after upgrading all hosts, to enable new features.
                    It cannot be lowered, and older versions can then no longer mount the volume
   label=           Volume label for LABEL= in fstab and on the command line; up to 63 bytes.
                    An empty value removes the label

@@ -4,7 +4,8 @@
 //! so it outlives the daemon and the daemon's unit. If the daemon exits without a last message, it has crashed or was killed. As for the
 //! [`super::guard`], the kernel reports that with a signal, because a killed daemon can keep the pipe open.
 //!
-//! Invariants: only the runner starts the program, and at most once. It never accesses the mount.
+//! Invariants: only the runner starts the program, at most once for the whole mount, and once for each time that the mount
+//! has resumed without some disks. It never accesses the mount.
 
 use crate::daemon::signals::{act_as_daemon_helper, share_log_with};
 use crate::daemon::{log, systemd};
@@ -31,6 +32,8 @@ pub const COMMAND: &str = "on-evict";
 pub const MOUNT_DEVICE: &str = "LUNA_MOUNT_DEVICE";
 /// In the program's environment: the owner in the device-mapper UUIDs of the mount's attached images, as two numbers with a colon.
 pub const DEVICE_OWNER: &str = "LUNA_DEVICE_OWNER";
+/// In the program's environment, if the mount has resumed: the inode numbers of the only images that are lost, separated by spaces.
+pub const LOST_INODES: &str = "LUNA_LOST_INODES";
 
 /// mount(8) and systemd may pass no `PATH`, or one without the directories for root.
 const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
@@ -42,6 +45,8 @@ const DAEMON_DIED: &str = "the daemon has crashed or was killed";
 const LAST_MESSAGE_DELAY: Duration = Duration::from_secs(1);
 /// The longest reason, in characters. All messages together must fit into the pipe, so that the daemon never blocks.
 const MAX_REASON_CHARS: usize = 500;
+/// A write to a pipe is atomic up to 4 KiB, so a daemon that is killed leaves no half line.
+const MAX_INODES_PER_MESSAGE: usize = 180;
 
 /// Arguments of the runner.
 #[derive(Debug, clap::Args)]
@@ -60,6 +65,7 @@ enum Message {
     Mounted { mount_device: String, device_owner: String },
     Lost(String),
     Unmounted,
+    LostDisks { reason: String, inodes: Vec<u64> },
 }
 
 /// Fails unless `program` can serve as the `on_evict` program of a mount on `dir`.
@@ -116,15 +122,15 @@ impl Runner {
 
     /// Tells the runner that the volume is mounted, and later how the mount ends.
     pub fn arm(self, host: &MountedHost) {
-        let Self { process, mut messages } = self;
-        share_log_with(&process);
+        self.report_mount(host.file_system().device(), host.device_owner());
+        report_ending(host, self.messages, Some(self.process));
+    }
+
+    /// The first half of [`Self::arm`], if another process serves the mount.
+    pub fn report_mount(&self, device: &str, (start_time, pid): luna_lun::mapper::Number) {
+        share_log_with(&self.process);
         tracing::info!("the on_evict program will run if this host loses the volume");
-        let (start_time, pid) = host.device_owner();
-        send(
-            &mut messages,
-            &Message::Mounted { mount_device: host.file_system().device().into(), device_owner: format!("{start_time}:{pid}") },
-        );
-        report_ending(host, messages, Some(process));
+        send(&self.messages, &Message::Mounted { mount_device: device.into(), device_owner: format!("{start_time}:{pid}") });
     }
 
     /// A copy of the pipe to the runner, for a successor of this daemon.
@@ -134,11 +140,11 @@ impl Runner {
 }
 
 /// Tells an armed runner how the mount ends. `process` is that runner, if it is a child of this daemon.
-pub fn report_ending(host: &MountedHost, mut messages: File, process: Option<Child>) {
+pub fn report_ending(host: &MountedHost, messages: File, process: Option<Child>) {
     host.on_ending(move |ending| match ending {
-        Ending::Lost(reason) => send(&mut messages, &Message::Lost(reason.chars().take(MAX_REASON_CHARS).collect())),
+        Ending::Lost(reason) => report_loss(&messages, &reason),
         Ending::Unmounted => {
-            send(&mut messages, &Message::Unmounted);
+            send(&messages, &Message::Unmounted);
             // No process of this mount may be left when `luna umount` returns.
             if let Some(mut process) = process {
                 let _ = process.kill();
@@ -148,7 +154,19 @@ pub fn report_ending(host: &MountedHost, mut messages: File, process: Option<Chi
     });
 }
 
-fn send(runner: &mut File, message: &Message) {
+/// Tells an armed runner that this host has lost the volume.
+pub fn report_loss(runner: &File, reason: &str) {
+    send(runner, &Message::Lost(reason.chars().take(MAX_REASON_CHARS).collect()));
+}
+
+/// Tells an armed runner that the mount continues without these images.
+pub fn report_lost_disks(runner: &File, cause: &str, inodes: &[u64]) {
+    for inodes in inodes.chunks(MAX_INODES_PER_MESSAGE) {
+        send(runner, &Message::LostDisks { reason: format!("not all images were resumed after {cause}"), inodes: inodes.to_vec() });
+    }
+}
+
+fn send(mut runner: &File, message: &Message) {
     let line = serde_json::to_string(message).unwrap_or_default() + "\n";
     if let Err(error) = runner.write_all(line.as_bytes()) {
         tracing::error!(%error, "the on_evict program will not run, because the process 'luna on-evict' was killed");
@@ -172,18 +190,40 @@ pub fn run(args: &RunnerArgs) -> Result<()> {
     writeln!(std::io::stdout(), "{READY}")?;
 
     let Ok(Message::Mounted { mount_device, device_owner }) = messages.recv() else { return Ok(()) };
-    let Ok(Message::Lost(reason)) = messages.recv() else { return Ok(()) };
+    let command = |reason: &str| {
+        let mut command = Command::new(&args.program);
+        command.arg(&args.dir).arg(reason).env(MOUNT_DEVICE, &mount_device).env(DEVICE_OWNER, &device_owner).env("PATH", PATH);
+        command.env_remove(LOST_INODES);
+        command
+    };
     let program = args.program.display();
-    tracing::warn!(%program, reason, "this host has lost the volume; running the on_evict program");
-    crate::daemon::oom::unprotect();
-    let mut command = Command::new(&args.program);
-    command.arg(&args.dir).arg(&reason).env(MOUNT_DEVICE, mount_device).env(DEVICE_OWNER, device_owner).env("PATH", PATH);
+    loop {
+        match messages.recv() {
+            Ok(Message::LostDisks { reason, inodes }) => {
+                tracing::warn!(%program, reason, "running the on_evict program for the lost images");
+                let mut command = command(&reason);
+                command.env(LOST_INODES, inodes.iter().map(u64::to_string).collect::<Vec<_>>().join(" "));
+                // The loss of the whole volume must not wait for this program.
+                std::thread::Builder::new().name("program".into()).spawn(move || run_program(command))?;
+            }
+            Ok(Message::Lost(reason)) => {
+                tracing::warn!(%program, reason, "this host has lost the volume; running the on_evict program");
+                crate::daemon::oom::unprotect();
+                run_program(command(&reason));
+                return Ok(());
+            }
+            _ => return Ok(()),
+        }
+    }
+}
+
+fn run_program(mut command: Command) {
+    let program = command.get_program().display().to_string();
     match command.process_group(0).stdin(Stdio::null()).stdout(std::io::stderr()).status() {
         Ok(status) if status.success() => tracing::info!(%program, "the on_evict program has finished"),
         Ok(status) => tracing::error!(%program, %status, "the on_evict program has failed"),
         Err(error) => tracing::error!(%program, %error, "cannot start the on_evict program"),
     }
-    Ok(())
 }
 
 /// Sends [`Message::Lost`] once the daemon's main thread has exited.

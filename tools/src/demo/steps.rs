@@ -12,6 +12,7 @@ use super::{
     world::{NEW_LUN, World},
 };
 use anyhow::{Context, Result, bail, ensure};
+use luna_client::daemon;
 use luna_client::size::human;
 use luna_control::reply::Restarted;
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
@@ -56,6 +57,7 @@ pub const STEPS: &[Step] = &[
     Step { title: "save the VM and restore it on the second host", run: save_and_resume },
     Step { title: "live-migrate the VM to the third host", run: live_migrate },
     Step { title: "restart the daemon under the running VM", run: restart_daemon },
+    Step { title: "kill the daemon under the running VM", run: kill_daemon },
     Step { title: "snapshot the image while the VM is writing", run: snapshot },
     Step { title: "check that all acknowledged records exist, without a gap", run: check_records },
     Step { title: "corrupt the image and roll it back to the snapshot", run: break_and_roll_back },
@@ -355,6 +357,29 @@ fn restart_daemon(s: &mut DemoState) -> Result<String> {
     Ok(format!(
         "{} has a new daemon, as after an upgrade; I/O paused for {pause_ms} ms, and the VM is at record {}",
         s.world.hosts[2].name, s.announced
+    ))
+}
+
+fn kill_daemon(s: &mut DemoState) -> Result<String> {
+    if s.world.plain {
+        return Ok("skipped: plain directories".into());
+    }
+    let dir = s.world.hosts[2].dir.clone();
+    let status = daemon::status(&dir)?;
+    if status.resume.is_none() {
+        return Ok("skipped: this needs Linux 6.9 or later".into());
+    }
+    if !status.disks.is_empty() {
+        return Ok("skipped: an attached image would not survive".into());
+    }
+    let victim = daemon::daemon(&dir).context("the daemon is not running")?;
+    victim.crash();
+    let before = s.machine()?.announced()?;
+    s.announced = spin("waiting for a new daemon", || s.machine()?.wait_for(before + FEW_RECORDS))?;
+    let last = daemon::status(&dir)?.fields.resume.and_then(|resume| resume.last).context("the daemon was not replaced")?;
+    Ok(format!(
+        "{} was recovered and has resumed; I/O paused for {} ms, and the VM is at record {}",
+        s.world.hosts[2].name, last.pause_ms, s.announced
     ))
 }
 

@@ -52,6 +52,12 @@ pub struct World {
     remote_server: Option<Child>,
 }
 
+fn kernel_can_resume() -> bool {
+    let system = rustix::system::uname();
+    let release = system.release().to_string_lossy();
+    release.split(['.', '-']).map_while(|number| number.parse::<u32>().ok()).ge([6, 9])
+}
+
 impl World {
     /// Creates the directories of `hosts` hosts in `dir`, or in a new temporary directory.
     pub fn new(dir: Option<&Path>, hosts: u32, plain: bool) -> Result<Self> {
@@ -186,7 +192,8 @@ impl World {
         let log = self.local().join(format!("{}.log", host.name));
         let dir = host.dir.display().to_string();
         let log = log.display().to_string();
-        self.luna(&["mount", lun, &dir, "--name", &host.name, "--listen", "127.0.0.1:0", "-o", "discard", "--log", &log])?;
+        let options = if kernel_can_resume() { "discard,resume" } else { "discard" };
+        self.luna(&["mount", lun, &dir, "--name", &host.name, "--listen", "127.0.0.1:0", "-o", options, "--log", &log])?;
         Ok(())
     }
 

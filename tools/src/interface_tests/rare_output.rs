@@ -26,6 +26,7 @@ fn troubled_replies() -> Vec<Value> {
         "space": { "total_bytes": 100, "free_bytes": 1 },
         "conflicts": [{ "file": "vm.raw", "slots": [0, 1] }],
         "lost": [{ "name": "kvm9" }],
+        "resume": { "obstacle": "the volume has feature level 8", "last": {}, "lost_files": [{ "is_open": true }] },
         "deleted_in_use": [{ "file": "vm.raw" }],
         "members": [
             { "slot": 0, "state": "member", "link": "self" },

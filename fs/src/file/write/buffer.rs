@@ -36,7 +36,7 @@ impl FileIo {
         if !is_for_buffer(request, end) || !self.buffers_appends.load(Ordering::Relaxed) {
             return None;
         }
-        let access = inode.try_access(Mode::Ex, PageUse::None)?;
+        let access = inode.try_access(Mode::Ex, PageUse::None).filter(|_| self.is_marked_for_write(inode))?;
         let _no_pages = inode.pages.try_direct_write()?;
         let _io_guard = inode.io_lock.try_lock_to_append()?;
         self.volume.check_active().ok()?;

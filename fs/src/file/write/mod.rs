@@ -99,7 +99,8 @@ impl FileIo {
         };
         let data = if is_sparse { WriteData::Zeroes(data.len()) } else { WriteData::Request(data) };
         if is_writeback {
-            return self.start(&file.inode, PendingWrite { request, data, ticket, reply: self.count_pages(u64::from(len), reply) });
+            let reply: BoxedReply = Box::new(self.count_pages(u64::from(len), reply));
+            return self.record_and_start(&file.inode, PendingWrite { request, data, ticket, reply });
         }
         if !allows_concurrent_writers {
             file.inode.turns.note_write();
@@ -108,7 +109,21 @@ impl FileIo {
             let reply = self.reply_for_guest(&file.inode, &request, reply);
             return self.start(&file.inode, PendingWrite { request, data, ticket, reply });
         }
-        self.start(&file.inode, PendingWrite { request, data, ticket, reply });
+        self.record_and_start(&file.inode, PendingWrite { request, data, ticket, reply });
+    }
+
+    fn record_and_start(self: &Arc<Self>, inode: &Arc<OpenInode>, write: PendingWrite<'_, impl WriteReply>) {
+        let Some(mirror) = self.mirror.get() else { return self.start(inode, write) };
+        let PendingWrite { request, data, ticket, reply } = write;
+        let reply = self.record_write(mirror, inode, (&request, data.bytes()), reply);
+        self.start(inode, PendingWrite { request, data, ticket, reply });
+    }
+
+    /// Starts a write for a caller that holds EX until the reply.
+    pub(super) fn write_borrowed(self: &Arc<Self>, inode: &Arc<OpenInode>, offset: u64, data: &[u8], reply: BoxedReply) {
+        let request = WriteRequest { offset, len: data.len() as u32, direct: true, ..WriteRequest::default() };
+        let write = PendingWrite { request, data: WriteData::Request(data), ticket: Ticket::default(), reply };
+        self.run_stage(inode, write, InodeAccess::Borrowed, Stage::Queued);
     }
 
     /// Counts the bytes of a page write-back until its reply. Older kernels consider the pages clean before the reply, and there may be no
@@ -180,6 +195,8 @@ impl FileIo {
                 drop(access);
                 self.continue_when_resumed(inode, write);
             }
+            // The LUN has stopped being quick before the mapping was read.
+            (Err(FsError::WouldBlock), Stage::Quick) => self.continue_on_worker(inode, write, Mode::Ex, Some(access)),
             (Err(e), _) if !self.volume.may_wait_for_space(&e) => (write.reply)(Err(e)),
             (_, Stage::Fast) => {
                 drop(access);
@@ -211,6 +228,9 @@ impl FileIo {
         self.volume.check_active()?;
         ticket.check()?;
         let wait = if stage == Stage::Worker { Wait::Yes } else { Wait::No };
+        if !(self.is_marked_for_write(inode) || wait == Wait::Yes && self.mark_under(inode, access, wait)?) {
+            return LATER;
+        }
         let mode = access.mode();
         let may_block = matches!(stage, Stage::Quick | Stage::Worker);
         let (no_pages, had_pages) = match NoPages::try_take(&inode.pages, request) {

@@ -16,7 +16,7 @@ use std::sync::Arc;
 /// Receives the number of bytes written, or an error.
 pub(crate) trait WriteReply: FnOnce(Result<u32, FsError>) + Send + 'static {}
 impl<F: FnOnce(Result<u32, FsError>) + Send + 'static> WriteReply for F {}
-pub(super) type BoxedReply = Box<dyn FnOnce(Result<u32, FsError>) + Send>;
+pub(crate) type BoxedReply = Box<dyn FnOnce(Result<u32, FsError>) + Send>;
 
 /// Keeps pages out of the kernel's page cache during a direct write. `None` for a write-back of pages.
 pub(super) struct NoPages(#[expect(dead_code, reason = "a guard: only its drop matters")] pub(super) Option<DirectWrite>);

@@ -24,63 +24,63 @@ pub struct WriteOptions {
 
 /// The flags of a write and of its handle together.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct WriteRequest {
-    pub(super) offset: u64,
-    pub(super) len: u32,
-    pub(super) append: bool,
-    pub(super) sync: bool,
-    pub(super) direct: bool,
-    pub(super) is_writeback: bool,
-    pub(super) kill_priv: bool,
+pub(in crate::file) struct WriteRequest {
+    pub(in crate::file) offset: u64,
+    pub(in crate::file) len: u32,
+    pub(in crate::file) append: bool,
+    pub(in crate::file) sync: bool,
+    pub(in crate::file) direct: bool,
+    pub(in crate::file) is_writeback: bool,
+    pub(in crate::file) kill_priv: bool,
     /// Overwriting allocated blocks needs only CW, so several hosts can do it at the same time.
-    pub(super) allows_concurrent_writers: bool,
+    pub(in crate::file) allows_concurrent_writers: bool,
     /// The write covers whole sectors of the LUN, which can be smaller than file system blocks. The LUN preserves the rest of the block.
-    pub(super) has_whole_sectors: bool,
+    pub(in crate::file) has_whole_sectors: bool,
     /// The write must not be batched, because the transaction of its batch failed or because the caller is waiting for it.
-    pub(super) unbatched: bool,
+    pub(in crate::file) unbatched: bool,
     /// The file is attached as a block device on this host.
-    pub(super) is_attached: bool,
+    pub(in crate::file) is_attached: bool,
     /// The write consists of zeroes, and must not allocate blocks for them (`zeroes.rs`).
-    pub(super) is_sparse: bool,
+    pub(in crate::file) is_sparse: bool,
 }
 
 impl WriteRequest {
     /// Whether the write covers whole blocks at a known offset. The offset of an append is not known yet.
-    pub(super) fn has_whole_blocks(&self) -> bool {
+    pub(in crate::file) fn has_whole_blocks(&self) -> bool {
         !self.append && (self.offset | u64::from(self.len)).is_multiple_of(BLOCK_U64)
     }
 
     /// Which privileges of a file the write removes. As on other file systems, a write through a mapping removes none.
-    pub(super) fn removes(&self, privileges: Privileges) -> Privileges {
+    pub(in crate::file) fn removes(&self, privileges: Privileges) -> Privileges {
         if self.is_writeback { Privileges::NONE } else { privileges.lost_to_writer(self.kill_priv) }
     }
 
     /// Whether the write leaves these privileges of a file as they are.
-    pub(super) fn keeps(&self, privileges: Privileges) -> bool {
+    pub(in crate::file) fn keeps(&self, privileges: Privileges) -> bool {
         self.removes(privileges) == Privileges::NONE
     }
 
     /// Whether the write needs no read-modify-write.
-    pub(super) fn is_whole(&self) -> bool {
+    pub(in crate::file) fn is_whole(&self) -> bool {
         self.has_whole_sectors || self.has_whole_blocks()
     }
 
     /// The first block of the write, and the block after its last one.
-    pub(super) fn blocks(&self) -> (u64, u64) {
+    pub(in crate::file) fn blocks(&self) -> (u64, u64) {
         blocks_of(self.offset, u64::from(self.len))
     }
 
     /// The block after the last one that the write touches.
-    pub(super) fn end_block(&self) -> u64 {
+    pub(in crate::file) fn end_block(&self) -> u64 {
         let (_, end) = self.blocks();
         end
     }
 
-    pub(super) fn page_use(&self) -> PageUse {
+    pub(in crate::file) fn page_use(&self) -> PageUse {
         if self.is_writeback { PageUse::WriteBack } else { PageUse::None }
     }
 
-    pub(super) fn durability(&self) -> Durability {
+    pub(in crate::file) fn durability(&self) -> Durability {
         if self.sync { Durability::Fua } else { Durability::Plain }
     }
 }

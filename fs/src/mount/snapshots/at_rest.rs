@@ -155,6 +155,9 @@ impl Snapshots<'_> {
                 needs.remove(inode.handle.name());
                 held.append(&mut access.held_locks(&inode.handle));
             }
+            if !self.fs.io.disabled.contains(Rule::TrimBeforeRollback) {
+                self.fs.io.trim_ring();
+            }
             let ran = self.fs.volume.run_for(&self.ticket, &held, needs, Wait::ForLun, |tx| {
                 tx.reveal_data();
                 change(tx)?;

@@ -4,6 +4,7 @@ use super::Snapshots;
 use super::at_rest::AtRest;
 use super::state::PendingGroup;
 use crate::error::{FsError, Step};
+use crate::metadata::rule::Rule;
 use crate::metadata::transaction::Tx;
 use crate::metadata::version::{self, require_empty};
 use crate::metadata::{acl, inode, orphan, protection};
@@ -179,6 +180,7 @@ impl Snapshots<'_> {
         self.require_level()?;
         let from = source.ino;
         let target = new.ino;
+        let mut then = |tx: &mut Tx<'_>| inode::store_writer_epoch(tx, target).and_then(|()| then(tx));
         let seq = if self.fs.run(|tx| Ok(inode::get(tx, from)?.flags & FLAG_SNAPSHOT != 0))? {
             self.change_at_rest(AtRest { images: &[], new: &[target], closed: None }, |tx| {
                 require_same(tx, &[source, new])?;
@@ -225,6 +227,9 @@ impl Snapshots<'_> {
             let change = self.change_at_rest(AtRest { images: &[image], new: &[], closed: Some(image) }, |tx| {
                 require_same(tx, &[to, snapshot])?;
                 protection::require_unprotected(&inode::get(tx, image)?)?;
+                if !self.fs.io.disabled.contains(Rule::MarkAtRollback) {
+                    inode::store_writer_epoch(tx, image)?;
+                }
                 let hidden = orphan::create(tx, image)?;
                 version::roll_back(tx, image, from, hidden)
             });

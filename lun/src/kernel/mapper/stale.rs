@@ -20,6 +20,8 @@ use std::time::{Duration, Instant};
 
 /// The ID of a device that maps data to the LUN ends with this suffix.
 pub const LUN_SUFFIX: &str = "lun";
+/// That of a device that sends flushes to the LUN ends with this one.
+pub const FLUSH_SUFFIX: &str = "flush";
 /// How long to wait for a device's in-flight I/O.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 const SYSFS: &str = "/sys/class/block";
@@ -146,6 +148,25 @@ pub fn stop_all(wanted: Number) -> Result<(), MapperError> {
     others.chunks(MAX_CONCURRENT_STOPS).try_for_each(stop_together)?;
     remove_empty(&|id| owner(id) == Some(wanted));
     Ok(())
+}
+
+/// Stops only those devices of an owner that lead to a LUN. Unlike [`stop_all`], this waits for no I/O on the loop path, which needs a daemon.
+///
+/// # Errors
+/// I/O is still in flight.
+pub fn cut_off_from_lun(wanted: Number) -> Result<(), MapperError> {
+    let mut on_lun = Vec::new();
+    for stale in devices_of(wanted).map_err(MapperError::Sysfs)? {
+        let (major, minor) = stale.device.number();
+        let below = entries(Path::new(&format!("/sys/dev/block/{major}:{minor}/slaves"))).map_err(MapperError::Sysfs)?;
+        // The preloaded table counts too, so the loop path is among them before and after a revocation.
+        let owners = below.chunks(1).map(|device| owners_of(device, "")).collect::<Result<Vec<_>, _>>()?;
+        let is_revoked = owners.iter().all(|owner| owner.contains(&wanted));
+        if !is_revoked && stale.device.id().is_some_and(|id| id.ends_with(LUN_SUFFIX) || id.ends_with(FLUSH_SUFFIX)) {
+            on_lun.push(stale);
+        }
+    }
+    stop_together(&on_lun)
 }
 
 /// Starts to stop all these devices before it waits for any of them, and removes those that have stopped. Returns the first error.

@@ -5,7 +5,7 @@
 //! Invariants:
 //! - Until the old process exits, every step can be undone.
 //! - Until a successor commits, it changes no file and releases no lock, so the saved state stays valid for a rollback.
-//! - Locks are kept, never acquired again. An evicted host never resumes.
+//! - Locks are kept, never acquired again. After an eviction, only `reclaim` can continue the mount.
 
 mod error;
 mod hand_over;
@@ -20,4 +20,4 @@ pub use error::RestartError;
 pub use hand_over::Restarter;
 pub use progress::{Activity, Progress};
 pub use resume::resume;
-pub use saved::{CONTROL, Requirements, STATE_FILE, SavedMount};
+pub use saved::{CONTROL, FUSE, Requirements, STATE_FILE, SavedMount};

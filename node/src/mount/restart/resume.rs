@@ -13,7 +13,7 @@ use crate::error::NodeError;
 use crate::mount::file_system::{commands, create_fs, start_background, start_mail};
 use crate::mount::join::{Started, reconnect_with_name, start_cluster};
 use crate::mount::notices::JoinResult;
-use crate::mount::{FAILOVER, MountedHost, start_protection};
+use crate::mount::{FAILOVER, MountedHost, readiness, start_protection};
 use crate::options::MountOptions;
 use crate::state::MountState;
 use luna_cluster::Input;
@@ -75,12 +75,14 @@ pub fn resume(
     mount.cluster_disk.write_mark.use_file(None);
     mount.luns.commit_restart();
     mount.disks.table.lock().disks = disks;
+    readiness::begin(&mount);
     mount.host.post(RouterInput::Commit);
-    let fuse = Arc::new(session.start(&mount.options.dir).map_err(takeover_error)?);
+    let fuse = Arc::new(session.start(&fs, &mount.options.dir).map_err(takeover_error)?);
     let _ = mount.disks.file_system.set(fuse.device().to_owned());
     start_background(&mount)?;
     attach::watch_inherited(&mount).map_err(|error| NodeError::Refused(error.to_string()))?;
     let control = Control::serve(fuse.device(), listener, commands(&mount)).map_err(takeover_error)?;
+    readiness::follow(&mount, &fuse)?;
     start_protection(&mount);
     Ok(MountedHost { mount, fuse, left, control, luns })
 }

@@ -31,8 +31,8 @@ const HINTS: &str = "hints";
 /// A state with every optional part. The real one exists only during the pause, when it is too late for a refusal.
 const TRIAL_STATE: &str = include_str!("saved/trial_state.json");
 
-/// The names of the descriptors.
-pub(super) const FUSE: &str = "fuse";
+/// The names of the descriptors, beginning with that of `/dev/fuse`.
+pub const FUSE: &str = "fuse";
 /// The listening control socket.
 pub const CONTROL: &str = "control";
 pub(super) const PEERS: &str = "peers";

@@ -240,6 +240,10 @@ impl Cluster for SimRuntime {
         0
     }
 
+    fn writer_epochs(&self) -> luna_fs::volume::WriterEpochs {
+        luna_fs::volume::WriterEpochs::default()
+    }
+
     fn has_remote_writer(&self, _ino: Ino) -> bool {
         false
     }

@@ -9,7 +9,6 @@
 //!
 //! Invariant: steps 1 to 3 never overwrite a block that an object in its old state still uses.
 
-use super::inodes::edit;
 use super::plan::{Body, Plan};
 use super::report::{Did, RepairError};
 use super::round::Repair;
@@ -59,7 +58,6 @@ impl Repair<'_> {
             Body::Names(records) => self.write_names(ino, &mut block, &records)?,
             Body::Extents(parts) => self.write_extents(ino, &mut block, &parts)?,
         }
-        edit(&mut block, |i| i.zero = 0);
         Ok(block)
     }
 }

@@ -84,6 +84,10 @@ pub(crate) fn continue_log(
         record.map.last_evict = record.index;
     }
     record.settings.level = feature_level(sb, copy.as_ref(), old.as_ref());
+    if record.settings.level >= cluster::RESUME_LEVEL {
+        // Inodes may have the epochs of lost records, but there were fewer evictions than records.
+        record.writer_epoch = u32::try_from(record.index).unwrap_or(u32::MAX);
+    }
     let text = cluster::text("repair: the membership log had lost records");
     record.decision = Decision { text, ..Decision::new(DECIDE_NOTHING, 0, 0, 0) }.at(now_seconds * 1000);
     let address = sb.log_start + record.index % sb.log_blocks;

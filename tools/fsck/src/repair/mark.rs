@@ -69,11 +69,14 @@ pub fn free_slots(disk: &dyn Disk) -> Result<(), RepairError> {
 /// Changes one slot. Arguments: its state, its number, the index of the new record, and the members before it as a bit mask.
 type Change<'c> = &'c dyn Fn(&mut SlotState, u32, u64, u64);
 
-/// Appends a record that applies `change` to all slots for which `which` is true. Writes nothing if there is no such slot.
+/// Appends a record that applies `change` to all slots for which `which` is true. It also keeps failed hosts from resuming files that
+/// the repair may change. Writes nothing if neither is needed.
 fn add_record(disk: &dyn Disk, text: &str, which: &dyn Fn(&SlotState) -> bool, change: Change<'_>) -> Result<(), RepairError> {
     let (id, sb) = read_superblock(disk).map_err(FsckError::from)?;
     let io = BlockIo::new(disk, id, sb.total_blocks);
-    let Some(old) = super::slots::newest_record(&io, id, &sb)?.filter(|r| r.slots.iter().any(which)) else { return Ok(()) };
+    let Some(old) = super::slots::newest_record(&io, id, &sb)?.filter(|r| r.resumable_since != 0 || r.slots.iter().any(which)) else {
+        return Ok(());
+    };
     let place = |index: u64| sb.log_start + index % sb.log_blocks;
     let prev = cluster::chain(&io.read_block(place(old.index))?);
     let index = old.index + 1;
@@ -81,7 +84,7 @@ fn add_record(disk: &dyn Disk, text: &str, which: &dyn Fn(&SlotState) -> bool, c
     decision.text = cluster::text(text);
     let now = std::time::UNIX_EPOCH.elapsed().map_or(0, |since| since.as_millis() as u64);
     let decision = decision.at(now);
-    let mut r = Record { index, prev, view_epoch: index, decision, ..old };
+    let mut r = Record { index, prev, view_epoch: index, decision, resumable_since: 0, ..old };
     if r.map.version > 0 {
         // A failed host may have written to one location of a chunk and not to the other.
         r.map.last_evict = index;

@@ -69,7 +69,7 @@ fn append(disk: &dyn Disk, volume: VolumeId, sb: &Superblock, decision: Decision
         record.settings.level = FEATURE_LEVEL;
     }
     let index = record.index + 1;
-    record = Record { index, view_epoch: index, decision, ..record };
+    record = Record { index, view_epoch: index, decision, resumable_since: 0, ..record };
     for (number, slot) in (0..sb.slots as Slot).zip(&mut record.slots) {
         // The journal is ahead of the record if the log was damaged. It would then reject the next host in this slot.
         let admitted = luna_journal::inspect(disk, volume, sb.journal_region(number), number)?.incarnation;

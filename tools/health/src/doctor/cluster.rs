@@ -52,7 +52,19 @@ pub(super) fn state(scene: &Scene) -> Vec<Finding> {
         let state = if p.health >= Health::Degraded && p.kind != verdict::Kind::Silent { State::Bad } else { State::Warn };
         finding(state, &dir, p.why, "", p.action)
     };
-    verdict::without_links(scene.status(), &dir).into_iter().map(one).collect()
+    verdict::without_links(scene.status(), &dir).into_iter().filter(|p| p.kind != verdict::Kind::CannotResume).map(one).collect()
+}
+
+pub(super) const CAN_RESUME: &str = "open files would survive a daemon crash or an eviction";
+
+pub(super) fn resume(scene: &Scene) -> Vec<Finding> {
+    let dir = dir(scene);
+    let problem = verdict::without_links(scene.status(), &dir).into_iter().find(|p| p.kind == verdict::Kind::CannotResume);
+    vec![match (problem, &scene.status().resume) {
+        (Some(problem), _) => finding(State::Warn, &dir, problem.why, "a daemon crash or an eviction would stop its VMs", problem.action),
+        (None, Some(resume)) => finding(State::Ok, &dir, resume.obstacle.as_deref().unwrap_or(CAN_RESUME), "", ""),
+        (None, None) => finding(State::Ok, &dir, "the mount option resume is not set", "", ""),
+    }]
 }
 
 /// On a SAN disk the LUN itself must reject the writes of a failed host.

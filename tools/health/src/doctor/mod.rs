@@ -89,6 +89,7 @@ const CHECKS: &[Check] = &[
     check("signature", Group::Volume, signature::check),
     check("state", Group::Mount, cluster::state),
     check("fencing", Group::Mount, cluster::fencing),
+    check("resume", Group::Mount, cluster::resume),
     check("watchdog", Group::Mount, cluster::watchdog),
     check("network", Group::Mount, cluster::network),
     check("versions", Group::Mount, cluster::versions),
@@ -183,10 +184,10 @@ pub fn examine(target: Option<&Path>, held_volumes: Vec<HeldVolume>, failing_lin
 /// One line for each finding, or one in total.
 pub fn lines(all: &[Finding]) -> String {
     let found: Vec<&Finding> = all.iter().filter(|f| f.state != State::Ok).collect();
-    if found.is_empty() {
-        return format!("{} checks, no problems found\n", all.len());
-    }
-    found.iter().map(|f| format!("{}\n", line(f))).collect()
+    let can_resume = all.iter().filter(|f| f.found == cluster::CAN_RESUME);
+    let assurances = can_resume.map(|f| luna_format::retained::printable(format!("ok    resume: {}: {}", f.subject, f.found).as_bytes()));
+    let summary = found.is_empty().then(|| format!("{} checks, no problems found", all.len()));
+    assurances.chain(found.into_iter().map(line)).chain(summary).map(|text| text + "\n").collect()
 }
 
 fn line(f: &Finding) -> String {

@@ -109,7 +109,7 @@ fn examine(pid: Pid, devices: &Devices) -> Option<Process> {
     let is_qemu = dir.join("exe").read_link().is_ok_and(|program| is_qemu(&program));
     let pidfd = (is_qemu || is_container_init(&dir)).then_some(pidfd);
     let files = open_files(pid.as_raw_nonzero().get().cast_unsigned());
-    let has_file_open = files.filter_map(|file| device_of_data(&file)).any(|device| devices.contains(device));
+    let has_file_open = files.filter_map(|file| device_of_data(&file)).any(|(device, ino)| devices.contains_file(device, ino));
     Some(Process { pid, dir, namespace, is_qemu, has_file_open, pidfd })
 }
 
@@ -138,12 +138,12 @@ fn is_in_copy_of_host(mount: &Mount, table: &[Mount], host_table: &[Mount]) -> b
     host_paths.any(|path| host_table.iter().any(|host| host.device == mount.device && host.dir == path))
 }
 
-/// The file system of a regular file, or the number of a block device.
-fn device_of_data(file: &Path) -> Option<Number> {
+/// The file system of a regular file, or the number of a block device, and the inode number.
+fn device_of_data(file: &Path) -> Option<(Number, u64)> {
     let stat = cached_stat(file)?;
     match FileType::from_raw_mode(stat.stx_mode.into()) {
-        FileType::RegularFile => Some((stat.stx_dev_major, stat.stx_dev_minor)),
-        FileType::BlockDevice => Some((stat.stx_rdev_major, stat.stx_rdev_minor)),
+        FileType::RegularFile => Some(((stat.stx_dev_major, stat.stx_dev_minor), stat.stx_ino)),
+        FileType::BlockDevice => Some(((stat.stx_rdev_major, stat.stx_rdev_minor), stat.stx_ino)),
         _ => None,
     }
 }

@@ -1,5 +1,6 @@
 //! `/usr/libexec/luna/stop-vms`, a program for the mount option [`on_evict`]. It kills the VMs and containers that use the
-//! lost mount, so that a cluster manager can restart them, and then mounts the volume again.
+//! lost mount, so that a cluster manager can restart them, and then mounts the volume again. If the mount has resumed, it only kills those
+//! whose images were not resumed.
 //!
 //! Invariants: no VM or container is killed unless it uses the lost mount. Nothing waits for that mount without a time limit.
 
@@ -60,6 +61,16 @@ fn run(args: &StopVms) -> Result<()> {
     let mount_device = number_from_env(on_evict::MOUNT_DEVICE)?;
     let device_owner = number_from_env(on_evict::DEVICE_OWNER)?;
     let shown = args.dir.display();
+    if let Ok(inodes) = std::env::var(on_evict::LOST_INODES) {
+        say(&format!("{shown}: {}", args.reason));
+        let inodes = inodes.split_whitespace().map(str::parse).collect::<Result<_, _>>().context(on_evict::LOST_INODES)?;
+        let table = mounts::table()?;
+        let mut guests = guests::find(&Devices::of_files(mount_device, &inodes, device_owner, &table), &table)?;
+        kill_all(&guests);
+        wait_for_exit(&mut guests);
+        ensure!(guests.is_empty(), "not all guests have exited");
+        return Ok(());
+    }
     say(&format!("{shown} is lost: {}", args.reason));
     let lost = mounts::at(&args.dir)?.filter(|mount| parse_number(&mount.device) == Some(mount_device));
     ensure!(!lost.as_ref().is_some_and(remount::is_usable), "the mount on {shown} is working, so nothing was done");
@@ -72,12 +83,7 @@ fn run(args: &StopVms) -> Result<()> {
     if guests.is_empty() {
         say(&format!("no VM or container uses {shown}"));
     }
-    for guest in &guests {
-        match guest.kill() {
-            Ok(()) => say(&format!("killed {guest}")),
-            Err(error) => say(&format!("cannot kill {guest}: {error}")),
-        }
-    }
+    kill_all(&guests);
     let fstab_entry = lost.as_ref().map(remount::fstab_entry);
     wait_for_exit(&mut guests);
     if !guests.is_empty() && !is_reused {
@@ -98,6 +104,15 @@ fn run(args: &StopVms) -> Result<()> {
     }
     ensure!(guests.is_empty(), "not all guests have exited");
     Ok(())
+}
+
+fn kill_all(guests: &[Guest]) {
+    for guest in guests {
+        match guest.kill() {
+            Ok(()) => say(&format!("killed {guest}")),
+            Err(error) => say(&format!("cannot kill {guest}: {error}")),
+        }
+    }
 }
 
 /// The control file that aborts the FUSE connection of the mount with this device number. The mount need not be in the mount table.

@@ -3,7 +3,8 @@
 //! Invariants:
 //! - A supervisor is never upgraded, so every later release must keep speaking this protocol. The saved state is opaque to it.
 //! - Both sides ignore unknown messages, except in release 0.3.0, where one ends the mount. A daemon therefore sends newer messages only
-//!   if [`PROTOCOL_VARIABLE`] is set, and a supervisor only in reply to one.
+//!   if [`PROTOCOL_VARIABLE`] is set, and a supervisor only in reply to one. Those of the mount option `resume` are exempt, because 0.3.0
+//!   refuses that option.
 
 use luna_node::Descriptors;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -25,6 +26,12 @@ pub(super) const NEW_PROGRAM: &str = "new program";
 pub(super) const STATE: &str = "state";
 pub(super) const METRICS: &str = "metrics";
 pub(super) const ON_EVICT: &str = "on_evict";
+pub(super) const MIRROR: &str = "mirror";
+/// The channel to the first daemon of a mount with the option `resume`.
+pub(super) const DAEMON: &str = "daemon";
+
+/// The exit status of a daemon that has lost the volume, and leaves its requests to the next one.
+pub(super) const EXIT_EVICTED: i32 = 75;
 
 /// A supervisor passes [`PROTOCOL_VERSION`] to its daemons in this environment variable. That of release 0.3.0 does not set it.
 pub(super) const PROTOCOL_VARIABLE: &str = "LUNA_SUPERVISOR_PROTOCOL";
@@ -81,6 +88,16 @@ pub(super) enum Message {
     Serving { version: String },
     /// A successor needs at least this much time. Since protocol version 2.
     Needs(TimeLimits),
+    /// To the first daemon of a mount with the option `resume`, instead of [`Self::Resume`].
+    Mount,
+    /// Why mounting takes long.
+    Waits(String),
+    /// The reply to [`Self::Mount`], with the descriptors to keep. It asks for [`Self::Committed`].
+    Mounted { device: String, lun: String },
+    /// From the process that has started that daemon to the supervisor that it becomes.
+    Supervise { daemon: i32, arguments: Vec<OsString> },
+    /// To the daemon after a crash, an eviction or a failed restart, instead of [`Self::Resume`].
+    Reclaim { cause: String, since_ms: u64 },
     /// Stands for any message of a later release.
     #[serde(skip)]
     Unknown,

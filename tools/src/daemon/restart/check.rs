@@ -1,6 +1,6 @@
 //! Finds out before a restart whether the new executable can take over the mount.
 
-use super::supervisor;
+use super::child;
 use anyhow::{Result, bail};
 use luna_client::failure::one_line;
 use luna_node::mount::restart::{Requirements, RestartError};
@@ -31,7 +31,7 @@ pub(super) struct Question {
 
 impl Question {
     pub(super) fn new(requirements: Requirements, arguments: &[OsString]) -> Self {
-        Self { requirements, command_line: Some([&["luna".into()], arguments, &[supervisor::SUCCESSOR_FLAG.into()]].concat()) }
+        Self { requirements, command_line: Some([&["luna".into()], arguments, &[child::SUCCESSOR_FLAG.into()]].concat()) }
     }
 
     fn check(&self, check_command_line: CheckCommandLine) -> Result<(), RestartError> {
@@ -43,7 +43,7 @@ impl Question {
 
 /// Asks the new executable whether it meets the requirements.
 pub(super) fn ask(program: &File, question: &Question) -> Result<()> {
-    let mut command = supervisor::command(program);
+    let mut command = child::command(program);
     command.args([COMMAND, &serde_json::to_string(question)?]).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
     let mut child = command.spawn()?;
     let begun = Instant::now();

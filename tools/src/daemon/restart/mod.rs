@@ -1,10 +1,14 @@
-//! The processes of `luna restart`. `luna_node::mount::restart` saves and restores the mount itself.
+//! The processes of `luna restart` and of the mount option `resume`. `luna_node::mount` saves and restores the mount itself.
 //!
 //! At its first restart, a daemon becomes the [`supervisor`] by executing itself. So systemd, the guard, the `on_evict` runner and the devices of
-//! attached images keep the process that they know, and a mount that is never restarted has no supervisor. All later daemons are its children.
+//! attached images keep the process that they know. With `resume`, that process becomes the supervisor right after the mount
+//! ([`first_daemon`]). Any other mount has no supervisor. All later daemons are its children.
 
 mod channel;
 pub mod check;
+mod child;
+pub mod first_daemon;
 pub mod predecessor;
+mod rescue;
 pub mod successor;
 pub mod supervisor;

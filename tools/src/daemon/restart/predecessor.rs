@@ -1,6 +1,7 @@
 //! The running daemon's side of a restart: checks the new executable, and exits with its state.
 
 use super::channel::{CLIENT, Channel, METRICS, Message, NEW_PROGRAM, OLD_PROGRAM, ON_EVICT, Order, STATE};
+use super::child::OWN_PROGRAM;
 use super::{check, supervisor};
 use crate::daemon::{log, signals};
 use crate::version::VERSION;
@@ -21,9 +22,6 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::mpsc::{self, Receiver};
-
-/// This is the running executable even after an upgrade has replaced its file.
-const OWN_PROGRAM: &str = "/proc/self/exe";
 
 /// What a daemon passes on besides its mount.
 #[derive(Default)]
@@ -107,17 +105,22 @@ impl Restartable {
 }
 
 impl Process {
-    fn exit(&self, saved: &SavedMount, mut descriptors: Descriptors, log: Option<&File>) -> io::Result<Infallible> {
-        let mut state = File::from(memfd_create(STATE_FILE, MemfdFlags::CLOEXEC)?);
-        state.write_all(&saved.encode()?)?;
-        descriptors.put(STATE, state);
-        descriptors.put(OLD_PROGRAM, File::open(OWN_PROGRAM)?);
+    pub(super) fn pass_on(&self, descriptors: &mut Descriptors) -> io::Result<()> {
         if let Some(listener) = &self.metrics {
             descriptors.put(METRICS, listener.try_clone()?);
         }
         if let Some(pipe) = &self.on_evict {
             descriptors.put(ON_EVICT, pipe.try_clone()?);
         }
+        Ok(())
+    }
+
+    fn exit(&self, saved: &SavedMount, mut descriptors: Descriptors, log: Option<&File>) -> io::Result<Infallible> {
+        let mut state = File::from(memfd_create(STATE_FILE, MemfdFlags::CLOEXEC)?);
+        state.write_all(&saved.encode()?)?;
+        descriptors.put(STATE, state);
+        descriptors.put(OLD_PROGRAM, File::open(OWN_PROGRAM)?);
+        self.pass_on(&mut descriptors)?;
         let order = Order { arguments: self.arguments.clone(), previous_version: VERSION.into(), paused_at_ms: saved.paused_at_ms };
         if let Some(supervisor) = &self.supervisor {
             supervisor.send_with(&Message::HandOver(order), &descriptors)?;
@@ -128,7 +131,7 @@ impl Process {
         self.become_supervisor(theirs, log)
     }
 
-    fn become_supervisor(&self, channel: Channel, log: Option<&File>) -> io::Result<Infallible> {
+    pub(super) fn become_supervisor(&self, channel: Channel, log: Option<&File>) -> io::Result<Infallible> {
         let mut command = Command::new(OWN_PROGRAM);
         command.arg0("luna").arg(supervisor::COMMAND).arg(&self.dir).stdin(channel.0);
         command.args(signals::log_writers().iter().map(|pid| format!("--log-writer={pid}")));

@@ -2,14 +2,15 @@
 //!
 //! Invariants:
 //! - A successor starts only after the process before it was reaped, when the kernel has finished its I/O.
-//! - After a commit, the saved state is never used again. If that daemon dies, the supervisor exits, and the guard and the `on_evict` runner
-//!   act as after any crash.
+//! - After a commit, the saved state is never used again. If that daemon dies and `rescue` cannot replace it, the supervisor exits, and the
+//!   guard and the `on_evict` runner act as after any crash.
 
-use super::channel::{CLIENT, Channel, Message, NEW_PROGRAM, OLD_PROGRAM, Order, PROTOCOL_VARIABLE, PROTOCOL_VERSION, TimeLimits};
+use super::channel::{CLIENT, Channel, DAEMON, Message, NEW_PROGRAM, OLD_PROGRAM, Order, TimeLimits};
+use super::child::{Daemon, LIVENESS_INTERVAL, OWN_PROGRAM};
+use super::rescue::Rescuer;
 use crate::daemon::log::{self, LogFile};
 use crate::daemon::{oom, signals, systemd};
 use anyhow::{Context, Result, anyhow, bail, ensure};
-use luna_client::processes::is_alive;
 use luna_client::signals::{STOP, on_signal};
 use luna_control::reply::{self, Restarted};
 use luna_lun::mapper::stale;
@@ -20,20 +21,14 @@ use parking_lot::{Condvar, Mutex};
 use rustix::process::{Pid, Signal, WaitOptions, kill_process, waitpid};
 use std::fs::File;
 use std::io::{self, Write};
-use std::os::fd::AsRawFd;
-use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
-use std::process::{Child, Command};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 /// The hidden `luna` subcommand that calls [`run`].
 pub const COMMAND: &str = luna_client::daemon::SUPERVISOR_COMMAND;
-/// Follows the arguments of the mount.
-pub(super) const SUCCESSOR_FLAG: &str = "--successor";
+const NOT_FOR_USERS: &str = "only a daemon can run this";
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// A killed daemon keeps its channel open while one of its threads is stuck in the kernel.
-const LIVENESS_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The daemon that gets the signals. They wait while there is none.
 static SERVING: Mutex<Option<Pid>> = Mutex::new(None);
@@ -57,11 +52,6 @@ pub struct SupervisorArgs {
     guard: Option<i32>,
 }
 
-struct Daemon {
-    process: Child,
-    channel: Channel,
-}
-
 /// Why a successor has not become ready.
 struct Failure {
     reason: String,
@@ -74,25 +64,26 @@ impl<E: ToString> From<E> for Failure {
     }
 }
 
-/// The command that runs this open executable, whatever has become of its name.
-pub(super) fn command(program: &File) -> Command {
-    let mut command = Command::new(format!("/proc/{}/fd/{}", std::process::id(), program.as_raw_fd()));
-    command.arg0("luna").env_remove("NOTIFY_SOCKET");
-    command
-}
-
 /// Runs as the supervisor. stdin has the last message of the daemon that this process was.
 pub fn run(args: &SupervisorArgs) -> Result<()> {
-    let Ok((Message::HandOver(order), descriptors)) = Channel::from_stdin()?.receive() else { bail!("only a daemon can run this") };
+    let (message, mut descriptors) = Channel::from_stdin()?.receive().map_err(|_| anyhow!(NOT_FOR_USERS))?;
     rustix::thread::set_name(c"luna")?;
     let _log = log::start(None, ("LUNA_MOUNT", &args.dir));
     oom::protect();
     forward_signals(args)?;
     end_child(args.metrics_server);
-    let mut daemon = replace(&order, descriptors)?;
+    let (mut daemon, mut rescuer) = match message {
+        Message::HandOver(order) => (replace(&order, descriptors, None)?, None),
+        Message::Supervise { daemon, arguments } => {
+            let channel = Channel(descriptors.require(DAEMON)?);
+            let daemon = Daemon { pid: Pid::from_raw(daemon).context(NOT_FOR_USERS)?, channel, program: File::open(OWN_PROGRAM)? };
+            (daemon, Some(Rescuer::new(arguments, descriptors)))
+        }
+        _ => bail!(NOT_FOR_USERS),
+    };
     systemd::report(&args.dir);
-    while let Some((order, descriptors)) = daemon.wait_for_end()? {
-        daemon = replace(&order, descriptors)?;
+    while let Some(next) = supervise(&daemon, rescuer.as_mut())? {
+        daemon = next;
     }
     systemd::report_unmounted();
     // The guard stays while attached images could not be stopped.
@@ -120,10 +111,57 @@ fn forward_signals(args: &SupervisorArgs) -> io::Result<()> {
     Ok(SigSet::empty().thread_set_mask()?)
 }
 
+/// Waits for the end of a daemon that serves. Returns the next one, or `None` after an unmount.
+fn supervise(daemon: &Daemon, rescuer: Option<&mut Rescuer>) -> Result<Option<Daemon>> {
+    if MUST_STOP.swap(false, Ordering::SeqCst) {
+        daemon.signal(Signal::TERM);
+    }
+    *SERVING.lock() = Some(daemon.pid);
+    IS_SERVING.notify_all();
+    let last = std::iter::from_fn(|| daemon.next_message()).find(|(message, _)| matches!(message, Message::HandOver(_)));
+    *SERVING.lock() = None;
+    if let Some((Message::HandOver(order), descriptors)) = last {
+        if let Some(socket) = descriptors.0.get(CONTROL) {
+            // Commands take the process that has last called listen(2) for the daemon, and a reaped one for a crash.
+            let _ = rustix::net::listen(socket, libc::SOMAXCONN);
+        }
+        daemon.reap()?;
+        return replace(&order, descriptors, rescuer).map(Some);
+    }
+    if let Some(rescuer) = rescuer.filter(|rescuer| rescuer.is_connected()) {
+        return rescuer.after_exit(daemon).map(Some);
+    }
+    // A killed daemon may be impossible to reap until the guard has aborted its connection.
+    ensure!(daemon.channel.wait(LIVENESS_INTERVAL), "the daemon has crashed or was killed");
+    let status = daemon.reap()?;
+    ensure!(status.success(), "the daemon has exited ({status})");
+    Ok(None)
+}
+
 /// Starts the next daemon, and replies to `luna restart`.
-fn replace(order: &Order, mut descriptors: Descriptors) -> Result<Daemon> {
+fn replace(order: &Order, mut descriptors: Descriptors, rescuer: Option<&mut Rescuer>) -> Result<Daemon> {
     let mut client: File = descriptors.require(CLIENT)?;
-    let replaced = upgrade_or_roll_back(order, descriptors);
+    let old_program = descriptors.require(OLD_PROGRAM)?;
+    rescuer.iter().try_for_each(|rescuer| rescuer.pass_on(&mut descriptors))?;
+    let mut committed = None;
+    let replaced =
+        upgrade_or_roll_back(order, &old_program, descriptors).and_then(|(daemon, failure)| match commit(order, &daemon, failure) {
+            Ok(line) => Ok((daemon, line)),
+            Err(error) => {
+                committed = Some(daemon);
+                Err(error)
+            }
+        });
+    let replaced = replaced.or_else(|error| {
+        let Some(rescuer) = rescuer else { return Err(error) };
+        let daemon = match committed {
+            Some(crashed) => rescuer.after_exit(&Daemon { program: old_program, ..crashed }),
+            None => rescuer.after_failed_restart(&old_program, order.paused_at_ms),
+        };
+        let line =
+            reply::failure(format!("{error:#}; the previous version has joined again, and 'luna status' lists any files that it lost"));
+        Ok((daemon.context(error)?, line))
+    });
     let line = match &replaced {
         Ok((_, line)) => line.clone(),
         Err(error) => reply::failure(format!(
@@ -134,33 +172,34 @@ fn replace(order: &Order, mut descriptors: Descriptors) -> Result<Daemon> {
     replaced.map(|(daemon, _)| daemon).context("the restart has failed")
 }
 
-/// Returns the daemon that serves, and the reply.
-fn upgrade_or_roll_back(order: &Order, mut descriptors: Descriptors) -> Result<(Daemon, String)> {
+/// Returns a daemon that is ready to commit, and why it is not the new one.
+fn upgrade_or_roll_back(order: &Order, old_program: &File, mut descriptors: Descriptors) -> Result<(Daemon, Option<String>)> {
     let new_program = descriptors.require(NEW_PROGRAM)?;
-    let old_program = descriptors.require(OLD_PROGRAM)?;
-    let (daemon, failure) = match Daemon::start(&new_program, order, &descriptors, TimeLimits::UPGRADE) {
-        Ok(daemon) => (daemon, None),
+    match start(&new_program, order, &descriptors, TimeLimits::UPGRADE) {
+        Ok(daemon) => Ok((daemon, None)),
         Err(Failure { reason, .. }) => {
             tracing::error!(reason, "the new daemon has failed; rolling back");
-            let daemon = roll_back(&old_program, order, &descriptors);
-            (daemon.with_context(|| format!("the new daemon failed ({reason}), and so did the rollback"))?, Some(reason))
+            let daemon = roll_back(old_program, order, &descriptors);
+            Ok((daemon.with_context(|| format!("the new daemon failed ({reason}), and so did the rollback"))?, Some(reason)))
         }
-    };
-    drop(descriptors);
+    }
+}
+
+/// Lets the daemon serve, and returns the reply.
+fn commit(order: &Order, daemon: &Daemon, failure: Option<String>) -> Result<String> {
     let pause_ms = luna_lun::boottime_ms().saturating_sub(order.paused_at_ms);
     let version = daemon.commit()?;
     tracing::info!(version, pause_ms, "a new daemon serves the mount");
-    let line = match failure {
-        None => reply::success(Restarted { previous_version: order.previous_version.clone(), version, pid: daemon.process.id(), pause_ms }),
+    Ok(match failure {
+        None => reply::success(Restarted { previous_version: order.previous_version.clone(), version, pid: daemon.id(), pause_ms }),
         Some(reason) => reply::failure(format!("the new daemon has failed: {reason}; Luna {version} has resumed and VMs keep running")),
-    };
-    Ok((daemon, line))
+    })
 }
 
 fn roll_back(program: &File, order: &Order, descriptors: &Descriptors) -> Result<Daemon> {
     let begun = Instant::now();
     loop {
-        match Daemon::start(program, order, descriptors, TimeLimits::ROLLBACK) {
+        match start(program, order, descriptors, TimeLimits::ROLLBACK) {
             Err(failure) if failure.may_be_outage && begun.elapsed() < Duration::from_millis(TimeLimits::ROLLBACK.total_ms) => {
                 tracing::warn!(reason = failure.reason, "the rollback waits for the LUN");
                 std::thread::sleep(RETRY_DELAY);
@@ -170,75 +209,23 @@ fn roll_back(program: &File, order: &Order, descriptors: &Descriptors) -> Result
     }
 }
 
-impl Daemon {
-    /// Starts a successor and waits until it is ready to commit. After a failure, it has been reaped.
-    fn start(program: &File, order: &Order, descriptors: &Descriptors, mut limits: TimeLimits) -> Result<Self, Failure> {
-        let (channel, theirs) = Channel::pair()?;
-        channel.send_with(&Message::Resume, descriptors)?;
-        let mut process =
-            command(program).args(&order.arguments).arg(SUCCESSOR_FLAG).env(PROTOCOL_VARIABLE, PROTOCOL_VERSION).stdin(theirs.0).spawn()?;
-        let begun = Instant::now();
-        let failure = loop {
-            if !channel.wait(Duration::from_millis(limits.silence_ms)) || begun.elapsed() > Duration::from_millis(limits.total_ms) {
-                break Some("it does not respond".into());
-            }
-            match channel.receive() {
-                Ok((Message::Ready, _)) => return Ok(Self { process, channel }),
-                Ok((Message::Failed { reason, may_be_outage }, _)) => break Some(Failure { reason, may_be_outage }),
-                Ok((Message::Needs(needed), _)) => limits.extend_to(needed),
-                Ok(_) => {}
-                Err(_) => break None,
-            }
-        };
-        let status = process.kill().and_then(|()| process.wait())?;
-        Err(failure.unwrap_or_else(|| format!("it has exited ({status})").into()))
-    }
-
-    /// `None` once the daemon has exited.
-    fn next_message(&self) -> Option<(Message, Descriptors)> {
-        while !self.channel.wait(LIVENESS_INTERVAL) {
-            if !is_alive(self.process.id()) && !self.channel.wait(Duration::ZERO) {
-                return None;
-            }
+/// Starts a successor and waits until it is ready to commit. After a failure, it has been reaped.
+fn start(program: &File, order: &Order, descriptors: &Descriptors, mut limits: TimeLimits) -> Result<Daemon, Failure> {
+    let daemon = Daemon::spawn(program, &order.arguments, (&Message::Resume, descriptors), None)?;
+    let begun = Instant::now();
+    let failure = loop {
+        if !daemon.channel.wait(Duration::from_millis(limits.silence_ms)) || begun.elapsed() > Duration::from_millis(limits.total_ms) {
+            break Some("it does not respond".into());
         }
-        self.channel.receive().ok()
-    }
-
-    /// Lets the daemon serve, and returns its version.
-    fn commit(&self) -> Result<String> {
-        self.channel.send(&Message::Committed).context("the new daemon has crashed")?;
-        loop {
-            match self.next_message().context("the new daemon has crashed")? {
-                (Message::Serving { version }, _) => {
-                    if MUST_STOP.swap(false, Ordering::SeqCst) {
-                        kill_process(Pid::from_child(&self.process), Signal::TERM)?;
-                    }
-                    *SERVING.lock() = Some(Pid::from_child(&self.process));
-                    IS_SERVING.notify_all();
-                    return Ok(version);
-                }
-                (Message::Failed { reason, .. }, _) => bail!(reason),
-                _ => {}
-            }
+        match daemon.channel.receive() {
+            Ok((Message::Ready, _)) => return Ok(daemon),
+            Ok((Message::Failed { reason, may_be_outage }, _)) => break Some(Failure { reason, may_be_outage }),
+            Ok((Message::Needs(needed), _)) => limits.extend_to(needed),
+            Ok(_) => {}
+            Err(_) => break None,
         }
-    }
-
-    /// Returns what the daemon has handed over, or `None` after an unmount.
-    fn wait_for_end(mut self) -> Result<Option<(Order, Descriptors)>> {
-        let last = std::iter::from_fn(|| self.next_message()).find(|(message, _)| matches!(message, Message::HandOver(_)));
-        *SERVING.lock() = None;
-        if let Some((Message::HandOver(order), descriptors)) = last {
-            if let Some(socket) = descriptors.0.get(CONTROL) {
-                // Commands take the process that has last called listen(2) for the daemon, and a reaped one for a crash.
-                let _ = rustix::net::listen(socket, libc::SOMAXCONN);
-            }
-            self.process.wait()?;
-            return Ok(Some((order, descriptors)));
-        }
-        // A killed daemon may be impossible to reap until the guard has aborted its connection.
-        ensure!(self.channel.wait(LIVENESS_INTERVAL), "the daemon has crashed or was killed");
-        let status = self.process.wait()?;
-        ensure!(status.success(), "the daemon has exited ({status})");
-        Ok(None)
-    }
+    };
+    daemon.signal(Signal::KILL);
+    let status = daemon.reap()?;
+    Err(failure.unwrap_or_else(|| format!("it has exited ({status})").into()))
 }

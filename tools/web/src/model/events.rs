@@ -7,8 +7,8 @@ use luna_client::events::Event;
 use serde::Serialize;
 use std::collections::HashMap;
 
-const TROUBLE_KINDS: [&str; 9] =
-    ["evicted", "two-writers", "lun-away", "damage", "bad-block", "defrag-failed", "full", "storage-full", "freeze-broken"];
+const TROUBLE_KINDS: [&str; 10] =
+    ["evicted", "two-writers", "lun-away", "damage", "bad-block", "defrag-failed", "full", "storage-full", "freeze-broken", "not-resumed"];
 
 #[derive(Serialize)]
 pub(crate) struct Step<'a> {

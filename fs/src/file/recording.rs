@@ -1,0 +1,121 @@
+//! Keeps acknowledged changes from being lost with the daemon, on a mount that has a mirror.
+//!
+//! Invariant: before the reply to a change of a file's content, either the change is in the ring, or the file's metadata is durable and the
+//! ring has no older entry for it.
+
+use super::blocks_of;
+use super::extent_cache::Coverage;
+use super::io::FileIo;
+use super::mirror::Mirror;
+use super::open_inode::OpenInode;
+use super::privileges::Privileges;
+use super::write::pending::{BoxedReply, WriteReply};
+use super::write::request::WriteRequest;
+use crate::error::FsError;
+use crate::metadata::extent::{Run, RunKind};
+use crate::metadata::rule::Rule;
+use luna_format::inode::MAX_SIZE;
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::SeqCst;
+
+/// Whether a write will probably change no metadata. A wrong guess costs a copy or a wait, but is safe.
+fn seems_overwrite(inode: &OpenInode, request: &WriteRequest) -> bool {
+    let cache = inode.cache.read();
+    let (first, end) = blocks_of(request.offset, request.len.into());
+    let is_written = |run: &Run| matches!(run.kind, RunKind::Written(_));
+    request.is_whole()
+        && request.offset + u64::from(request.len) <= cache.size
+        && match cache.extents.lookup(first, end) {
+            Coverage::One(run) => is_written(&run),
+            Coverage::Many(runs) => runs.iter().all(is_written),
+            Coverage::Unknown => false,
+        }
+}
+
+/// Whether a plain write of the same data to the same offset has the whole effect of this one.
+fn can_repeat(inode: &OpenInode, request: &WriteRequest) -> bool {
+    let cache = inode.cache.read();
+    let keeps_mode = cache.loaded && cache.privileges == Privileges::NONE;
+    keeps_mode && !request.append && !request.is_writeback && request.offset + u64::from(request.len) <= MAX_SIZE
+}
+
+impl FileIo {
+    /// Drops the durable entries from the ring.
+    pub(crate) fn trim_ring(&self) {
+        if let Some(mirror) = self.mirror.get() {
+            let journal = &self.volume.journal;
+            mirror.ring.trim(if self.disabled.contains(Rule::TrimOnlyDurable) { journal.running() } else { journal.durable() });
+        }
+    }
+
+    /// Makes all changes durable, which empties the ring. Does nothing without a mirror.
+    pub(crate) fn empty_ring(&self) -> Result<(), FsError> {
+        if self.mirror.get().is_some() {
+            self.volume.sync_records_to(self.volume.journal.running())?;
+            self.trim_ring();
+        }
+        Ok(())
+    }
+
+    /// Wraps the reply to a change that the ring cannot hold, so that it waits for the journal if there is a mirror.
+    pub(crate) fn after_journal<T: Send + 'static, F: FnOnce(Result<T, FsError>) + Send + 'static>(
+        self: &Arc<Self>,
+        reply: F,
+    ) -> impl FnOnce(Result<T, FsError>) + Send + use<T, F> {
+        let io = self.mirror.get().map(|_| Arc::clone(self));
+        move |result| match io.filter(|_| result.is_ok()) {
+            Some(io) => Arc::clone(&io.pool).spawn_transaction(move || reply(io.empty_ring().and(result))),
+            None => reply(result),
+        }
+    }
+
+    /// Whether a crash could undo a write to this file, or a redo could overwrite it.
+    fn needs_entries(&self, mirror: &Mirror, inode: &OpenInode) -> bool {
+        let is_above_ring = || inode.last_change.load(SeqCst) > mirror.ring.trimmed();
+        if is_above_ring() {
+            self.trim_ring();
+        }
+        is_above_ring()
+    }
+
+    /// Wraps the reply to a write. The data must be copied now, because the buffer of the request is gone by then.
+    pub(super) fn record_write(
+        self: &Arc<Self>,
+        mirror: &Mirror,
+        inode: &Arc<OpenInode>,
+        (request, data): (&WriteRequest, &[u8]),
+        reply: impl WriteReply,
+    ) -> BoxedReply {
+        if self.disabled.contains(Rule::RecordOverwrites) && seems_overwrite(inode, request) {
+            return Box::new(reply);
+        }
+        let wants_copy = (self.needs_entries(mirror, inode) || !seems_overwrite(inode, request)) && can_repeat(inode, request);
+        let draft = wants_copy.then(|| mirror.ring.draft_write(request.offset, data)).flatten();
+        let io = Arc::clone(self);
+        let inode = Arc::clone(inode);
+        Box::new(move |result| {
+            match (io.mirror.get(), draft) {
+                (Some(mirror), Some(draft)) if result.is_ok() => {
+                    mirror.ring.publish(draft, inode.ino, inode.generation.load(SeqCst), &inode.last_change);
+                }
+                (Some(mirror), Some(draft)) => mirror.ring.cancel(draft),
+                (Some(mirror), None) if io.needs_entries(mirror, &inode) && !io.disabled.contains(Rule::JournalIfRingIsFull) => {
+                    return io.after_journal(reply)(result);
+                }
+                _ => {}
+            }
+            reply(result);
+        })
+    }
+
+    /// Records that fallocate(2) has zeroed a range. The caller still holds its locks.
+    pub(super) fn record_zeroes(&self, inode: &OpenInode, range: Range<u64>, mode: i32) -> Result<(), FsError> {
+        let Some(mirror) = self.mirror.get().filter(|mirror| !inode.is_attached() && self.needs_entries(mirror, inode)) else {
+            return Ok(());
+        };
+        let Some(draft) = mirror.ring.draft_zeroes(range, mode) else { return self.empty_ring() };
+        mirror.ring.publish(draft, inode.ino, inode.generation.load(SeqCst), &inode.last_change);
+        Ok(())
+    }
+}

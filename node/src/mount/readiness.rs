@@ -1,0 +1,106 @@
+//! Keeps a mount with the option `resume` ready for a crash: follows its LUNs and the volume's settings, and updates the note in the mirror.
+
+use super::threads::spawn;
+use crate::cluster::host::RouterInput;
+use crate::error::NodeError;
+use crate::paste;
+use crate::state::MountState;
+use crate::state::resumption::{NotedLun, REFUSED_FLUSH, Resumption};
+use luna_cluster::Input;
+use luna_format::cluster::{FENCE_WATCHDOG, RESUME_KEY, RESUME_LEVEL};
+use luna_fs::fuse::{FuseMount, resend};
+use luna_lun::LunSpec;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// How long the first such mount of a volume waits for its setting, so that a VM that starts next is covered.
+const MAX_SETTING_WAIT: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// From now on, this process exits rather than report the loss of the volume. Call it before the first request is served.
+pub(super) fn begin(mount: &Arc<MountState>) {
+    let Some((supervision, fs)) = mount.options.supervision.as_ref().zip(mount.fs()) else { return };
+    luna_lun::request_buffers::populate_in_advance();
+    fs.use_mirror(Arc::clone(&supervision.mirror));
+    let _ = mount.disks.inherited_owner.set(supervision.device_owner);
+    let _ = mount.resumption.set(Resumption::new(supervision.clone()));
+    let state = Arc::downgrade(mount);
+    resend::before_reporting_loss(Box::new(move |reason| state.upgrade().iter().for_each(|mount| mount.exit_if_resumable(reason))));
+    if let Err(error) = fs.volume.check_active() {
+        mount.exit_if_resumable(&error.to_string());
+    }
+}
+
+/// Writes the note, and starts the thread that keeps it current.
+pub(super) fn follow(mount: &Arc<MountState>, fuse: &FuseMount) -> Result<(), NodeError> {
+    let Some(resumption) = mount.resumption.get() else { return Ok(()) };
+    resumption.update(|note| {
+        note.volume = mount.volume_id;
+        note.session = fuse.save_for_crash();
+    });
+    let begun = Instant::now();
+    while !check(mount, resumption) && begun.elapsed() < MAX_SETTING_WAIT {
+        std::thread::sleep(POLL_INTERVAL);
+    }
+    if let Some(obstacle) = resumption.status().obstacle {
+        (mount.options.report)(&format!("warning: the option 'resume' has no effect yet: {obstacle}"));
+    }
+    let mount = Arc::clone(mount);
+    spawn("luna-readiness", move || {
+        while let Some(resumption) = mount.resumption.get().filter(|_| !mount.stop.load(Ordering::Acquire)) {
+            check(&mount, resumption);
+            std::thread::sleep(CHECK_INTERVAL);
+        }
+    })
+}
+
+pub(super) fn present_luns(mount: &MountState) -> Vec<NotedLun> {
+    mount.luns.save().into_iter().map(|lun| NotedLun { instance: luna_lun::server_instance(&lun.address), address: lun.address }).collect()
+}
+
+/// Returns `false` while it waits for the volume's setting.
+fn check(mount: &MountState, resumption: &Resumption) -> bool {
+    let luns = present_luns(mount);
+    let obstacle = find_obstacle(mount, resumption, &luns);
+    // Only a setting from before this host's eviction makes its rivals leave their marks.
+    let since = mount.host.inspect(|core, _, _| core.writer_epoch().map(|_| core.resumable_since()));
+    let awaits_setting = obstacle.is_none() && since.is_none();
+    if awaits_setting {
+        mount.host.post(RouterInput::Cluster(Input::Set { key: RESUME_KEY, value: 1 }));
+    }
+    // A flush succeeds only if the previous instance of a server has lost none of this host's writes.
+    let is_flushed = || mount.volume().is_some_and(|volume| volume.disk.flush().is_ok());
+    if resumption.read(|note| note.luns != luns) && is_flushed() {
+        resumption.update(|note| note.luns = luns);
+    }
+    if resumption.read(|note| note.obstacle != obstacle || since.is_some_and(|since| since != note.resumable_since)) {
+        resumption.update(|note| {
+            note.obstacle = obstacle;
+            note.resumable_since = since.unwrap_or(note.resumable_since);
+        });
+    }
+    !awaits_setting
+}
+
+fn find_obstacle(mount: &MountState, resumption: &Resumption, luns: &[NotedLun]) -> Option<String> {
+    let (settings, members) = mount.host.inspect(|core, _, _| (*core.settings(), core.member_reports()));
+    if resumption.read(|note| note.session.is_none()) {
+        return Some("this kernel cannot resend FUSE requests; boot Linux 6.9 or later".into());
+    }
+    if let Some(lun) = luns.iter().find(|lun| lun.instance.is_none() && !matches!(lun.address.parse(), Ok(LunSpec::Path(_)))) {
+        return Some(format!("the NBD server of {} cannot prove that it has kept its write cache; use 'luna serve'", lun.address));
+    }
+    if luna_lun::has_refused_flush() {
+        return Some(REFUSED_FLUSH.into());
+    }
+    if mount.options.fence_cmd.is_some() || settings.fence == FENCE_WATCHDOG {
+        return Some("fence_cmd and fence=watchdog power off a host whose daemon has failed; fence with reservations alone".into());
+    }
+    let raise = format!("run: luna tune {} level={RESUME_LEVEL}", paste::word(&mount.options.dir.to_string_lossy()));
+    (settings.level < RESUME_LEVEL).then(|| match members.iter().find(|(.., level)| *level < RESUME_LEVEL) {
+        Some((host, ..)) => format!("{host} runs an earlier release; upgrade all hosts, then {raise}"),
+        None => format!("the volume has feature level {}; {raise}", settings.level.max(1)),
+    })
+}

@@ -1,0 +1,174 @@
+//! Takes over the FUSE connection of a daemon that has crashed or was evicted (`docs/internals/resume.md`). The new daemon joins as any mount
+//! does, so the cluster evicts, fences and recovers the old one as usual.
+//!
+//! Invariant: until the commit, an error leaves the mirror and the connection as they were, so that another daemon can try again.
+
+use super::file_system::{commands, start_background};
+use super::readiness::{self, present_luns};
+use super::threads::spawn;
+use crate::cluster::host::now_ms;
+use crate::commands::control::Control;
+use crate::error::NodeError;
+use crate::options::MountOptions;
+use crate::reports::history::tell;
+use crate::state::MountState;
+use crate::state::activity::unix_ms;
+use crate::state::resumption::Note;
+use luna_control::resume::{self, Interruption};
+use luna_format::cluster::{EVENT_NOT_RESUMED, EVENT_RESUMED};
+use luna_format::{Ino, VolumeId};
+use luna_fs::file::Mirror;
+use luna_fs::fuse::FuseMount;
+use luna_fs::mount::{Fs, LossCause, LostFile, Reclaimed};
+use std::io;
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixListener;
+use std::sync::Arc;
+
+/// The log of the mount names all lost files. Status and the membership log have room for fewer, and prefer the disks of VMs.
+const MAX_LISTED_FILES: usize = 100;
+const MAX_EVENTS: usize = 8;
+/// With this, the list fits into the note.
+const MAX_PATH_CHARS: usize = 256;
+
+/// A mount without a daemon.
+pub struct Interrupted<'a> {
+    /// What the previous daemon has left.
+    pub mirror: Arc<Mirror>,
+    /// `/dev/fuse`.
+    pub connection: OwnedFd,
+    /// The control socket.
+    pub listener: UnixListener,
+    /// What has happened, in a few words.
+    pub cause: String,
+    /// When, in the time of `CLOCK_BOOTTIME`.
+    pub since_ms: u64,
+    /// Gets the files that are not resumed and may be disks of VMs.
+    pub commit: &'a dyn Fn(&[Ino]) -> io::Result<()>,
+}
+
+fn refused(reason: &str) -> NodeError {
+    NodeError::NotResumable(reason.to_owned())
+}
+
+fn takeover_error(source: io::Error) -> NodeError {
+    NodeError::System { what: "cannot take over the mount", source }
+}
+
+impl Interrupted<'_> {
+    /// Fails unless the previous daemon was ready, and chooses its LUNs. Those in the mount options may have been replaced.
+    pub(super) fn prepare(&self, options: &mut MountOptions) -> Result<(), NodeError> {
+        let note = Note::read(&self.mirror);
+        if let Some(eviction) = &note.eviction {
+            tracing::warn!(reason = eviction.reason, "the previous daemon has lost the volume");
+        }
+        if let Some(refusal) = note.refusal(&self.mirror) {
+            return Err(refused(&refusal));
+        }
+        let mut luns = note.luns.iter().map(|lun| lun.address.parse());
+        options.lun = luns.next().ok_or_else(|| refused("the previous daemon has named no LUN"))??;
+        options.more_luns = luns.collect::<Result<_, _>>()?;
+        Ok(())
+    }
+
+    pub(super) fn require_volume(&self, found: VolumeId) -> Result<(), NodeError> {
+        if found == Note::read(&self.mirror).volume { Ok(()) } else { Err(refused("the LUN holds another volume now")) }
+    }
+
+    /// Reclaims the open files, and serves the requests that have been waiting.
+    pub(super) fn take_over(&self, mount: &Arc<MountState>, fs: &Arc<Fs>) -> Result<(FuseMount, Control), NodeError> {
+        let note = Note::read(&self.mirror);
+        require_continuity(mount, &note)?;
+        let saved = note.session.clone().ok_or_else(|| refused("the previous daemon has saved no session"))?;
+        let session = self.connection.try_clone().and_then(|connection| saved.resume(fs, connection, mount.options.lanes));
+        let session = session.map_err(takeover_error)?;
+        let listener = self.listener.try_clone().map_err(takeover_error)?;
+        start_background(mount)?;
+        let mut reclaimed = fs.reclaim(&self.mirror)?;
+        require_continuity(mount, &note)?;
+        reclaimed.lost.sort_by_key(|file| !file.is_disk);
+        // A VM may depend on any file, such as an ISO image, but not on a log that was rotated away.
+        let may_be_disk = |file: &&LostFile| file.is_disk || !matches!(file.cause, LossCause::Deleted);
+        let lost_disks: Vec<Ino> = reclaimed.lost.iter().filter(may_be_disk).map(|file| file.ino).collect();
+
+        (self.commit)(&lost_disks).map_err(takeover_error)?;
+        reclaimed.commit(&self.mirror);
+        readiness::begin(mount);
+        self.record(mount, &reclaimed);
+        let fuse = session.start(fs, &mount.options.dir).map_err(takeover_error)?;
+        let _ = mount.disks.file_system.set(fuse.device().to_owned());
+        // Their I/O on the loop path fails now, and no command can attach another image yet.
+        if let Err(error) = luna_lun::mapper::stale::stop_all(mount.disks.owner()) {
+            tracing::warn!(%error, "cannot remove the devices of the images that were attached");
+        }
+        let control = Control::serve(fuse.device(), listener, commands(mount)).map_err(takeover_error)?;
+        let mount = Arc::clone(mount);
+        let fs = Arc::clone(fs);
+        spawn("luna-reclaim", move || {
+            fs.invalidate_reclaimed(&reclaimed);
+            report_lost(&mount, &fs, &reclaimed.lost);
+        })?;
+        Ok((fuse, control))
+    }
+
+    fn record(&self, mount: &MountState, reclaimed: &Reclaimed) {
+        let Some(resumption) = mount.resumption.get() else { return };
+        let list = |lost: &LostFile| resume::LostFile { ino: lost.ino, file: unnamed(lost), cause: lost.cause.to_string(), is_open: true };
+        let pause_ms = resumption.update(|note| {
+            let last_heartbeat_ms = note.eviction.take().map(|eviction| eviction.last_heartbeat_ms).filter(|ms| *ms > 0);
+            let pause_ms = now_ms().saturating_sub(last_heartbeat_ms.unwrap_or(self.since_ms).min(self.since_ms));
+            note.last = Some(Interruption {
+                at_ms: unix_ms(),
+                cause: self.cause.clone(),
+                pause_ms,
+                resumed_files: reclaimed.resumed.len() as u64,
+                lost_files: reclaimed.lost.len() as u64,
+                redone_changes: reclaimed.redone_entries as u64,
+            });
+            note.lost_files.retain(|old| self.mirror.has_failed_handle(old.ino) && reclaimed.lost.iter().all(|new| new.ino != old.ino));
+            note.lost_files.splice(..0, reclaimed.lost.iter().map(list));
+            note.lost_files.truncate(MAX_LISTED_FILES);
+            pause_ms
+        });
+        tracing::warn!(pause_ms, resumed = reclaimed.resumed.len(), lost = reclaimed.lost.len(), "resumed the open files");
+        tell(mount, EVENT_RESUMED, pause_ms, &self.cause, "a host has resumed its open files");
+    }
+}
+
+/// Fails if acknowledged data may have been lost or changed without a writer epoch.
+fn require_continuity(mount: &MountState, note: &Note) -> Result<(), NodeError> {
+    if mount.host.inspect(|core, _, _| core.resumable_since()) != note.resumable_since {
+        return Err(refused("the volume was repaired in the meantime"));
+    }
+    let has_unknown_server = present_luns(mount).iter().any(|lun| lun.instance.is_some() && !note.luns.contains(lun));
+    let has_same_instance = note.luns.iter().all(|lun| luna_lun::server_instance(&lun.address) == lun.instance);
+    if !has_same_instance || has_unknown_server || luna_lun::has_refused_flush() {
+        return Err(refused("the storage may have lost its write cache"));
+    }
+    Ok(())
+}
+
+fn unnamed(file: &LostFile) -> String {
+    format!("inode {}", file.ino)
+}
+
+/// Searching for the paths can take long, so applications do not wait for it.
+fn report_lost(mount: &MountState, fs: &Fs, lost: &[LostFile]) {
+    let Some(resumption) = mount.resumption.get().filter(|_| !lost.is_empty()) else { return };
+    // The number of a deleted file may belong to another one by now.
+    let existing = lost.iter().filter(|file| !matches!(file.cause, LossCause::Deleted));
+    let paths = fs.find_paths(&existing.map(|file| file.ino).collect());
+    resumption.update(|note| {
+        for listed in &mut note.lost_files {
+            paths.get(&listed.ino).into_iter().for_each(|path| listed.file = path.chars().take(MAX_PATH_CHARS).collect());
+        }
+    });
+    for (count, file) in (1..).zip(lost) {
+        let path = paths.get(&file.ino).cloned().unwrap_or_else(|| unnamed(file));
+        tracing::error!(path, cause = %file.cause, "a file was not resumed");
+        if count <= MAX_EVENTS {
+            let omitted = if count == MAX_EVENTS { lost.len() - count } else { 0 };
+            tell(mount, EVENT_NOT_RESUMED, omitted as u64, &path, "a file was not resumed");
+        }
+    }
+}

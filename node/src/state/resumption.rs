@@ -1,0 +1,104 @@
+//! Decides whether another daemon may resume this one's files, and leaves it a note in the mirror.
+//!
+//! Invariant: once an application has got an error because this host has lost the volume, nothing is resumed any more.
+
+use crate::options::Supervision;
+use luna_control::resume::{Interruption, LostFile, Resume};
+use luna_format::VolumeId;
+use luna_fs::file::Mirror;
+use luna_fs::fuse::restart::SavedSession;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+
+pub(crate) const REFUSED_FLUSH: &str = "the LUN could not store all completed writes";
+
+/// A LUN, and the instance of its server in whose cache unflushed writes may be.
+#[derive(Clone, PartialEq, Eq, Deserialize, Serialize)]
+pub(crate) struct NotedLun {
+    pub(crate) address: String,
+    pub(crate) instance: Option<String>,
+}
+
+/// Why a daemon has exited by itself.
+#[derive(Clone, Deserialize, Serialize)]
+pub(crate) struct Eviction {
+    pub(crate) reason: String,
+    /// Applications may have been waiting since then.
+    pub(crate) last_heartbeat_ms: u64,
+}
+
+/// What the next daemon needs besides the open files. `luna restart` passes it to other releases.
+#[derive(Clone, Default, Deserialize, Serialize)]
+#[serde(default)]
+pub(crate) struct Note {
+    pub(crate) volume: VolumeId,
+    pub(crate) luns: Vec<NotedLun>,
+    /// As in the membership log, while this host was a member.
+    pub(crate) resumable_since: u64,
+    pub(crate) session: Option<SavedSession>,
+    /// Why nothing can be resumed at present.
+    pub(crate) obstacle: Option<String>,
+    /// Why nothing can ever be resumed again.
+    pub(crate) end: Option<String>,
+    pub(crate) eviction: Option<Eviction>,
+    pub(crate) last: Option<Interruption>,
+    pub(crate) lost_files: Vec<LostFile>,
+}
+
+impl Note {
+    pub(crate) fn read(mirror: &Mirror) -> Self {
+        serde_json::from_slice(&mirror.note()).unwrap_or_default()
+    }
+
+    /// Why no daemon may resume from this state.
+    pub(crate) fn refusal(&self, mirror: &Mirror) -> Option<String> {
+        let overflow = || mirror.has_overflowed().then(|| "too many files were open or locked at once; unmount and mount again".into());
+        let is_early = self.resumable_since == 0 || self.session.is_none();
+        let early = || is_early.then(|| "the other hosts have not been told yet; wait a moment".into());
+        self.end.clone().or_else(|| self.obstacle.clone()).or_else(overflow).or_else(early)
+    }
+}
+
+pub(crate) struct Resumption {
+    supervision: Supervision,
+    note: Mutex<Note>,
+}
+
+impl Resumption {
+    pub(crate) fn new(supervision: Supervision) -> Self {
+        Self { note: Mutex::new(Note::read(&supervision.mirror)), supervision }
+    }
+
+    pub(crate) fn read<T>(&self, read: impl FnOnce(&Note) -> T) -> T {
+        read(&self.note.lock())
+    }
+
+    pub(crate) fn update<T>(&self, change: impl FnOnce(&mut Note) -> T) -> T {
+        let mut note = self.note.lock();
+        let result = change(&mut note);
+        self.supervision.mirror.set_note(&serde_json::to_vec(&*note).unwrap_or_default());
+        result
+    }
+
+    /// Never blocks, and takes no lock of the cluster or the file system.
+    pub(super) fn exit_if_possible(&self, reason: &str, last_heartbeat_ms: u64) {
+        if self.read(|note| note.end.is_some()) {
+            return;
+        }
+        let refusal = self.update(|note| {
+            note.eviction.get_or_insert_with(|| Eviction { reason: reason.to_owned(), last_heartbeat_ms });
+            let refused_flush = || luna_lun::has_refused_flush().then(|| REFUSED_FLUSH.to_owned());
+            note.end = note.refusal(&self.supervision.mirror).or_else(refused_flush);
+            note.end.clone()
+        });
+        let Some(refusal) = refusal else { (self.supervision.exit)() };
+        tracing::error!(refusal, "the open files of this host cannot be resumed");
+    }
+
+    pub(crate) fn status(&self) -> Resume {
+        let mirror = &self.supervision.mirror;
+        let note = self.note.lock();
+        let lost_files = note.lost_files.iter().map(|file| LostFile { is_open: mirror.has_failed_handle(file.ino), ..file.clone() });
+        Resume { obstacle: note.refusal(mirror), last: note.last.clone(), lost_files: lost_files.collect() }
+    }
+}

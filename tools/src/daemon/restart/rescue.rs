@@ -1,0 +1,197 @@
+//! The supervisor's side of the mount option `resume`: one path for crashes, evictions and failed restarts.
+//!
+//! Invariants:
+//! - A daemon starts only when the one before it was reaped, and no attached image of that one reaches the LUN any more.
+//! - Every wait has a time limit. After an error, the supervisor exits, and the mount ends as it does without the option.
+
+use super::channel::{EXIT_EVICTED, MIRROR, Message, ON_EVICT};
+use super::child::{Daemon, LIVENESS_INTERVAL};
+use anyhow::{Context, Result, bail, ensure};
+use luna_client::processes::is_alive;
+use luna_lun::mapper::stale;
+use luna_node::mount::restart::{CONTROL, FUSE, STATE_FILE};
+use luna_node::{Descriptors, resend};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::fs::{MemfdFlags, memfd_create};
+use rustix::process::Signal;
+use std::ffi::OsString;
+use std::fs::File;
+use std::os::fd::OwnedFd;
+use std::process::ExitStatus;
+use std::time::{Duration, Instant};
+
+/// As long as a mount waits for an NBD server.
+const MAX_WAIT: Duration = Duration::from_secs(600);
+/// With `on_evict`, the VMs can run elsewhere. This covers a path failover and the lease.
+const MAX_WAIT_WITH_ON_EVICT: Duration = Duration::from_secs(120);
+/// A longer one waits for a request, which only the abort of the connection can end.
+const MAX_NOTIFICATION_TIME: Duration = Duration::from_secs(10);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// A bug that a request triggers would crash every daemon, and a broken LUN would evict each of them.
+const HISTORY: Duration = Duration::from_secs(600);
+const MAX_CRASHES: usize = 1;
+const MAX_EVICTIONS: usize = 10;
+
+/// What the supervisor keeps for the next daemon.
+pub(super) struct Rescuer {
+    arguments: Vec<OsString>,
+    kept: Descriptors,
+    crashes: Vec<Instant>,
+    evictions: Vec<Instant>,
+}
+
+/// The time without a daemon.
+struct Gap {
+    since_ms: u64,
+    deadline: Instant,
+    /// Commands recognize the gap by this file.
+    _marker: OwnedFd,
+}
+
+impl Rescuer {
+    pub(super) fn new(arguments: Vec<OsString>, kept: Descriptors) -> Self {
+        Self { arguments, kept, crashes: Vec::new(), evictions: Vec::new() }
+    }
+
+    fn descriptor(&self, name: &str) -> Result<&OwnedFd> {
+        self.kept.0.get(name).with_context(|| format!("the descriptor '{name}' is missing"))
+    }
+
+    /// Adds what the successor of a restart needs.
+    pub(super) fn pass_on(&self, descriptors: &mut Descriptors) -> Result<()> {
+        descriptors.put(MIRROR, self.descriptor(MIRROR)?.try_clone()?);
+        Ok(())
+    }
+
+    /// Whether the kernel has neither unmounted the file system nor aborted its connection.
+    pub(super) fn is_connected(&self) -> bool {
+        let Ok(connection) = self.descriptor(FUSE) else { return false };
+        let mut polled = [PollFd::new(connection, PollFlags::empty())];
+        rustix::io::retry_on_intr(|| poll(&mut polled, Some(&Timespec::default()))) == Ok(0)
+    }
+
+    /// Replaces a daemon that has exited or was killed, and has not been reaped.
+    pub(super) fn after_exit(&mut self, daemon: &Daemon) -> Result<Daemon> {
+        let rescued = self.begin_gap(luna_lun::boottime_ms()).and_then(|gap| {
+            let status = self.bury(daemon, &gap)?;
+            let cause = self.count(status)?;
+            self.start_next(&daemon.program, cause, &gap)
+        });
+        self.report(rescued)
+    }
+
+    /// Continues a mount for which both a restart and its rollback have failed.
+    pub(super) fn after_failed_restart(&mut self, program: &File, paused_at_ms: u64) -> Result<Daemon> {
+        let rescued = self.begin_gap(paused_at_ms).and_then(|gap| {
+            self.stop_attached_images(&gap)?;
+            self.start_next(program, "a failed restart", &gap)
+        });
+        self.report(rescued)
+    }
+
+    fn report(&self, rescued: Result<Daemon>) -> Result<Daemon> {
+        rescued.context("the open files cannot be resumed").inspect_err(|error| {
+            let reason = luna_client::failure::one_line(error);
+            tracing::error!(reason, "this host has lost the volume; stop its VMs, unmount the volume and mount it again");
+            if let Some(Ok(pipe)) = self.kept.0.get(ON_EVICT).map(OwnedFd::try_clone) {
+                crate::daemon::on_evict::report_loss(&pipe.into(), &reason);
+            }
+        })
+    }
+
+    fn begin_gap(&self, since_ms: u64) -> Result<Gap> {
+        // Commands take the process that has last called listen(2) for the daemon.
+        rustix::net::listen(self.descriptor(CONTROL)?, libc::SOMAXCONN)?;
+        let limit = if self.kept.0.contains_key(ON_EVICT) { MAX_WAIT_WITH_ON_EVICT } else { MAX_WAIT };
+        Ok(Gap { since_ms, deadline: Instant::now() + limit, _marker: memfd_create(STATE_FILE, MemfdFlags::CLOEXEC)? })
+    }
+
+    fn require_time(&self, gap: &Gap, obstacle: &str) -> Result<()> {
+        ensure!(self.is_connected(), "the volume was unmounted");
+        ensure!(Instant::now() < gap.deadline, "gave up after {} s: {obstacle}", (luna_lun::boottime_ms() - gap.since_ms) / 1000);
+        Ok(())
+    }
+
+    fn stop_attached_images(&self, gap: &Gap) -> Result<()> {
+        let owner = stale::owner_of_process(std::process::id());
+        loop {
+            // Writes on the loop path wait for the next daemon, which fails them. Only then can their devices be removed.
+            if stale::cut_off_from_lun(owner).is_ok() {
+                return Ok(());
+            }
+            self.require_time(gap, "attached images still have I/O in flight")?;
+            std::thread::sleep(RETRY_DELAY);
+        }
+    }
+
+    fn bury(&self, daemon: &Daemon, gap: &Gap) -> Result<ExitStatus> {
+        self.stop_attached_images(gap)?;
+        let begun = Instant::now();
+        let status = loop {
+            if let Some(status) = daemon.reap_within(LIVENESS_INTERVAL)? {
+                break status;
+            }
+            daemon.signal(Signal::KILL);
+            ensure!(
+                begun.elapsed() < MAX_NOTIFICATION_TIME || !daemon.is_in_notification(),
+                "the previous daemon is stuck in the page cache"
+            );
+            self.require_time(gap, "the previous daemon is stuck in the kernel")?;
+        };
+        // A thread that was inside an ioctl may have created one more device.
+        self.stop_attached_images(gap)?;
+        resend::resend_unanswered(self.descriptor(FUSE)?).context("this kernel cannot resend FUSE requests")?;
+        Ok(status)
+    }
+
+    /// Returns the cause in words, or fails if it has occurred too often.
+    fn count(&mut self, status: ExitStatus) -> Result<&'static str> {
+        let (history, limit, cause) = if status.code() == Some(EXIT_EVICTED) {
+            (&mut self.evictions, MAX_EVICTIONS, "an eviction")
+        } else {
+            (&mut self.crashes, MAX_CRASHES, "a crash of the daemon")
+        };
+        tracing::warn!(%status, "the mount was interrupted by {cause}");
+        history.retain(|at| at.elapsed() < HISTORY && !resend::is_unlimited());
+        history.push(Instant::now());
+        ensure!(history.len() <= limit, "{cause} has occurred {} times within ten minutes", history.len());
+        Ok(cause)
+    }
+
+    /// Returns a daemon that serves.
+    fn start_next(&mut self, program: &File, cause: &str, gap: &Gap) -> Result<Daemon> {
+        let order = Message::Reclaim { cause: cause.to_owned(), since_ms: gap.since_ms };
+        let mut obstacle = "the new daemon is still waiting for the LUN or for the other hosts".to_owned();
+        loop {
+            let daemon = Daemon::spawn(program, &self.arguments, (&order, &self.kept), None)?;
+            match self.wait_for_verdict(&daemon, gap, &obstacle)? {
+                Some(Message::Ready) if daemon.commit().is_ok() => return Ok(daemon),
+                Some(Message::Failed { reason, may_be_outage: true }) => {
+                    tracing::warn!(reason, "cannot resume yet; trying again");
+                    obstacle = reason;
+                    self.bury(&daemon, gap)?;
+                    std::thread::sleep(RETRY_DELAY);
+                }
+                Some(Message::Failed { reason, .. }) => bail!(reason),
+                _ => {
+                    rustix::net::listen(self.descriptor(CONTROL)?, libc::SOMAXCONN)?;
+                    let status = self.bury(&daemon, gap)?;
+                    self.count(status)?;
+                }
+            }
+        }
+    }
+
+    /// `None` if the daemon has exited without one.
+    fn wait_for_verdict(&self, daemon: &Daemon, gap: &Gap, obstacle: &str) -> Result<Option<Message>> {
+        loop {
+            self.require_time(gap, obstacle)?;
+            if daemon.channel.wait(LIVENESS_INTERVAL) || !is_alive(daemon.id()) {
+                match daemon.next_message().map(|(message, _)| message) {
+                    verdict @ (None | Some(Message::Ready | Message::Failed { .. })) => return Ok(verdict),
+                    Some(_) => {}
+                }
+            }
+        }
+    }
+}
