@@ -1,7 +1,7 @@
 #!/bin/bash
 # Compares Luna with the bare LUN, OCFS2 and GFS2 on NVMe/TCP, in a guest whose clock counts instructions. Other load on the host has no effect.
 #
-#   run.sh [--quick] [--lanes N] [--rounds N]
+#   run.sh [--quick] [--lanes N] [--resume] [--rounds N]
 #
 # --quick measures only the bare LUN and an image file on Luna, for comparing two binaries. LUNA_BIN names the binary (target/release/luna).
 # The first run unpacks a kernel and packages from Debian into target/bench-guest. The samples of the last run stay in its file `console`.
@@ -23,7 +23,8 @@ rounds=3
 while [ $# -gt 0 ]; do
     case $1 in
     --quick) subjects=bare,file ;;
-    --lanes) options=lanes=${2:?--lanes needs a number}; shift ;;
+    --resume) options+=,resume ;;
+    --lanes) options+=,lanes=${2:?--lanes needs a number}; shift ;;
     --rounds) rounds=${2:?--rounds needs a number}; shift ;;
     *) sed -n '2,/^set/s/^# \{0,1\}//p' "$0"; exit 2 ;;
     esac

@@ -86,6 +86,7 @@ mod repair;
 mod replication;
 mod replication_ssh;
 mod restart;
+mod resume;
 mod rollback_users;
 mod san;
 mod scheduling;

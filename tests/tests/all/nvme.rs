@@ -21,6 +21,11 @@ fn hosts_share_a_namespace_and_a_killed_one_is_fenced() -> Result {
 }
 
 #[test]
+fn a_guest_survives_a_crash_and_an_eviction_by_reservation() -> Result {
+    shared_case(2, "resume", &[])
+}
+
+#[test]
 fn the_target_of_linux_is_certified_and_forgets_its_keys() -> Result {
     shared_case(2, "certify", &[("SAN_size", "128M")])
 }

@@ -14,7 +14,7 @@ use std::{
 const LIMIT: Duration = Duration::from_secs(90);
 
 /// A process that is killed when the test ends.
-struct Process(Child);
+pub(crate) struct Process(Child);
 
 impl Process {
     /// Starts a process, and waits for its first line of output.
@@ -27,7 +27,7 @@ impl Process {
     }
 
     /// A paused VM without a guest.
-    fn vm(image: &Path) -> Result<Self> {
+    pub(crate) fn vm(image: &Path) -> Result<Self> {
         File::create(image)?.set_len(1 << 20)?;
         let mut command = Command::new("qemu-system-x86_64");
         command.args(["-machine", "none", "-nodefaults", "-display", "none", "-S", "-qmp", "stdio", "-blockdev"]);
@@ -49,7 +49,7 @@ impl Process {
         Self::start(Command::new("unshare").args(["--pid", "--kill-child", "perl", "-e", script]).arg(root).arg(file))
     }
 
-    fn has_exited(&mut self) -> bool {
+    pub(crate) fn has_exited(&mut self) -> bool {
         self.0.try_wait().is_ok_and(|status| status.is_some())
     }
 }

@@ -4,7 +4,7 @@ use super::kit::{restart, two_hosts};
 use anyhow::{Context, ensure};
 use luna_tests::io::{Aligned, direct};
 use luna_tests::posix::{Mode, file_lock};
-use luna_tests::{Cluster, Result, Setup};
+use luna_tests::{Cluster, Result, Setup, tool};
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::fs::FileExt;
@@ -13,23 +13,34 @@ use std::process::{Child, ChildStdout, Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-const ENGINES: [&str; 3] = ["io_uring", "native", "threads"];
+pub(crate) const ENGINES: [&str; 3] = ["io_uring", "native", "threads"];
 const BLOCK_BYTES: usize = 8192;
 const BLOCKS: usize = 4096;
 const QUEUE_DEPTH: usize = 16;
 
 /// One `qemu-io` that keeps its image open, and the byte that each block must consist of.
-struct Guest {
+pub(crate) struct Guest {
     qemu: Child,
     output: BufReader<ChildStdout>,
     patterns: Vec<u8>,
 }
 
+fn is_qcow2(image: &Path) -> bool {
+    image.extension().is_some_and(|extension| extension == "qcow2")
+}
+
 impl Guest {
-    fn start(image: &Path, engine: &str) -> Result<Self> {
-        File::create(image)?.set_len((BLOCKS * BLOCK_BYTES) as u64)?;
+    /// Creates the image, which is raw unless its name ends in `.qcow2`.
+    pub(crate) fn start(image: &Path, engine: &str) -> Result<Self> {
+        let size = BLOCKS * BLOCK_BYTES;
+        if is_qcow2(image) {
+            // With clusters of one block, the guest keeps allocating and discarding them.
+            tool("qemu-img", &["create", "-f", "qcow2", "-o", "cluster_size=8k", &image.to_string_lossy(), &size.to_string()])?;
+        } else {
+            File::create(image)?.set_len(size as u64)?;
+        }
         let mut command = Command::new("qemu-io");
-        command.args(["-f", "raw", "-t", "none", "-d", "unmap", "-i", engine]).arg(image);
+        command.args(["-f", if is_qcow2(image) { "qcow2" } else { "raw" }, "-t", "none", "-d", "unmap", "-i", engine]).arg(image);
         let mut qemu = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
         let output = BufReader::new(qemu.stdout.take().context("no pipe")?);
         let mut guest = Self { qemu, output, patterns: vec![0; BLOCKS] };
@@ -51,7 +62,7 @@ impl Guest {
     }
 
     /// Each block is verified before it is changed again, so no lost write can hide behind a later one.
-    fn round(&mut self, random: &mut fastrand::Rng) -> Result {
+    pub(crate) fn round(&mut self, random: &mut fastrand::Rng) -> Result {
         let blocks = random.choose_multiple(0..BLOCKS, QUEUE_DEPTH);
         for block in &blocks {
             self.execute(&format!("aio_read -q -P {} {} {BLOCK_BYTES}", self.patterns[*block], block * BLOCK_BYTES))?;
@@ -67,9 +78,14 @@ impl Guest {
         self.execute("aio_flush")
     }
 
-    fn finish(mut self, image: &Path) -> Result {
+    pub(crate) fn finish(mut self, image: &Path) -> Result {
         ensure!(self.qemu.wait()?.success());
-        let data = fs::read(image)?;
+        let raw = if is_qcow2(image) { image.with_extension("converted") } else { image.to_owned() };
+        if is_qcow2(image) {
+            tool("qemu-img", &["check", &image.to_string_lossy()])?;
+            tool("qemu-img", &["convert", &image.to_string_lossy(), &raw.to_string_lossy()])?;
+        }
+        let data = fs::read(raw)?;
         let wrong = data.chunks(BLOCK_BYTES).zip(&self.patterns).filter(|(block, pattern)| **block != [**pattern; BLOCK_BYTES]).count();
         ensure!(wrong == 0 && data.len() == BLOCKS * BLOCK_BYTES, "{wrong} wrong blocks in {}", image.display());
         Ok(())

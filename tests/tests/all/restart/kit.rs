@@ -11,10 +11,10 @@ use std::path::{Path, PathBuf};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-pub(super) const LIMIT: Duration = Duration::from_secs(90);
-pub(super) const ROLLED_BACK: &str = "has resumed and VMs keep running";
+pub(crate) const LIMIT: Duration = Duration::from_secs(90);
+pub(crate) const ROLLED_BACK: &str = "has resumed and VMs keep running";
 
-pub(super) fn two_hosts() -> Setup {
+pub(crate) fn two_hosts() -> Setup {
     Setup { hosts: 2, bytes: 2 << 30, ..Setup::default() }
 }
 
@@ -33,7 +33,7 @@ fn restart_when_healthy(dir: &Path, program: &Path) -> Result<Output> {
     Ok(output)
 }
 
-pub(super) fn try_restart(dir: &Path, program: &Path) -> Result<Output> {
+pub(crate) fn try_restart(dir: &Path, program: &Path) -> Result<Output> {
     run_long(&luna_bin().to_string_lossy(), &[Path::new("restart"), dir, Path::new("--json"), Path::new("--program"), program])
 }
 
@@ -49,16 +49,16 @@ pub(crate) fn restart(cluster: &Cluster, host: usize) -> Result<u64> {
     reply["pause_ms"].as_u64().context("no pause")
 }
 
-pub(super) fn expect_failure(output: &Output, message: &str) -> Result {
+pub(crate) fn expect_failure(output: &Output, message: &str) -> Result {
     ensure!(output.code == 1 && output.err.contains(message), "expected '{message}', got {}: {}", output.code, output.err);
     Ok(())
 }
 
-pub(super) fn signal(pid: i32, signal: Signal) -> Result {
+pub(crate) fn signal(pid: i32, signal: Signal) -> Result {
     Ok(kill_process(Pid::from_raw(pid).context("no process")?, signal)?)
 }
 
-pub(super) fn script(cluster: &Cluster, name: &str, body: &str) -> Result<PathBuf> {
+pub(crate) fn script(cluster: &Cluster, name: &str, body: &str) -> Result<PathBuf> {
     let path = cluster.dir.join(name);
     fs::write(&path, format!("#!/bin/sh\nluna='{}'\ncd '{}'\n{body}\n", luna_bin().display(), cluster.dir.display()))?;
     fs::set_permissions(&path, Permissions::from_mode(0o755))?;
@@ -66,18 +66,18 @@ pub(super) fn script(cluster: &Cluster, name: &str, body: &str) -> Result<PathBu
 }
 
 /// A new version that passes the check, and then runs these shell commands instead of the daemon.
-pub(super) fn successor(cluster: &Cluster, body: &str) -> Result<PathBuf> {
+pub(crate) fn successor(cluster: &Cluster, body: &str) -> Result<PathBuf> {
     script(cluster, "successor", &format!("[ \"$1\" != restart-check ] || exec \"$luna\" \"$@\"\n{body}"))
 }
 
 /// A restart of host 0 whose old daemon has exited, and whose new one has not started.
-pub(super) struct HeldRestart {
+pub(crate) struct HeldRestart {
     gate: PathBuf,
     command: JoinHandle<Result<Output>>,
 }
 
 impl HeldRestart {
-    pub(super) fn begin(cluster: &Cluster) -> Result<Self> {
+    pub(crate) fn begin(cluster: &Cluster) -> Result<Self> {
         let body = r#": >held; while [ -e held ]; do printf '["Alive",[]]' >&0 || exit; sleep 0.05; done; exec "$luna" "$@""#;
         let program = successor(cluster, body)?;
         let dir = cluster.hosts[0].dir.clone();
@@ -87,11 +87,11 @@ impl HeldRestart {
         Ok(Self { gate, command })
     }
 
-    pub(super) fn release(&self) {
+    pub(crate) fn release(&self) {
         let _ = fs::remove_file(&self.gate);
     }
 
-    pub(super) fn finish(self) -> Result<Output> {
+    pub(crate) fn finish(self) -> Result<Output> {
         self.release();
         self.command.join().expect("no panic")
     }
@@ -100,13 +100,13 @@ impl HeldRestart {
 /// An image that an application on host 0 has locked and written, but not synced.
 ///
 /// Starting a process would close a copy of its descriptor, which waits for the daemon. So tests start none during a [`HeldRestart`].
-pub(super) struct Image {
-    pub(super) file: File,
+pub(crate) struct Image {
+    pub(crate) file: File,
     blocks: u64,
 }
 
 impl Image {
-    pub(super) fn create(cluster: &Cluster) -> Result<Self> {
+    pub(crate) fn create(cluster: &Cluster) -> Result<Self> {
         let mut image = Self { file: direct(&cluster.path(0, "image"))?, blocks: 0 };
         image.file.set_len(64 << 20)?;
         ensure!(file_lock(&image.file, Mode::Exclusive, (100, 1))?);
@@ -115,22 +115,22 @@ impl Image {
     }
 
     /// Writes one more block, and verifies all of them.
-    pub(super) fn check_data(&mut self) -> Result {
+    pub(crate) fn check_data(&mut self) -> Result {
         self.file.write_all_at(Aligned::pattern(4096, self.blocks).bytes(), self.blocks << 16)?;
         self.blocks += 1;
         (0..self.blocks).try_for_each(|block| expect(&self.file, block << 16, 4096, block, "the image"))
     }
 
-    pub(super) fn check(&mut self, cluster: &Cluster) -> Result {
+    pub(crate) fn check(&mut self, cluster: &Cluster) -> Result {
         ensure!(!rival_gets_lock(&cluster.path(1, "image"))?, "another host has got the lock");
         self.check_data()
     }
 }
 
-pub(super) fn rival_gets_lock(image: &Path) -> Result<bool> {
+pub(crate) fn rival_gets_lock(image: &Path) -> Result<bool> {
     Ok(file_lock(&direct(image)?, Mode::Exclusive, (100, 1))?)
 }
 
-pub(super) fn log_of(cluster: &Cluster, host: usize) -> String {
+pub(crate) fn log_of(cluster: &Cluster, host: usize) -> String {
     fs::read_to_string(cluster.dir.join(format!("{}.log", cluster.hosts[host].name))).unwrap_or_default()
 }

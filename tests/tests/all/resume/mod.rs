@@ -1,0 +1,7 @@
+//! The mount option `resume`: applications keep their files after a crash of the daemon or an eviction.
+
+mod evictions;
+mod guests;
+mod kit;
+mod limits;
+mod state;

@@ -1,0 +1,96 @@
+//! What applications and administrators find after a new daemon has taken over.
+
+use super::kit::{UNLIMITED, crash, hold_gap, resuming, survive, wait_for_recovery};
+use crate::restart::kit::{HeldRestart, Image, LIMIT, expect_failure, restart, two_hosts};
+use anyhow::ensure;
+use luna_tests::io::direct;
+use luna_tests::posix::{Mode, file_lock};
+use luna_tests::{Result, Setup, wait_until};
+use std::fs::{self, File, Permissions};
+use std::io::Write;
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
+
+#[test]
+fn names_attributes_locks_and_closed_files_survive() -> Result {
+    let cluster = resuming("re-state", two_hosts(), &[UNLIMITED])?;
+    let mut image = Image::create(&cluster)?;
+    ensure!(file_lock(&image.file, Mode::Exclusive, (0, 30))? && file_lock(&image.file, Mode::Shared, (10, 10))?);
+    fs::create_dir(cluster.path(0, "dir"))?;
+    let dir = File::open(cluster.path(0, "dir"))?;
+    let path = format!("/proc/self/fd/{}/file", dir.as_raw_fd());
+    let changes: [&dyn Fn() -> std::io::Result<()>; 4] = [
+        &|| fs::write(&path, vec![7; 300_000]),
+        &|| File::options().append(true).open(&path)?.write_all(b"more"),
+        &|| File::options().write(true).open(&path)?.set_len(5000),
+        &|| fs::set_permissions(&path, Permissions::from_mode(0o600)),
+    ];
+    for change in changes {
+        change()?;
+        let describe = || Result::Ok((fs::read(&path)?, fs::metadata(&path)?.mode()));
+        let before = describe()?;
+        ensure!(crash(&cluster)?.lost_files.is_empty() && describe()? == before);
+        image.check(&cluster)?;
+    }
+    let rival = direct(&cluster.path(1, "image"))?;
+    let is_free = [9, 10, 19, 20].map(|byte| file_lock(&rival, Mode::Shared, (byte, 1)).ok());
+    ensure!(is_free == [false, true, true, false].map(Some), "{is_free:?}");
+    drop(image);
+    wait_until("closing releases the locks", LIMIT, || file_lock(&rival, Mode::Exclusive, (0, 200)).unwrap_or(false))?;
+    drop((dir, rival));
+    cluster.finish()
+}
+
+#[test]
+fn a_lost_file_is_reported_until_it_is_closed_and_shows_no_old_pages() -> Result {
+    let cluster = resuming("re-report", two_hosts(), &[])?;
+    let output =
+        |command: &str| cluster.luna(&[command, &cluster.hosts[0].dir.to_string_lossy()]).map(|output| output.out).unwrap_or_default();
+    ensure!(output("doctor").contains("open files would survive"), "{}", output("doctor"));
+    fs::write(cluster.path(1, "base.raw"), [1; 8192])?;
+    let reader = File::open(cluster.path(0, "base.raw"))?;
+    reader.read_exact_at(&mut [0; 8192], 0)?;
+    let replace = || wait_for_recovery(&cluster).and_then(|()| Ok(fs::write(cluster.path(1, "base.raw"), [2; 8192])?));
+    survive(&cluster, || hold_gap(&cluster, replace))?;
+    wait_until("the event is there", LIMIT, || output("events").contains("could not resume base.raw"))?;
+    ensure!(output("events").contains("resumed after a crash of the daemon; its I/O was paused for"));
+    ensure!(output("status").contains("base.raw was not resumed (another host"), "{}", output("status"));
+    ensure!(reader.read_exact_at(&mut [0; 8192], 0).is_err() && fs::read(cluster.path(0, "base.raw"))? == [2; 8192]);
+    drop(reader);
+    wait_until("the problem is gone", LIMIT, || !output("status").contains("was not resumed"))?;
+    cluster.finish()
+}
+
+#[test]
+fn restarts_and_crashes_follow_each_other_and_an_evicted_restart_resumes() -> Result {
+    let cluster = resuming("re-restart", two_hosts(), &[UNLIMITED])?;
+    let mut image = Image::create(&cluster)?;
+    for _ in 0..2 {
+        restart(&cluster, 0)?;
+        cluster.record_serving_pid(0)?;
+        image.check(&cluster)?;
+        crash(&cluster)?;
+        image.check(&cluster)?;
+    }
+    cluster.evict_after_lease()?;
+    let state = survive(&cluster, || {
+        let held = HeldRestart::begin(&cluster)?;
+        wait_for_recovery(&cluster)?;
+        expect_failure(&held.finish()?, "has joined again")
+    })?;
+    ensure!(state.last.is_some_and(|last| last.cause == "a failed restart"));
+    image.check(&cluster)?;
+    drop(image);
+    cluster.finish()
+}
+
+#[test]
+fn the_only_host_recovers_itself() -> Result {
+    let cluster = resuming("re-alone", Setup { hosts: 1, ..two_hosts() }, &[])?;
+    let mut image = Image::create(&cluster)?;
+    image.check_data()?;
+    crash(&cluster)?;
+    image.check_data()?;
+    drop(image);
+    cluster.finish()
+}
