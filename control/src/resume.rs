@@ -8,6 +8,8 @@ use serde::{Deserialize, Serialize};
 pub struct Resume {
     /// Why they would not, and what to do about it. `None` if they would.
     pub obstacle: Option<String>,
+    /// After a crash, another one within this time would end the mount.
+    pub crash_is_fatal_for_seconds: u64,
     /// The last interruption.
     pub last: Option<Interruption>,
     /// The files that were not resumed then, and earlier ones that are still open.

@@ -75,12 +75,11 @@ fn check(mount: &MountState, resumption: &Resumption) -> bool {
     if resumption.read(|note| note.luns != luns) && is_flushed() {
         resumption.update(|note| note.luns = luns);
     }
-    if resumption.read(|note| note.obstacle != obstacle || since.is_some_and(|since| since != note.resumable_since)) {
-        resumption.update(|note| {
-            note.obstacle = obstacle;
-            note.resumable_since = since.unwrap_or(note.resumable_since);
-        });
-    }
+    resumption.update(|note| {
+        note.obstacle = obstacle;
+        note.resumable_since = since.unwrap_or(note.resumable_since);
+        note.heartbeat_ms = mount.host.last_heartbeat_ms();
+    });
     !awaits_setting
 }
 

@@ -30,6 +30,8 @@ const MAX_LISTED_FILES: usize = 100;
 const MAX_EVENTS: usize = 8;
 /// With this, the list fits into the note.
 const MAX_PATH_CHARS: usize = 256;
+/// The heartbeat in the note of a healthy daemon is younger than this.
+const MIN_STALL_MS: u64 = 3000;
 
 /// A mount without a daemon.
 pub struct Interrupted<'a> {
@@ -43,6 +45,8 @@ pub struct Interrupted<'a> {
     pub cause: String,
     /// When, in the time of `CLOCK_BOOTTIME`.
     pub since_ms: u64,
+    /// Until then, the supervisor would not replace a crashed daemon.
+    pub crash_is_fatal_until_ms: u64,
     /// Gets the files that are not resumed and may be disks of VMs.
     pub commit: &'a dyn Fn(&[Ino]) -> io::Result<()>,
 }
@@ -115,7 +119,9 @@ impl Interrupted<'_> {
         let Some(resumption) = mount.resumption.get() else { return };
         let list = |lost: &LostFile| resume::LostFile { ino: lost.ino, file: unnamed(lost), cause: lost.cause.to_string(), is_open: true };
         let pause_ms = resumption.update(|note| {
-            let last_heartbeat_ms = note.eviction.take().map(|eviction| eviction.last_heartbeat_ms).filter(|ms| *ms > 0);
+            note.crash_is_fatal_until_ms = self.crash_is_fatal_until_ms;
+            let stalled_since = Some(std::mem::take(&mut note.heartbeat_ms)).filter(|ms| ms + MIN_STALL_MS < self.since_ms);
+            let last_heartbeat_ms = note.eviction.take().map(|eviction| eviction.last_heartbeat_ms).or(stalled_since).filter(|ms| *ms > 0);
             let pause_ms = now_ms().saturating_sub(last_heartbeat_ms.unwrap_or(self.since_ms).min(self.since_ms));
             note.last = Some(Interruption {
                 at_ms: unix_ms(),

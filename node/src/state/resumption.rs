@@ -41,6 +41,9 @@ pub(crate) struct Note {
     /// Why nothing can ever be resumed again.
     pub(crate) end: Option<String>,
     pub(crate) eviction: Option<Eviction>,
+    /// A recent heartbeat, which shows whether the daemon had stalled before it was killed.
+    pub(crate) heartbeat_ms: u64,
+    pub(crate) crash_is_fatal_until_ms: u64,
     pub(crate) last: Option<Interruption>,
     pub(crate) lost_files: Vec<LostFile>,
 }
@@ -99,6 +102,7 @@ impl Resumption {
         let mirror = &self.supervision.mirror;
         let note = self.note.lock();
         let lost_files = note.lost_files.iter().map(|file| LostFile { is_open: mirror.has_failed_handle(file.ino), ..file.clone() });
-        Resume { obstacle: note.refusal(mirror), last: note.last.clone(), lost_files: lost_files.collect() }
+        let crash_is_fatal_for_seconds = note.crash_is_fatal_until_ms.saturating_sub(luna_lun::boottime_ms()).div_ceil(1000);
+        Resume { obstacle: note.refusal(mirror), crash_is_fatal_for_seconds, last: note.last.clone(), lost_files: lost_files.collect() }
     }
 }

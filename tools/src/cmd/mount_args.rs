@@ -32,7 +32,7 @@ const MOUNT_HELP: &str = "Mount options:
                      Same as --name, --listen and --log
   metrics=ADDR:PORT  Serve Prometheus metrics at http://ADDR:PORT/metrics
   lun=LUN            Another LUN of the volume, if it is not found automatically; may be repeated
-  resume             Keep VMs running after a crash of the daemon or an eviction, unless another host
+  resume             Keep VMs running after a daemon crash or an eviction, unless another host
                      has used their images meanwhile. Needs Linux 6.9 and feature level 9
   on_evict=PROGRAM   Program to run when this host has lost the volume for good. It receives the
                      mount point and the reason. /usr/libexec/luna/stop-vms kills the VMs that use

@@ -6,10 +6,12 @@ use anyhow::ensure;
 use luna_tests::io::direct;
 use luna_tests::posix::{Mode, file_lock};
 use luna_tests::{Result, Setup, wait_until};
+use rustix::process::Signal;
 use std::fs::{self, File, Permissions};
 use std::io::Write;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
+use std::time::Duration;
 
 #[test]
 fn names_attributes_locks_and_closed_files_survive() -> Result {
@@ -55,6 +57,7 @@ fn a_lost_file_is_reported_until_it_is_closed_and_shows_no_old_pages() -> Result
     wait_until("the event is there", LIMIT, || output("events").contains("could not resume base.raw"))?;
     ensure!(output("events").contains("resumed after a crash of the daemon; its I/O was paused for"));
     ensure!(output("status").contains("base.raw was not resumed (another host"), "{}", output("status"));
+    ensure!(["status", "doctor"].iter().all(|command| output(command).contains("another crash within")));
     ensure!(reader.read_exact_at(&mut [0; 8192], 0).is_err() && fs::read(cluster.path(0, "base.raw"))? == [2; 8192]);
     drop(reader);
     wait_until("the problem is gone", LIMIT, || !output("status").contains("was not resumed"))?;
@@ -81,6 +84,18 @@ fn restarts_and_crashes_follow_each_other_and_an_evicted_restart_resumes() -> Re
     ensure!(state.last.is_some_and(|last| last.cause == "a failed restart"));
     image.check(&cluster)?;
     drop(image);
+    cluster.finish()
+}
+
+#[test]
+fn the_reported_pause_includes_a_hang_before_the_crash() -> Result {
+    let cluster = resuming("re-hang", two_hosts(), &[])?;
+    let state = survive(&cluster, || {
+        cluster.signal(0, Signal::STOP)?;
+        std::thread::sleep(Duration::from_secs(5));
+        cluster.signal(0, Signal::KILL)
+    })?;
+    ensure!(state.last.as_ref().is_some_and(|last| last.pause_ms >= 5000), "{state:?}");
     cluster.finish()
 }
 

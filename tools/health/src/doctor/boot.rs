@@ -184,7 +184,8 @@ pub(super) fn boot_mount(scene: &Scene) -> Vec<Finding> {
                 _ => "LABEL=NAME".into(),
             };
             let [device, escaped_dir] = [&device, &dir].map(|field| field.replace(' ', "\\040"));
-            let advice = format!("add this line to /etc/fstab: {device} {escaped_dir} luna {RECOMMENDED_OPTIONS} 0 0");
+            let resume = if scene.status().resume.is_some() { "resume," } else { "" };
+            let advice = format!("add this line to /etc/fstab: {device} {escaped_dir} luna {resume}{RECOMMENDED_OPTIONS} 0 0");
             vec![finding(State::Warn, &dir, "nothing mounts this volume at boot", "its VMs cannot start after a reboot", advice)]
         }
         // Discards can also be the default of the volume, and the status shows that.

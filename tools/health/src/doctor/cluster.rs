@@ -62,6 +62,10 @@ pub(super) fn resume(scene: &Scene) -> Vec<Finding> {
     let problem = verdict::without_links(scene.status(), &dir).into_iter().find(|p| p.kind == verdict::Kind::CannotResume);
     vec![match (problem, &scene.status().resume) {
         (Some(problem), _) => finding(State::Warn, &dir, problem.why, "a daemon crash or an eviction would stop its VMs", problem.action),
+        (None, Some(resume)) if resume.crash_is_fatal_for_seconds > 0 => {
+            let why = format!("another crash within {} s would stop its VMs", resume.crash_is_fatal_for_seconds);
+            finding(State::Warn, &dir, "the daemon has crashed recently", &why, "look for the cause in the log of the mount")
+        }
         (None, Some(resume)) => finding(State::Ok, &dir, resume.obstacle.as_deref().unwrap_or(CAN_RESUME), "", ""),
         (None, None) => finding(State::Ok, &dir, "the mount option resume is not set", "", ""),
     }]

@@ -6,15 +6,22 @@ use luna_control::resume::Resume;
 
 /// The name and the text of each row.
 pub(super) fn rows(resume: &Resume) -> Vec<(&'static str, String)> {
-    let readiness = if resume.obstacle.is_some() { "not possible" } else { "ready: open files survive a daemon crash or an eviction" };
-    let mut rows = vec![("resume", readiness.to_owned())];
+    let readiness = match resume.crash_is_fatal_for_seconds {
+        _ if resume.obstacle.is_some() => "not possible".to_owned(),
+        0 => "ready: open files survive a daemon crash or an eviction".to_owned(),
+        seconds => format!("ready for an eviction, but another crash within {seconds} s would end the mount"),
+    };
+    let mut rows = vec![("resume", readiness)];
     if let Some(last) = &resume.last {
         let now = std::time::UNIX_EPOCH.elapsed().unwrap_or_default();
         let age = approximate(now.as_secs().saturating_sub(last.at_ms / 1000));
         let seconds = last.pause_ms as f64 / 1000.0;
-        let files = format!("{} of {} files continued", last.resumed_files, last.resumed_files + last.lost_files);
+        let files = match last.resumed_files + last.lost_files {
+            0 => "no file was open".to_owned(),
+            open => format!("{} of {open} files continued", last.resumed_files),
+        };
         rows.push(("resumed", format!("{age} ago, after {}; I/O was paused for {seconds:.1} s, and {files}", last.cause)));
     }
-    rows.extend(resume.lost_files.iter().map(|lost| ("", format!("not {}: {}", word(&lost.file), lost.cause))));
+    rows.extend(resume.lost_files.iter().map(|lost| ("", format!("not resumed: {} ({})", word(&lost.file), lost.cause))));
     rows
 }

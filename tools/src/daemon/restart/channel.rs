@@ -70,6 +70,14 @@ impl TimeLimits {
     }
 }
 
+/// Why a mount has no daemon. Times are those of `CLOCK_BOOTTIME`.
+#[derive(Debug, Deserialize, Serialize)]
+pub(super) struct Incident {
+    pub(super) cause: String,
+    pub(super) since_ms: u64,
+    pub(super) crash_is_fatal_until_ms: u64,
+}
+
 #[derive(Debug, Deserialize, Serialize)]
 pub(super) enum Message {
     /// The last message of a daemon, with its descriptors.
@@ -97,7 +105,7 @@ pub(super) enum Message {
     /// From the process that has started that daemon to the supervisor that it becomes.
     Supervise { daemon: i32, arguments: Vec<OsString> },
     /// To the daemon after a crash, an eviction or a failed restart, instead of [`Self::Resume`].
-    Reclaim { cause: String, since_ms: u64 },
+    Reclaim(Incident),
     /// Stands for any message of a later release.
     #[serde(skip)]
     Unknown,

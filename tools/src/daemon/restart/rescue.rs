@@ -4,7 +4,7 @@
 //! - A daemon starts only when the one before it was reaped, and no attached image of that one reaches the LUN any more.
 //! - Every wait has a time limit. After an error, the supervisor exits, and the mount ends as it does without the option.
 
-use super::channel::{EXIT_EVICTED, MIRROR, Message, ON_EVICT};
+use super::channel::{EXIT_EVICTED, Incident, MIRROR, Message, ON_EVICT};
 use super::child::{Daemon, LIVENESS_INTERVAL};
 use anyhow::{Context, Result, bail, ensure};
 use luna_client::processes::is_alive;
@@ -28,7 +28,7 @@ const MAX_WAIT_WITH_ON_EVICT: Duration = Duration::from_secs(120);
 const MAX_NOTIFICATION_TIME: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// A bug that a request triggers would crash every daemon, and a broken LUN would evict each of them.
-const HISTORY: Duration = Duration::from_secs(600);
+const HISTORY_MS: u64 = 600_000;
 const MAX_CRASHES: usize = 1;
 const MAX_EVICTIONS: usize = 10;
 
@@ -36,8 +36,9 @@ const MAX_EVICTIONS: usize = 10;
 pub(super) struct Rescuer {
     arguments: Vec<OsString>,
     kept: Descriptors,
-    crashes: Vec<Instant>,
-    evictions: Vec<Instant>,
+    /// When the recent ones occurred, in milliseconds since boot.
+    crashes: Vec<u64>,
+    evictions: Vec<u64>,
 }
 
 /// The time without a daemon.
@@ -152,17 +153,19 @@ impl Rescuer {
             (&mut self.crashes, MAX_CRASHES, "a crash of the daemon")
         };
         tracing::warn!(%status, "the mount was interrupted by {cause}");
-        history.retain(|at| at.elapsed() < HISTORY && !resend::is_unlimited());
-        history.push(Instant::now());
+        let now_ms = luna_lun::boottime_ms();
+        history.retain(|at_ms| now_ms < at_ms + HISTORY_MS && !resend::is_unlimited());
+        history.push(now_ms);
         ensure!(history.len() <= limit, "{cause} has occurred {} times within ten minutes", history.len());
         Ok(cause)
     }
 
     /// Returns a daemon that serves.
     fn start_next(&mut self, program: &File, cause: &str, gap: &Gap) -> Result<Daemon> {
-        let order = Message::Reclaim { cause: cause.to_owned(), since_ms: gap.since_ms };
         let mut obstacle = "the new daemon is still waiting for the LUN or for the other hosts".to_owned();
         loop {
+            let crash_is_fatal_until_ms = self.crashes.last().map_or(0, |at_ms| at_ms + HISTORY_MS);
+            let order = Message::Reclaim(Incident { cause: cause.to_owned(), since_ms: gap.since_ms, crash_is_fatal_until_ms });
             let daemon = Daemon::spawn(program, &self.arguments, (&order, &self.kept), None)?;
             match self.wait_for_verdict(&daemon, gap, &obstacle)? {
                 Some(Message::Ready) if daemon.commit().is_ok() => return Ok(daemon),
@@ -187,9 +190,9 @@ impl Rescuer {
         loop {
             self.require_time(gap, obstacle)?;
             if daemon.channel.wait(LIVENESS_INTERVAL) || !is_alive(daemon.id()) {
-                match daemon.next_message().map(|(message, _)| message) {
-                    verdict @ (None | Some(Message::Ready | Message::Failed { .. })) => return Ok(verdict),
-                    Some(_) => {}
+                let message = daemon.next_message().map(|(message, _)| message);
+                if matches!(message, None | Some(Message::Ready | Message::Failed { .. })) {
+                    return Ok(message);
                 }
             }
         }

@@ -1,6 +1,6 @@
 //! The side of a daemon that a supervisor has started.
 
-use super::channel::{Channel, EXIT_EVICTED, METRICS, MIRROR, Message, ON_EVICT, PROTOCOL_VARIABLE, STATE, TimeLimits};
+use super::channel::{Channel, EXIT_EVICTED, Incident, METRICS, MIRROR, Message, ON_EVICT, PROTOCOL_VARIABLE, STATE, TimeLimits};
 use super::predecessor::Process;
 use crate::daemon::on_evict;
 use anyhow::{Context, Result};
@@ -38,13 +38,13 @@ pub fn take_over(mut options: MountOptions, more_luns: &[String], process: &mut 
         options.supervision = supervision;
         match &order {
             Message::Mount => mount_first(&channel, options, more_luns),
-            Message::Reclaim { cause, since_ms } => reclaim(&channel, options, (cause, *since_ms), descriptors, process),
+            Message::Reclaim(incident) => reclaim(&channel, options, incident, descriptors, process),
             _ => continue_restart(&channel, options, descriptors),
         }
     });
     if let Err(error) = &started {
         let may_be_outage = error.downcast_ref().is_some_and(|error: &NodeError| match order {
-            Message::Reclaim { .. } => !matches!(error, NodeError::NotResumable(_)) && !luna_lun::has_refused_flush(),
+            Message::Reclaim(_) => !matches!(error, NodeError::NotResumable(_)) && !luna_lun::has_refused_flush(),
             _ => error.may_be_outage(),
         });
         channel.send(&Message::Failed { reason: luna_client::failure::one_line(error), may_be_outage })?;
@@ -82,20 +82,21 @@ fn mount_first(channel: &Channel, mut options: MountOptions, more_luns: &[String
 fn reclaim(
     channel: &Channel,
     options: MountOptions,
-    (cause, since_ms): (&str, u64),
+    incident: &Incident,
     mut descriptors: Descriptors,
     process: &Process,
 ) -> Result<MountedHost> {
     let commit = |lost_disks: &[u64]| {
-        process.on_evict.iter().for_each(|pipe| on_evict::report_lost_disks(pipe, cause, lost_disks));
+        process.on_evict.iter().for_each(|pipe| on_evict::report_lost_disks(pipe, &incident.cause, lost_disks));
         channel.send(&Message::Ready).and_then(|()| await_commit(channel))
     };
     let interrupted = Interrupted {
         mirror: Arc::clone(&options.supervision.as_ref().context("the supervisor has no mirror")?.mirror),
         connection: descriptors.require(FUSE)?,
         listener: descriptors.require(CONTROL)?,
-        cause: cause.to_owned(),
-        since_ms,
+        cause: incident.cause.clone(),
+        since_ms: incident.since_ms,
+        crash_is_fatal_until_ms: incident.crash_is_fatal_until_ms,
         commit: &commit,
     };
     Ok(luna_node::mount::mount_again(options, &interrupted)?)
