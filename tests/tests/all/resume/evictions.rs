@@ -37,6 +37,8 @@ struct Image {
     rivals_handle: File,
     deed: Deed,
     acknowledged_blocks: AtomicU64,
+    /// The block whose write was waiting when the rival acted.
+    pending_block: AtomicU64,
 }
 
 impl Image {
@@ -51,6 +53,7 @@ impl Image {
             file,
             deed,
             acknowledged_blocks: 0.into(),
+            pending_block: 0.into(),
         })
     }
 
@@ -64,11 +67,12 @@ impl Image {
 
     /// The blocks that a wrong redo or a wrongly repeated request would overwrite.
     fn contested(&self) -> std::ops::RangeInclusive<u64> {
-        let next = self.acknowledged_blocks.load(SeqCst);
-        next.saturating_sub(20)..=next
+        let pending = self.pending_block.load(SeqCst);
+        pending.saturating_sub(20)..=pending + 1
     }
 
     fn act_as_rival(&self, cluster: &Cluster) -> Result {
+        self.pending_block.store(self.acknowledged_blocks.load(SeqCst), SeqCst);
         let path = cluster.path(1, &self.name);
         let write = |file: &File| {
             self.contested()
@@ -94,6 +98,9 @@ impl Image {
         let error = last_write.and_then(|()| self.write_next()).err().and_then(|error| error.raw_os_error());
         ensure!(error == self.is_taken().then_some(libc::EIO), "{:?}: errno {error:?}", self.deed);
         ensure!(!self.is_taken() || self.file.set_len(BLOCK).is_err() && self.file.sync_all().is_err(), "a failed handle works");
+        // The pending write may have reached the LUN before the eviction, and the old daemon may still reply to it.
+        let late_replies = self.acknowledged_blocks.load(SeqCst) - self.pending_block.load(SeqCst);
+        ensure!(!self.is_taken() || late_replies <= 1, "{late_replies} writes were acknowledged after the eviction");
         let check = |block, seed| expect(&self.rivals_handle, block * BLOCK, BLOCK as usize, seed, &format!("{:?}", self.deed));
         match self.deed {
             Deed::Nothing | Deed::Reads => {
