@@ -114,7 +114,7 @@ fn the_pause_after_a_kill_with_100_open_images() -> Result {
         kills.join().expect("no panic")
     })?;
     pauses.sort_unstable();
-    println!("pause in 20 kills: median {} ms, at most {} ms; slowest write: {longest_write:.0?}", pauses[10], pauses[19]);
+    println!("pause in 20 kills: median {} ms, at most {} ms; slowest write: {longest_write:.2?}", pauses[10], pauses[19]);
     drop(images);
     cluster.finish()
 }
