@@ -165,7 +165,8 @@ fn assumptions_have_their_tests() -> Result {
     ensure!(names.len() > 50, "only {} tests found: the search is broken", names.len());
     let sources = sources()?;
     let exists = |name: &&str| {
-        let (place, test) = name.split_once("::").unwrap_or((name, ""));
+        let (place, test) = name.rsplit_once("::").unwrap_or((name, ""));
+        let place = place.replace("::", "/");
         let (module, part) = (format!("tests/tests/all/{place}.rs"), format!("{place}/"));
         let is_in_crate = |path: &str| ["", "tools/", "tests/"].iter().any(|parent| path.starts_with(&format!("{parent}{part}")));
         let is_test = |after: &str| after.trim_start().trim_start_matches("async ").starts_with(&format!("fn {test}()"));

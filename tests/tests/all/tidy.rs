@@ -141,6 +141,7 @@ impl Source {
     pub(crate) fn is_test(&self) -> bool {
         self.path.starts_with("tests/src/")
             || self.path.contains("/tests/")
+            || self.path.contains("_tests/")
             || self.path.ends_with("tests.rs")
             || self.path.contains("/examples/")
     }

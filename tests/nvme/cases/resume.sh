@@ -1,7 +1,7 @@
 #!/bin/bash
 # With the mount option resume, a guest survives a crash and an eviction that are fenced by reservation. An attached image does not.
-#   SAN_rounds=10 san.sh run -n 2 -s 2G cases/resume.sh
-# shellcheck disable=SC1091,SC2034,SC2317
+#   SAN_rounds=10 nvme.sh run -n 2 -s 2G cases/resume.sh
+# shellcheck disable=SC1091,SC2034,SC2154,SC2317
 . check
 . disks
 BLOCKS=2048
