@@ -251,7 +251,15 @@ pub fn daemon(dir: &Path) -> Option<Daemon> {
 fn supervisor_of(daemon: Pid) -> Option<OwnedFd> {
     let status = std::fs::read_to_string(format!("/proc/{}/status", daemon.as_raw_nonzero())).ok()?;
     let parent: i32 = status.lines().find_map(|line| line.strip_prefix("PPid:"))?.trim().parse().ok()?;
-    pidfd_open(Pid::from_raw(parent).filter(|_| is_supervisor(parent))?, PidfdFlags::empty()).ok()
+    let supervises = is_supervisor(parent) || is_future_supervisor(parent, daemon.as_raw_nonzero().get());
+    pidfd_open(Pid::from_raw(parent).filter(|_| supervises)?, PidfdFlags::empty()).ok()
+}
+
+/// With the option `resume`, `luna mount` returns just before the daemon's parent gets the command line of a supervisor.
+fn is_future_supervisor(parent: i32, daemon: i32) -> bool {
+    let program = |pid: i32| std::fs::read_link(format!("/proc/{pid}/exe")).ok();
+    let is_successor = std::fs::read(format!("/proc/{daemon}/cmdline")).is_ok_and(|line| line.ends_with(b"\0--successor\0"));
+    is_successor && program(parent).is_some_and(|of_parent| Some(of_parent) == program(daemon))
 }
 
 fn is_supervisor(pid: i32) -> bool {
@@ -310,6 +318,21 @@ impl Daemon {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_supervisor_is_found_before_it_has_its_command_line() -> Result<()> {
+        use std::process::Stdio;
+        for (last_argument, is_supervised) in [("--successor", true), ("--foreground", false)] {
+            let script = format!("sh -c 'echo $$; read line' {last_argument}; true");
+            let mut parent = std::process::Command::new("sh").args(["-c", &script]).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
+            let mut child = String::new();
+            BufReader::new(parent.stdout.take().context("no output")?).read_line(&mut child)?;
+            let found = Pid::from_raw(child.trim().parse()?).and_then(supervisor_of);
+            parent.wait()?;
+            assert_eq!(found.is_some(), is_supervised);
+        }
+        Ok(())
+    }
 
     #[test]
     fn a_daemon_that_could_not_leave_also_tells_what_was_lost() {
