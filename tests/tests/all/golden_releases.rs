@@ -126,11 +126,11 @@ fn describe(cluster: &Cluster, luna: Option<PathBuf>) -> Result<Value> {
 }
 
 fn check_journals_need_replay(lun: &str) -> Result {
-    for slot in ["0", "1"] {
-        let journal = luna_json(&["dump", lun, "journal", slot])?;
-        let has_records = journal["records"].as_str().is_some_and(|count| count != "0");
-        ensure!(journal["state"] == "dirty" && has_records, "the journal of slot {slot} has nothing to replay: {journal}");
-    }
+    // A host that has resumed may be in the third slot.
+    let journals = ["0", "1", "2"].iter().map(|slot| luna_json(&["dump", lun, "journal", slot])).collect::<Result<Vec<_>>>()?;
+    let dirty =
+        journals.iter().filter(|journal| journal["state"] == "dirty" && journal["records"].as_str().is_some_and(|count| count != "0"));
+    ensure!(dirty.count() == 2, "the journals of both hosts should have something to replay: {journals:?}");
     // `luna dump` ignores the journals. The manifest has these files, so only a replay can bring them back.
     for path in ["/late/journal-only", "/late/clone.raw@journal-only"] {
         let dump = run(&luna_bin().display().to_string(), &["dump", lun, "path", path])?;
