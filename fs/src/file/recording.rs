@@ -3,7 +3,6 @@
 //! Invariant: before the reply to a change of a file's content, either the change is in the ring, or the file's metadata is durable and the
 //! ring has no older entry for it.
 
-use super::blocks_of;
 use super::extent_cache::Coverage;
 use super::io::FileIo;
 use super::mirror::Mirror;
@@ -22,7 +21,7 @@ use std::sync::atomic::Ordering::SeqCst;
 /// Whether a write will probably change no metadata. A wrong guess costs a copy or a wait, but is safe.
 fn seems_overwrite(inode: &OpenInode, request: &WriteRequest) -> bool {
     let cache = inode.cache.read();
-    let (first, end) = blocks_of(request.offset, request.len.into());
+    let (first, end) = request.blocks();
     let is_written = |run: &Run| matches!(run.kind, RunKind::Written(_));
     request.is_whole()
         && request.offset + u64::from(request.len) <= cache.size

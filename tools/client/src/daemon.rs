@@ -239,6 +239,8 @@ pub struct Daemon {
 
 /// The hidden `luna` subcommand of a supervisor.
 pub const SUPERVISOR_COMMAND: &str = "supervise";
+/// The last argument of a daemon that a supervisor has started.
+pub const SUCCESSOR_FLAG: &str = "--successor";
 
 /// The daemon of the mount on `dir`; `None` if it accepts no connection.
 pub fn daemon(dir: &Path) -> Option<Daemon> {
@@ -258,7 +260,8 @@ fn supervisor_of(daemon: Pid) -> Option<OwnedFd> {
 /// With the option `resume`, `luna mount` returns just before the daemon's parent gets the command line of a supervisor.
 fn is_future_supervisor(parent: i32, daemon: i32) -> bool {
     let program = |pid: i32| std::fs::read_link(format!("/proc/{pid}/exe")).ok();
-    let is_successor = std::fs::read(format!("/proc/{daemon}/cmdline")).is_ok_and(|line| line.ends_with(b"\0--successor\0"));
+    let is_successor =
+        std::fs::read(format!("/proc/{daemon}/cmdline")).is_ok_and(|line| line.ends_with(format!("\0{SUCCESSOR_FLAG}\0").as_bytes()));
     is_successor && program(parent).is_some_and(|of_parent| Some(of_parent) == program(daemon))
 }
 

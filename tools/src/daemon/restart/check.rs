@@ -2,6 +2,7 @@
 
 use super::child;
 use anyhow::{Result, bail};
+use luna_client::daemon::SUCCESSOR_FLAG;
 use luna_client::failure::one_line;
 use luna_node::mount::restart::{Requirements, RestartError};
 use serde::{Deserialize, Serialize};
@@ -31,7 +32,7 @@ pub(super) struct Question {
 
 impl Question {
     pub(super) fn new(requirements: Requirements, arguments: &[OsString]) -> Self {
-        Self { requirements, command_line: Some([&["luna".into()], arguments, &[child::SUCCESSOR_FLAG.into()]].concat()) }
+        Self { requirements, command_line: Some([&["luna".into()], arguments, &[SUCCESSOR_FLAG.into()]].concat()) }
     }
 
     fn check(&self, check_command_line: CheckCommandLine) -> Result<(), RestartError> {

@@ -2,6 +2,7 @@
 
 use super::channel::{Channel, Message, PROTOCOL_VARIABLE, PROTOCOL_VERSION};
 use anyhow::{Context, Result, bail};
+use luna_client::daemon::SUCCESSOR_FLAG;
 use luna_client::processes::is_alive;
 use luna_node::Descriptors;
 use rustix::process::{Pid, Signal, WaitOptions, kill_process, waitpid};
@@ -13,8 +14,6 @@ use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::process::{Command, ExitStatus};
 use std::time::{Duration, Instant};
 
-/// Follows the arguments of the mount.
-pub(super) const SUCCESSOR_FLAG: &str = "--successor";
 /// This is the running executable even after an upgrade has replaced its file.
 pub(super) const OWN_PROGRAM: &str = "/proc/self/exe";
 /// A killed daemon keeps its channel open while one of its threads is stuck in the kernel.
