@@ -9,6 +9,8 @@
 //! | [`reply`] | how the daemon writes a reply, and the small replies |
 //! | [`state`] | the states of hosts, LUNs and attached images |
 //! | [`status`], [`counters`], [`disks`], [`locks`], [`retained`], [`volume`] | the larger replies |
+//! | [`names`] | the names by which commands find a daemon |
+//! | [`paste`] | shell quoting for the advice that both sides give |
 //! | [`qmp`] | the client for the control sockets of QEMU, which both sides use |
 //!
 //! The commands that other users than root can give are extended attributes: see `luna_format::attribute`.
@@ -22,6 +24,8 @@ pub mod command;
 pub mod counters;
 pub mod disks;
 pub mod locks;
+pub mod names;
+pub mod paste;
 pub mod qmp;
 pub mod reply;
 pub mod resume;

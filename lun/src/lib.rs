@@ -34,6 +34,7 @@ mod fair;
 pub mod faulty;
 mod gate;
 pub mod heap;
+pub mod host;
 mod join;
 mod kernel;
 pub mod lane;

@@ -29,7 +29,6 @@ pub mod links;
 mod luns;
 pub mod mount;
 pub mod options;
-pub mod paste;
 mod reports;
 mod state;
 pub mod takeover;

@@ -5,28 +5,22 @@
 //! leads there. So a command reaches the right daemon also by a bind mount, or after the mount was moved. Two paths can never be mistaken for
 //! each other.
 
+use luna_control::names::{SOCKETS, socket_path};
 use parking_lot::{Mutex, MutexGuard};
 use rustix::event::{PollFd, PollFlags, poll};
 use std::io::{BufRead, BufReader, Read, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::os::unix::net::{UnixListener, UnixStream};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-/// Sockets and logs of earlier versions are in the directory above it.
-const SOCKETS: &str = "/run/luna/mounts";
 /// Longest request in bytes. A path has up to 4096, and each of them can take six bytes in a request.
 const MAX_LINE: u64 = 32 << 10;
 
 /// Executes a request and returns the reply. A command that takes long can use the stream to detect that the client has disconnected.
 pub type Answer = dyn Fn(&str, &UnixStream) -> String + Send + Sync;
-
-/// The socket of the mount with this device number (`MAJOR:MINOR`).
-pub fn socket_path(device: &str) -> PathBuf {
-    Path::new(SOCKETS).join(format!("{device}.sock"))
-}
 
 /// A control socket with its thread. Dropping it removes the socket.
 pub struct Control {

@@ -34,7 +34,7 @@ fn writable_file_system(mount: &MountState) -> Result<&Arc<Fs>, CommandError> {
 pub(super) fn check_setting(mount: &MountState, seconds: u32) -> Result<(), CommandError> {
     let level = mount.host.inspect(|c, _, _| c.settings().level).max(1);
     if seconds > 0 && level < RETENTION_LEVEL {
-        let dir = crate::paste::path(&mount.options.dir);
+        let dir = luna_control::paste::path(&mount.options.dir);
         return Err(CommandError::RetentionLevel { level, dir });
     }
     if seconds > MAX_RETENTION_SECONDS {
@@ -92,9 +92,9 @@ pub(super) fn deleted_in_use(mount: &MountState, members: &[Member]) -> Vec<Dele
 fn describe_deleted(mount: &MountState, disk: &DeletedDisk) -> DeletedInUse {
     let note = disk.note();
     let dir = &mount.options.dir;
-    let mut rescue = format!("luna undelete {} --id {}", crate::paste::path(dir), disk.ino);
+    let mut rescue = format!("luna undelete {} --id {}", luna_control::paste::path(dir), disk.ino);
     if note.as_ref().is_none_or(|note| note.ancestors.is_none() || note.cause != Cause::Deleted) {
-        rescue = format!("{rescue} --to {}", crate::paste::path(&dir.join(format!("rescued-{}", disk.ino))));
+        rescue = format!("{rescue} --to {}", luna_control::paste::path(&dir.join(format!("rescued-{}", disk.ino))));
     }
     let file = note.map_or_else(|| "...".into(), |note| printable(&note.path()));
     DeletedInUse { file, inode: disk.ino, hosts: Vec::new(), retained: disk.is_retained, rescue }

@@ -19,12 +19,13 @@
 use crate::cluster::host::{Host, RouterInput, now_ms};
 use crate::fencing::qmp::Exports;
 use crate::fencing::switch_off::{self, POLL, Program, ProgramError, watch};
-use crate::fencing::target::{FenceTarget, Reserved, Server, volume_name};
+use crate::fencing::target::{FenceTarget, Reserved, Server};
 use crate::options::MountOptions;
 use luna_cluster::{FenceMethod, Input, SwitchOff, Timing};
 use luna_control::state::FenceState;
 use luna_format::cluster::{FENCE_LEASE, FENCE_WATCHDOG};
 use luna_format::{Incarnation, Slot, VolumeId};
+use luna_lun::host::volume_name;
 use luna_lun::{FenceOutcome, LunSpec, Reservation};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;

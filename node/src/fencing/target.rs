@@ -6,6 +6,7 @@
 use crate::fencing::error::TargetError;
 use luna_cluster::FenceMethod;
 use luna_format::{Incarnation, Slot, VolumeId};
+use luna_lun::host::client_name;
 use luna_lun::{FenceOutcome, LunSpec, Reservation};
 use std::sync::Arc;
 use std::time::Duration;
@@ -84,16 +85,6 @@ pub struct Reserved {
     pub spec: LunSpec,
     /// The registration of this host.
     pub reservation: Arc<Reservation>,
-}
-
-/// The client name of a slot at the target, without the incarnation.
-pub fn client_name(volume: &VolumeId, slot: Slot) -> String {
-    format!("{}-s{slot}", volume_name(volume))
-}
-
-/// The common prefix of all client names of a volume.
-pub fn volume_name(volume: &VolumeId) -> String {
-    volume.iter().take(8).map(|b| format!("{b:02x}")).collect()
 }
 
 impl FenceTarget for Server {

@@ -1,7 +1,7 @@
 //! The errors of changes to a mounted volume. Each message is complete without its source.
 
 use crate::error::NodeError;
-use crate::paste;
+use luna_control::paste;
 use luna_format::cluster::MAP_LEVEL;
 use luna_format::map::MAX_LUNS;
 use luna_lun::{LunError, LunSpec};

@@ -59,7 +59,7 @@ pub(super) fn start_cluster(
         layout: cluster::ClusterLayout::of(volume_id, &sb),
         timing: options.timing,
         name: options.name.clone(),
-        host_id: options::host_id(&options.name),
+        host_id: luna_lun::host::host_id(&options.name),
         nonce,
         addresses,
         link_key: *keys.public(),

@@ -10,9 +10,9 @@
 use super::members::{Activity, Listed, Members};
 use crate::devices::luns::HeldLuns;
 use crate::error::NodeError;
-use crate::options::{MountOptions, host_id};
-use crate::paste;
+use crate::options::MountOptions;
 use luna_cluster::{Doubts, Spared};
+use luna_control::paste;
 use luna_format::VolumeId;
 use luna_format::cluster::{BEAT_WITHDRAWN, FENCE_EXACT};
 use luna_format::identity::VolumeLun;
@@ -21,6 +21,7 @@ use luna_label::devices::twins;
 use luna_label::identity::{self, Origin};
 use luna_label::luns::VolumeLuns;
 use luna_lun::LunSpec;
+use luna_lun::host::host_id;
 use luna_lun::span::Span;
 use std::time::Duration;
 

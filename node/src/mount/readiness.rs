@@ -3,10 +3,10 @@
 use super::threads::spawn;
 use crate::cluster::host::RouterInput;
 use crate::error::NodeError;
-use crate::paste;
 use crate::state::MountState;
 use crate::state::resumption::{NotedLun, REFUSED_FLUSH, Resumption};
 use luna_cluster::Input;
+use luna_control::paste;
 use luna_format::cluster::{FENCE_WATCHDOG, RESUME_KEY, RESUME_LEVEL};
 use luna_fs::fuse::{FuseMount, resend};
 use luna_lun::LunSpec;

@@ -2,8 +2,9 @@
 //! sentences must never change.
 
 use anyhow::ensure;
+use luna_control::names::socket_path;
 use luna_control::{Command, reply};
-use luna_node::commands::control::{Control, socket_path};
+use luna_node::commands::control::Control;
 use luna_tests::{Cluster, Result, Setup, copied_machine::tree};
 use rustix::fs::{major, minor};
 use std::{fs, os::unix::fs::MetadataExt, sync::Arc};

@@ -23,7 +23,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("label", &["lun", "format"]),
     ("tools/vmfs", &[]),
     ("tools/descriptors", &[]),
-    ("tools/import", &["format", "lun", "fsck", "label", "vmfs", "descriptors", "node", "client"]),
+    ("tools/import", &["format", "lun", "fsck", "label", "vmfs", "descriptors", "client"]),
     ("tools/fsck", &["label", "journal", "lun", "format"]),
     ("tools/certify", &["lun"]),
     ("fs", &["dlm", "journal", "lun", "format"]),
@@ -34,10 +34,10 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("tools/export", &["client", "format"]),
     ("tools/guests", &["client", "control", "format"]),
     ("tools/schedule", &["guests", "client", "lun", "format"]),
-    ("tools/health", &["protect", "client", "node", "control", "replication", "label", "lun", "format"]),
+    ("tools/health", &["protect", "client", "control", "replication", "label", "lun", "format"]),
     ("tools/web", &["health", "protect", "client", "control"]),
-    ("tools/replication", &["guests", "client", "node", "control", "lun", "format"]),
-    ("tools/client", &["node", "control", "fsck", "label", "lun", "format"]),
+    ("tools/replication", &["guests", "client", "control", "lun", "format"]),
+    ("tools/client", &["cluster", "control", "fsck", "label", "lun", "format"]),
     (
         "tools",
         &[
@@ -87,10 +87,8 @@ const FS_LAYERS: &[(&str, &[&str])] = &[
 ];
 
 /// The layers of `node/src`, from the top down. Each may import all below it.
-const NODE_LAYERS: &[&str] = &[
-    "mount", "commands", "luns", "reports", "state", "disks", "devices", "takeover", "fencing", "cluster", "links", "options", "paste",
-    "error",
-];
+const NODE_LAYERS: &[&str] =
+    &["mount", "commands", "luns", "reports", "state", "disks", "devices", "takeover", "fencing", "cluster", "links", "options", "error"];
 
 /// Crates whose name in code may appear only below these paths.
 const ROOMS: &[(&str, &[&str])] = &[

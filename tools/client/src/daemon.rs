@@ -63,7 +63,7 @@ impl Restarting {
     /// Between two daemons, the supervisor of every release listens on the socket and holds the saved state.
     fn find(dir: &Path) -> Option<Self> {
         let pid = peer_pid(&connect(dir).ok()?).filter(|pid| is_supervisor(*pid))?;
-        let name = format!("/memfd:{}", luna_node::mount::restart::STATE_FILE);
+        let name = format!("/memfd:{}", luna_control::names::STATE_FILE);
         let mut files = std::fs::read_dir(format!("/proc/{pid}/fd")).ok()?.flatten().map(|entry| entry.path());
         let state = files.find(|file| file.read_link().is_ok_and(|target| target.to_string_lossy().starts_with(&name)))?;
         Some(Self { dir: dir.into(), elapsed: state.metadata().ok()?.modified().ok()?.elapsed().ok()? })
@@ -122,7 +122,7 @@ pub fn ask_recent<T: DeserializeOwned + Default>(dir: &Path, command: &Command, 
 /// Connects to the daemon of the mount on `dir`, for a command with several replies.
 pub fn connect(dir: &Path) -> Result<UnixStream> {
     let mount = mounts::at(dir)?.with_context(|| format!("{} is not mounted", escaped(dir)))?;
-    let path = luna_node::commands::control::socket_path(&mount.device);
+    let path = luna_control::names::socket_path(&mount.device);
     let by_earlier = |e: Error| match e.kind() {
         ErrorKind::PermissionDenied => Err(e),
         // a refused connection: left by the last mount with this device number, or by the daemon of this one
@@ -279,7 +279,7 @@ pub struct ListeningDaemon {
 
 /// The daemons with a control socket below the root directory `root`, whether or not their mounts are visible.
 pub fn listening_daemons(root: &Path) -> Vec<ListeningDaemon> {
-    let any_socket = luna_node::commands::control::socket_path("");
+    let any_socket = luna_control::names::socket_path("");
     let dir = root.join(any_socket.parent().and_then(|dir| dir.strip_prefix("/").ok()).unwrap_or(root));
     let listener = |entry: std::fs::DirEntry| {
         let device = entry.file_name().to_str()?.strip_suffix(".sock")?.to_owned();

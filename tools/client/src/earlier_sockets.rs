@@ -86,8 +86,7 @@ impl Link {
         remove_dead_links(Path::new(DIR));
         let mount = mounts::at(dir).ok()??;
         let table = mounts::table().ok()?;
-        let mut link =
-            Self { path: earlier_socket(&mount.dir), target: luna_node::commands::control::socket_path(&mount.device), made: None };
+        let mut link = Self { path: earlier_socket(&mount.dir), target: luna_control::names::socket_path(&mount.device), made: None };
         link.place(others(&mount, &table).any(|_| true)).then_some(link)
     }
 

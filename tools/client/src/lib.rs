@@ -52,4 +52,4 @@ pub mod temporary;
 pub mod vms;
 
 // The daemon also quotes names, in the advice that it logs.
-pub use luna_node::paste;
+pub use luna_control::paste;

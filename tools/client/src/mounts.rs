@@ -58,7 +58,7 @@ impl Mount {
 
     /// Whether this is a standalone mount. It has the UUID and the label of a volume, but is usually a snapshot of it.
     pub fn is_standalone(&self) -> bool {
-        self.kind == luna_node::mount::standalone::FS_TYPE
+        self.kind == luna_control::names::STANDALONE_FS_TYPE
     }
 
     /// Whether this mount shows the whole file system.

@@ -13,7 +13,7 @@ pub fn earlier_socket(dir: &Path) -> PathBuf {
     if escaped.len() <= 80 {
         return Path::new(DIR).join(format!("{escaped}.sock"));
     }
-    let id = luna_node::options::host_id(&text);
+    let id = luna_lun::host::host_id(&text);
     let hex: String = id.iter().map(|b| format!("{b:02x}")).collect();
     Path::new(DIR).join(format!("{hex}.sock"))
 }

@@ -124,7 +124,7 @@ fn read_point(store: &Store, file: &str) -> Result<Option<Point>> {
 
 /// This site as a candidate for the primary one.
 pub(crate) fn this_site(store: &Store, epoch: u64) -> Primary {
-    Primary { epoch, volume: store.volume.clone(), host: luna_node::options::host_name(), since_ms: now_ms() }
+    Primary { epoch, volume: store.volume.clone(), host: luna_lun::host::host_name(), since_ms: now_ms() }
 }
 
 /// Where and when a site became the primary one.

@@ -168,7 +168,7 @@ impl<'a> Round<'a> {
             set: state.set.clone(),
             primary: state.primary.clone(),
             sequence: state.sequence,
-            host: luna_node::options::host_name(),
+            host: luna_lun::host::host_name(),
             keep_days: self.options.keep_days,
             interval_seconds: self.options.interval.map(|interval| interval.as_secs()),
             timeout_ms: u64::try_from(self.options.timeout.as_millis())?,

@@ -74,7 +74,7 @@ fn settings_of(entry: &FstabEntry) -> Result<Settings> {
         bail!("the option '{typo}' has no effect; write x-luna.wait");
     }
     let mut settings = mount_options::settings(&options)?;
-    settings.name.get_or_insert_with(luna_node::options::host_name);
+    settings.name.get_or_insert_with(luna_lun::host::host_name);
     Ok(settings)
 }
 

@@ -150,7 +150,7 @@ impl MountArgs {
     /// The settings of `-o` and of the flags, which take precedence.
     pub fn settings(&self) -> Result<Settings> {
         let mut settings = mount_options::settings(&self.options)?;
-        settings.name = self.name.clone().or(settings.name).or_else(|| Some(luna_node::options::host_name()));
+        settings.name = self.name.clone().or(settings.name).or_else(|| Some(luna_lun::host::host_name()));
         settings.listen = self.listen.clone().or(settings.listen);
         settings.log = self.log.clone().or(settings.log);
         Ok(settings)

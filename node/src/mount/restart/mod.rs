@@ -20,4 +20,4 @@ pub use error::RestartError;
 pub use hand_over::Restarter;
 pub use progress::{Activity, Progress};
 pub use resume::resume;
-pub use saved::{CONTROL, FUSE, Requirements, STATE_FILE, SavedMount};
+pub use saved::{CONTROL, FUSE, Requirements, SavedMount};

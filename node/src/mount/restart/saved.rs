@@ -39,9 +39,6 @@ pub(super) const PEERS: &str = "peers";
 pub(super) const WRITE_MARK: &str = "write mark";
 const LOG: &str = "membership log";
 
-/// The name of the memfd with the state. Commands recognize a restart by it.
-pub const STATE_FILE: &str = "luna-state";
-
 /// Everything that a successor cannot read from the LUN.
 #[derive(Deserialize, Serialize)]
 pub struct SavedMount {

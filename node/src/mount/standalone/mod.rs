@@ -41,10 +41,6 @@ use serde_json::json;
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 
-/// The type of a standalone mount in the mount table. Programs that look for `fuse.luna`, such as earlier releases and the Proxmox VE
-/// plugin, thus do not take it for the volume. umount(8) drops the last part of a type for which it finds no helper.
-pub const FS_TYPE: &str = "fuse.luna.standalone";
-
 /// A standalone mount. Call [`Self::wait`] to serve it.
 pub struct StandaloneMount {
     fuse: Arc<FuseMount>,
@@ -55,7 +51,7 @@ pub struct StandaloneMount {
 pub fn mount(options: &MountOptions) -> Result<StandaloneMount, StandaloneError> {
     let opened = open::open(options)?;
     let fs = start_file_system(&opened, options)?;
-    let fuse_options = FuseOptions { read_only: true, fs_type: FS_TYPE, ..fuse_options(options) };
+    let fuse_options = FuseOptions { read_only: true, fs_type: luna_control::names::STANDALONE_FS_TYPE, ..fuse_options(options) };
     let fuse = luna_fs::fuse::mount(&fs, &options.dir, &fuse_options).map_err(NodeError::system("cannot mount through FUSE"))?;
     let status = fixed_status(&opened, options);
     let answer = move |line: &str, _: &UnixStream| commands::answer(&fs.volume, &status, line);

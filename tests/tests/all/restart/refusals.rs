@@ -42,7 +42,7 @@ fn a_request_that_does_not_finish_ends_the_pause() -> Result {
     let mut image = Image::create(&cluster)?;
     // As during an online check on the other host, changes of metadata wait.
     let device = cluster.hosts[1].dir.metadata()?.dev();
-    let socket = luna_node::commands::control::socket_path(&format!("{}:{}", rustix::fs::major(device), rustix::fs::minor(device)));
+    let socket = luna_control::names::socket_path(&format!("{}:{}", rustix::fs::major(device), rustix::fs::minor(device)));
     let mut pause = UnixStream::connect(socket)?;
     writeln!(pause, "{}", luna_control::Command::PauseMetadata { ms: 30_000 })?;
     ensure!(BufReader::new(&pause).lines().next().context("no reply")??.contains("frozen"));

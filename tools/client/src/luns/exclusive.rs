@@ -20,8 +20,8 @@ use luna_format::superblock::Superblock;
 use luna_fsck::format0;
 use luna_fsck::repair::repair_lock::{self, Clock, RepairLock, RepairLockError, Times};
 use luna_fsck::repair::{Did, log, mark};
+use luna_lun::host::client_name;
 use luna_lun::{Disk, FenceOutcome, LeaseGate, Lun, LunSpec, Reservation, boottime_ms, client_fence};
-use luna_node::fencing::target::client_name;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -107,7 +107,7 @@ pub fn run_exclusively_on<T>(lun: &Lun, id: VolumeId, name: &str, work: impl FnO
 /// Like [`run_exclusively`], for work that has its own disks. It must put each of them behind the gate that it gets.
 pub fn with_repair_lock<T>(lun: &Lun, id: VolumeId, name: &str, work: impl FnOnce(&Arc<LeaseGate>) -> Result<T>) -> Result<T> {
     let nonce = u128::from(fastrand::u64(..)) << 64 | u128::from(*KEY);
-    let (hold, until) = RepairLock::acquire(&*lun.disk, &Time, Times::USUAL, id, (&luna_node::options::host_name(), nonce.to_le_bytes()))
+    let (hold, until) = RepairLock::acquire(&*lun.disk, &Time, Times::USUAL, id, (&luna_lun::host::host_name(), nonce.to_le_bytes()))
         .with_context(|| format!("cannot repair {name}"))?;
     let gate = LeaseGate::new();
     gate.open_until(until);
@@ -325,9 +325,9 @@ pub fn silence_ms(disk: &dyn Disk) -> Result<u64> {
     let (id, sb) = luna_label::superblock::read_superblock(disk)?;
     let mut settings = slots::newest_record(disk, id, &sb)?.map_or_else(Settings::default, |r| r.settings);
     let longest = slots::beats(disk, id, &sb)?.iter().map(|(_, b)| b.lease_ms).max().unwrap_or(0);
-    let own = luna_node::options::silence_ms(&settings);
+    let own = luna_cluster::Timing::default().with(&settings).wait_ms();
     let announced = settings.set("lease", u64::from(longest));
-    Ok(if announced { own.max(luna_node::options::silence_ms(&settings)) } else { own })
+    Ok(if announced { own.max(luna_cluster::Timing::default().with(&settings).wait_ms()) } else { own })
 }
 
 /// Whether the heartbeats stay equal to `expected` for the time W.

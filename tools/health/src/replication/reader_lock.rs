@@ -20,7 +20,7 @@ const LOCK_RETRY_DELAY: Duration = Duration::from_millis(5);
 
 /// The lock file of the mount with this device number, next to its control socket.
 pub fn lock_path(device: &str) -> PathBuf {
-    luna_node::commands::control::socket_path(device).with_extension("reader")
+    luna_control::names::socket_path(device).with_extension("reader")
 }
 
 /// Takes the lock of the mount with this device number. `None` if another process still holds it at the deadline.

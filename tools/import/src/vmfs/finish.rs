@@ -16,8 +16,8 @@ use crate::event::Event;
 use anyhow::{Context, Result, bail, ensure};
 use luna_client::paste;
 use luna_client::progress::warn;
+use luna_lun::host::host_name;
 use luna_lun::mapper::view;
-use luna_node::options::host_name;
 use std::{
     os::unix::fs::MetadataExt,
     time::{Duration, Instant},

@@ -27,8 +27,8 @@ use crate::event::Event;
 use anyhow::{Context, Result, bail, ensure};
 use luna_client::progress::warn;
 use luna_client::temporary::Unfinished;
+use luna_lun::host::host_name;
 use luna_lun::mapper::view::{self, Stretch};
-use luna_node::options::host_name;
 use luna_vmfs::Lun;
 use std::{fs::File, io::Write, path::Path, time::Instant};
 

@@ -108,7 +108,7 @@ fn time(text: &str) -> Result<Duration> {
 pub fn run(args: &CertifyArgs) -> Result<u8> {
     let lun = luna_client::luns::find::lun(&args.lun)?;
     let spec = lun.parse::<LunSpec>()?;
-    let name = args.name.clone().unwrap_or_else(luna_node::options::host_name);
+    let name = args.name.clone().unwrap_or_else(luna_lun::host::host_name);
     check_arguments(args, &spec, &name)?;
     let has_content = confirm(args, &lun)?;
     let style = ProgressStyle::with_template("{bar:16} {percent:>3} %  {wide_msg}").unwrap_or_else(|_| ProgressStyle::default_bar());
