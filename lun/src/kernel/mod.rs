@@ -8,6 +8,7 @@
 //! | `identity` | the identifiers of a device, which a copy of its LUN does not share |
 //! | `passthrough`, `inquiry` | SCSI and NVMe commands for which the block layer has no interface |
 //! | `mapper`, `multipathd`, `loop_device` | device-mapper, the multipath daemon and loop devices |
+//! | `peer` | the process behind a Unix socket, such as multipathd |
 //! | `write_cache` | makes the kernel send flushes if it has missed the write cache of a LUN |
 
 pub(crate) mod async_device;
@@ -24,6 +25,7 @@ pub mod nvme;
 pub(crate) mod passthrough;
 pub(crate) mod path;
 pub mod path_state;
+pub mod peer;
 mod san;
 mod threads;
 pub(crate) mod write_cache;

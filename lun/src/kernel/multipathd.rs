@@ -78,7 +78,7 @@ fn connect() -> io::Result<UnixStream> {
     let socket = rustix::net::socket_with(AddressFamily::UNIX, SocketType::STREAM, SocketFlags::CLOEXEC | SocketFlags::NONBLOCK, None)?;
     rustix::net::connect(&socket, &SocketAddrUnix::new_abstract_name(SOCKET_NAME)?)?;
     // Any user can bind an abstract socket while multipathd is not running.
-    if !rustix::net::sockopt::socket_peercred(&socket)?.uid.is_root() {
+    if super::peer::Peer::of(&socket)?.uid != 0 {
         return Err(io::ErrorKind::PermissionDenied.into());
     }
     let stream = UnixStream::from(socket);

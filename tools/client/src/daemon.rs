@@ -19,7 +19,6 @@ use luna_control::{
 use rustix::{
     event::{PollFd, PollFlags, poll},
     fd::OwnedFd,
-    net::sockopt::socket_peercred,
     process::{Pid, PidfdFlags, Signal, geteuid, pidfd_open, pidfd_send_signal},
 };
 use serde::de::DeserializeOwned;
@@ -96,7 +95,9 @@ pub fn ask_with_timeout<T: DeserializeOwned + Default>(dir: &Path, command: &Com
         Ok(reply) => Ok(reply),
         Err(AskError::Send(e)) => Err(e).with_context(|| format!("cannot send a command to the daemon of {}", escaped(dir))),
         Err(AskError::Receive(e)) => reject_if_restarting(dir).and(Err(e).with_context(|| {
-            let pid = socket_peercred(&stream).map_or(0, |peer| peer.pid.as_raw_nonzero().get());
+            let Some(pid) = peer_pid(&stream) else {
+                return format!("the daemon of {} does not reply; check it on the host", escaped(dir));
+            };
             format!("the daemon of {} (process {pid}) does not reply; if it was stopped, continue it with 'kill -CONT {pid}'", escaped(dir))
         })),
         Err(AskError::Failed(error)) => Err(reported_error(dir, &error)),
@@ -204,6 +205,12 @@ impl Farewell {
         }
     }
 
+    /// Like [`Self::result`], for a daemon that may need up to `limit` to leave.
+    pub fn result_within(self, limit: Duration) -> Parting {
+        let _ = self.stream.get_ref().set_read_timeout(Some(limit));
+        self.result()
+    }
+
     /// Call it when the daemon has exited.
     pub fn result(mut self) -> Parting {
         let mut reply = next_line(&mut self.stream);
@@ -242,10 +249,15 @@ pub const SUPERVISOR_COMMAND: &str = "supervise";
 /// The last argument of a daemon that a supervisor has started.
 pub const SUCCESSOR_FLAG: &str = "--successor";
 
-/// The daemon of the mount on `dir`; `None` if it accepts no connection.
+/// Whether the daemon of the mount on `dir` accepts connections.
+pub fn is_running(dir: &Path) -> bool {
+    connect(dir).is_ok()
+}
+
+/// The daemon of the mount on `dir`; `None` if it accepts no connection, or runs outside this PID namespace.
 pub fn daemon(dir: &Path) -> Option<Daemon> {
     let stream = connect(dir).ok()?;
-    let pid = socket_peercred(&stream).ok()?.pid;
+    let pid = Pid::from_raw(peer_pid(&stream)?)?;
     let fd = pidfd_open(pid, PidfdFlags::empty()).ok()?;
     Some(Daemon { pid: pid.as_raw_nonzero().get(), fd, supervisor: supervisor_of(pid) })
 }
@@ -289,8 +301,8 @@ pub fn listening_daemons(root: &Path) -> Vec<ListeningDaemon> {
     std::fs::read_dir(dir).into_iter().flatten().flatten().filter_map(listener).collect()
 }
 
-fn peer_pid(stream: &UnixStream) -> Option<i32> {
-    Some(socket_peercred(stream).ok()?.pid.as_raw_nonzero().get())
+pub(crate) fn peer_pid(stream: &UnixStream) -> Option<i32> {
+    luna_lun::peer::Peer::of(stream).ok()?.pid
 }
 
 impl Daemon {

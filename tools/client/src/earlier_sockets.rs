@@ -8,7 +8,7 @@
 
 use crate::mounts::{self, Mount};
 use crate::runtime_dir::{DIR, earlier_socket};
-use rustix::net::sockopt::socket_peercred;
+use luna_lun::peer::Peer;
 use std::{
     fs::remove_file,
     io::{Error, ErrorKind, Result},
@@ -41,8 +41,8 @@ pub fn connect(mount: &Mount) -> Result<UnixStream> {
 }
 
 fn serves(stream: &UnixStream, mount: &Mount) -> bool {
-    let Ok(peer) = socket_peercred(stream) else { return false };
-    let read = |file: &str| std::fs::read(format!("/proc/{}/{file}", peer.pid.as_raw_nonzero())).unwrap_or_default();
+    let Ok(Peer { pid: Some(pid), .. }) = Peer::of(stream) else { return false };
+    let read = |file: &str| std::fs::read(format!("/proc/{pid}/{file}")).unwrap_or_default();
     is_server_of(mount, &mounts::parse(&read("mountinfo")), &read("cmdline"))
 }
 

@@ -42,7 +42,7 @@ impl Assessment {
 
     /// What is known about a mount whose daemon does not reply.
     pub fn without_reply(mount: &Mount, e: &Error) -> Self {
-        let has_ended = daemon::daemon(&mount.dir).is_none();
+        let has_ended = !daemon::is_running(&mount.dir);
         let reason = if has_ended { "its daemon has exited".to_owned() } else { luna_client::failure::one_line(e) };
         let volume = Volume { lun: mount.source.clone(), luns: vec![mount.source.clone()], ..Volume::default() };
         if e.is::<daemon::Restarting>() {

@@ -99,6 +99,9 @@ pub fn run_for(caller: Caller, args: &UmountArgs) -> Result<u8> {
     ensure!(mount.is_luna(), "{shown} is not a Luna mount but {}; use umount", mount.kind);
     // This must precede the unmount, because the daemon removes its control socket when it leaves.
     let daemon = daemon::daemon(&mount.dir);
+    if daemon.is_none() && daemon::is_running(&mount.dir) {
+        return unmount_in_container(args, &mount);
+    }
     let others = OtherMounts::find(&mount, daemon.as_ref())?;
     if others.need_volume(caller, args, &mount, daemon.is_some()) {
         return unmount_one(caller, args, &mount, &others, daemon.as_ref());
@@ -243,6 +246,33 @@ fn unmount_one(
     ensure!(caller == Caller::Umount || (args.lazy && !args.force), "{message}");
     eprintln!("luna: {message}");
     Ok(0)
+}
+
+/// Removes a mount point whose daemon runs outside this PID namespace. The host's mounts are not visible from here, so only the control
+/// socket shows whether this was the last one. Returns the exit status.
+fn unmount_in_container(args: &UmountArgs, mount: &mounts::Mount) -> Result<u8> {
+    let shown = path(&mount.dir);
+    if mount.is_whole() && !args.force && daemon::status(&mount.dir).is_ok_and(|status| !status.full_luns.is_empty()) {
+        ensure_written(&mount.dir)?;
+    }
+    let farewell = daemon::Farewell::ask(&mount.dir).filter(|_| !mount.is_standalone());
+    let mut flags = UnmountFlags::NOFOLLOW;
+    flags.set(UnmountFlags::DETACH, args.lazy);
+    match unmount_beside_reader(mount, flags) {
+        Ok(()) if !mount.is_whole() => return Ok(0),
+        Ok(()) => {}
+        Err(Errno::BUSY) => bail!("{}, or detach it with --lazy", describe_use(mount)),
+        Err(e) => return Err(e).with_context(|| format!("cannot unmount {shown}")),
+    }
+    let begun = Instant::now();
+    while luna_control::names::socket_path(&mount.device).exists() {
+        if begun.elapsed() > LAZY_LEAVE_TIMEOUT {
+            eprintln!("luna: {shown} is unmounted here, but its daemon is still running on the host, which has not left the cluster");
+            return Ok(0);
+        }
+        std::thread::sleep(Duration::from_millis(20));
+    }
+    Ok(farewell.map_or(0, |farewell| judge(&farewell.result_within(LEAVE_TIMEOUT), mount)))
 }
 
 /// umount2(2), but it ends the scans of `luna web`, and waits for the reader of `luna status`, which a metrics scraper may have started just now.

@@ -38,7 +38,7 @@ fn dir(scene: &Scene) -> String {
 pub(super) fn state(scene: &Scene) -> Vec<Finding> {
     let dir = dir(scene);
     // the check dead-mounts reports a daemon that has exited
-    if let Some(Err(e)) = scene.mount.as_ref().filter(|m| m.pid > 0).map(|m| &m.status) {
+    if let Some(Err(e)) = scene.mount.as_ref().filter(|m| m.is_running).map(|m| &m.status) {
         return vec![finding(
             State::Bad,
             &dir,

@@ -202,7 +202,7 @@ fn metrics_of(dir: &Path, reply: Result<Reply<Status>>) -> Result<String> {
     let text = reply.and_then(|status| metrics(dir, status));
     let Err(e) = &text else { return text };
     ensure_root(e)?;
-    if daemon::daemon(dir).is_some() {
+    if daemon::is_running(dir) {
         // The daemon is still running, but slow.
         return text;
     }
