@@ -49,12 +49,22 @@ detach_own_loop_devices() {
     done
 }
 
+# Without device-mapper, an attached image is a loop device whose size limit names its daemon's PID namespace (lun/src/kernel/bare_loop.rs).
+detach_own_images() {
+    namespace=$(($(stat -L -c %i /proc/self/ns/pid) % 2048))
+    for link in /dev/mapper/luna-*; do
+        device=$(readlink "$link") && read -r mark <"/sys/block/${device##*/}/loop/sizelimit" || continue
+        [ $(((((mark - 5600000000000000000) >> 22) - 4096) >> 20)) != $namespace ] || { rm "$link" && losetup --detach "$device"; }
+    done
+}
+
 # A test that has failed or was interrupted leaves its logs in the temporary directory, which is then kept.
 clean_up() {
     trap '' TERM
     kill -KILL -1
     abort_own_fuse_connections
     detach_own_loop_devices
+    detach_own_images
     rmdir "$TMPDIR"
 } 2>/dev/null
 

@@ -24,8 +24,8 @@ pub enum AskError {
     #[error("the reply of the daemon is not JSON: {0}")]
     NotJson(String),
     /// The daemon reports this error.
-    #[error("{0}")]
-    Failed(String),
+    #[error("{}", .0.error)]
+    Failed(Failure),
 }
 
 /// A reply of the daemon. It dereferences to its fields.
@@ -56,7 +56,7 @@ impl<T: DeserializeOwned + Default> Reply<T> {
     pub fn parse(text: &str) -> Result<Self, AskError> {
         let json: Value = serde_json::from_str(text).unwrap_or_default();
         match Failure::deserialize(&json) {
-            Ok(Failure { error }) => Err(AskError::Failed(error)),
+            Ok(failure) => Err(AskError::Failed(failure)),
             Err(_) if text.is_empty() => Err(AskError::Empty),
             Err(_) if json.is_null() => Err(AskError::NotJson(text.into())),
             Err(_) => Ok(Self::new(json)),
@@ -113,7 +113,8 @@ mod tests {
 
     #[test]
     fn errors_are_told_apart() {
-        assert!(matches!(grow("{\"error\":\"no\"}\n"), Err(AskError::Failed(why)) if why == "no"));
+        assert!(matches!(grow("{\"error\":\"no\"}\n"), Err(AskError::Failed(why)) if why.error == "no" && why.kind.is_none()));
+        assert!(matches!(grow(r#"{"error":"no","kind":"later"}"#), Err(AskError::Failed(why)) if why.error == "no"));
         assert!(matches!(grow(""), Err(AskError::Empty)));
         assert!(matches!(grow("what?\n"), Err(AskError::NotJson(_))));
     }

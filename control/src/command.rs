@@ -17,6 +17,8 @@ const DETACH_HERE: &str = " detach-here";
 
 /// The first option of `attach-with` if the path is in hexadecimal digits.
 const HEX_PATH: &str = "hex-path";
+/// Begins an option of `attach-with`. The name follows in hexadecimal digits.
+const HOLDER: &str = "holder=";
 
 /// Begins the error for a command that the daemon does not know.
 pub const UNKNOWN: &str = "unknown command";
@@ -154,7 +156,7 @@ pub enum Command {
 }
 
 /// The options of `luna attach`. They are sent as a comma-separated list after `attach-with`, which daemons of earlier releases reject.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AttachOptions {
     /// Fail unless FUSE bypass is possible.
     pub direct: bool,
@@ -162,6 +164,8 @@ pub struct AttachOptions {
     pub bypass_writes: bool,
     /// Lock the image against other writers until it is detached.
     pub lock: Option<LockMode>,
+    /// Who wants the lock. A request of the current holder succeeds.
+    pub holder: Option<String>,
 }
 
 /// The value of `luna attach --lock`. Once granted, all kinds refuse the same writers.
@@ -176,13 +180,15 @@ pub enum LockMode {
 }
 
 impl AttachOptions {
-    fn words(self) -> Vec<&'static str> {
+    fn words(&self) -> Vec<String> {
         let lock = self.lock.map(|mode| match mode {
             LockMode::Exclusive => "lock=exclusive",
             LockMode::Shared => "lock=shared",
             LockMode::Read => "lock=read",
         });
-        [self.direct.then_some("direct"), self.bypass_writes.then_some("bypass-writes"), lock].into_iter().flatten().collect()
+        let flags = [self.direct.then_some("direct"), self.bypass_writes.then_some("bypass-writes"), lock];
+        let holder = self.holder.as_ref().map(|holder| format!("{HOLDER}{}", hex(holder.as_bytes())));
+        flags.into_iter().flatten().map(str::to_owned).chain(holder).collect()
     }
 
     /// An option of a later release is reported like an unknown command, so that the client advises a remount.
@@ -196,7 +202,10 @@ impl AttachOptions {
                 "lock=exclusive" => options.lock = Some(LockMode::Exclusive),
                 "lock=shared" => options.lock = Some(LockMode::Shared),
                 "lock=read" => options.lock = Some(LockMode::Read),
-                _ => return Err(ParseError::UnknownAttachOption(word.into())),
+                _ => {
+                    let holder = word.strip_prefix(HOLDER).and_then(parse_hex).and_then(|bytes| String::from_utf8(bytes).ok());
+                    options.holder = Some(holder.ok_or_else(|| ParseError::UnknownAttachOption(word.into()))?);
+                }
             }
         }
         Ok(options)
@@ -252,7 +261,7 @@ impl fmt::Display for Command {
             }
             Self::PauseMetadata { ms } => write!(f, "freeze {ms}"),
             Self::FreezeVolume { ms } => write!(f, "freeze-volume {ms}"),
-            Self::Restart(program) => f.write_str("restart ").and_then(|()| write_hex(f, program)),
+            Self::Restart(program) => f.write_str("restart ").and_then(|()| f.write_str(&hex(program))),
             Self::Sync => f.write_str("sync"),
             Self::Set { key, value } => write!(f, "set {key} {value}"),
             Self::Label(label) => write!(f, "label {label}"),
@@ -263,13 +272,13 @@ impl fmt::Display for Command {
             Self::DefragPass { ino, changed_bytes } => write!(f, "defrag-pass {ino} {changed_bytes}"),
             // A line break would end the request, and the daemon removes white space at its end.
             Self::Attach { ino, path, options } if path.contains('\n') || path.ends_with(char::is_whitespace) => {
-                write!(f, "attach-with {} {ino} ", [vec![HEX_PATH], options.words()].concat().join(","))?;
-                write_hex(f, path.as_bytes())
+                write!(f, "attach-with {} {ino} ", [vec![HEX_PATH.to_owned()], options.words()].concat().join(","))?;
+                f.write_str(&hex(path.as_bytes()))
             }
-            Self::Attach { ino, path, options } => match options.words()[..] {
-                [] => write!(f, "attach {ino} {path}"),
-                ["direct"] => write!(f, "attach-direct {ino} {path}"),
-                ref words => write!(f, "attach-with {} {ino} {path}", words.join(",")),
+            Self::Attach { ino, path, options } => match options.words().join(",").as_str() {
+                "" => write!(f, "attach {ino} {path}"),
+                "direct" => write!(f, "attach-direct {ino} {path}"),
+                words => write!(f, "attach-with {words} {ino} {path}"),
             },
             Self::Detach(ino) => write!(f, "detach {ino}"),
             Self::DetachAll => f.write_str("detach all"),
@@ -278,7 +287,7 @@ impl fmt::Display for Command {
             Self::Retained => f.write_str("retained"),
             Self::Undelete { ino, generation, to } => {
                 write!(f, "undelete {ino} {generation} ")?;
-                write_hex(f, to.as_deref().unwrap_or_default())
+                f.write_str(&hex(to.as_deref().unwrap_or_default()))
             }
             Self::Purge { ino, generation } => write!(f, "purge {ino} {generation}"),
             Self::Volume(command) => write!(f, "volume {command}"),
@@ -398,8 +407,8 @@ fn parse_retained(name: &str, words: &str) -> Option<Command> {
     }
 }
 
-fn write_hex(f: &mut fmt::Formatter<'_>, bytes: &[u8]) -> fmt::Result {
-    bytes.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
+fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 fn parse_hex(hex: &str) -> Option<Vec<u8>> {
@@ -466,8 +475,8 @@ mod tests {
         let replace = |force| Command::Volume(LunCommand::Replace { old: "id=0a".into(), new: "/dev/b".into(), force });
         let remove = |dry_run| Command::Volume(LunCommand::Remove { lun: "1".into(), dry_run });
         let attach = |options| Command::Attach { ino: 7, path: "vms/a b.raw".into(), options };
-        let plain = AttachOptions::default();
-        let all = AttachOptions { direct: true, bypass_writes: true, lock: Some(LockMode::Exclusive) };
+        let plain = AttachOptions::default;
+        let all = AttachOptions { direct: true, bypass_writes: true, lock: Some(LockMode::Exclusive), holder: None };
         for (command, line) in [
             (Command::Status, "status"),
             (Command::Locks, "locks"),
@@ -490,12 +499,13 @@ mod tests {
             (Command::Defrag { ino: 7, offset: 1 << 20 }, "defrag 7 1048576"),
             (Command::DefragInPlace { ino: 7, offset: 0 }, "defrag-in-place 7 0"),
             (Command::DefragPass { ino: 7, changed_bytes: 4096 }, "defrag-pass 7 4096"),
-            (attach(plain), "attach 7 vms/a b.raw"),
-            (attach(AttachOptions { direct: true, ..plain }), "attach-direct 7 vms/a b.raw"),
-            (attach(AttachOptions { bypass_writes: true, ..plain }), "attach-with bypass-writes 7 vms/a b.raw"),
-            (attach(AttachOptions { lock: Some(LockMode::Shared), ..plain }), "attach-with lock=shared 7 vms/a b.raw"),
-            (attach(all), "attach-with direct,bypass-writes,lock=exclusive 7 vms/a b.raw"),
-            (Command::Attach { ino: 7, path: "a\nb".into(), options: plain }, "attach-with hex-path 7 610a62"),
+            (attach(plain()), "attach 7 vms/a b.raw"),
+            (attach(AttachOptions { direct: true, ..plain() }), "attach-direct 7 vms/a b.raw"),
+            (attach(AttachOptions { bypass_writes: true, ..plain() }), "attach-with bypass-writes 7 vms/a b.raw"),
+            (attach(AttachOptions { lock: Some(LockMode::Shared), ..plain() }), "attach-with lock=shared 7 vms/a b.raw"),
+            (attach(AttachOptions { holder: Some("a, b".into()), ..plain() }), "attach-with holder=612c2062 7 vms/a b.raw"),
+            (attach(all.clone()), "attach-with direct,bypass-writes,lock=exclusive 7 vms/a b.raw"),
+            (Command::Attach { ino: 7, path: "a\nb".into(), options: plain() }, "attach-with hex-path 7 610a62"),
             (
                 Command::Attach { ino: 7, path: "a ".into(), options: all },
                 "attach-with hex-path,direct,bypass-writes,lock=exclusive 7 6120",

@@ -119,6 +119,9 @@ pub struct HostUse {
     pub device: Option<String>,
     /// A process or the attachment holds a lock on the file.
     pub locked: bool,
+    /// The `--holder` of the attachment's lock.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub holder: Option<String>,
     /// The processes that have the file or its device open, as far as the daemon can see them.
     pub processes: Vec<Process>,
 }

@@ -16,7 +16,7 @@ pub fn success(reply: impl Serialize) -> String {
 
 /// The line for a command that has failed.
 pub fn failure(error: impl Display) -> String {
-    format!("{}\n", json!(Failure { error: error.to_string() }))
+    Failure { error: error.to_string(), kind: None }.line()
 }
 
 /// The reply to a command that has failed.
@@ -24,6 +24,33 @@ pub fn failure(error: impl Display) -> String {
 pub struct Failure {
     /// What has failed, and what to do.
     pub error: String,
+    /// Only some failures have a kind, and none from a daemon of an earlier release.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub kind: Option<FailureKind>,
+}
+
+/// The failures that a program must be able to tell apart.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum FailureKind {
+    /// Somebody else has locked the image.
+    Locked,
+    /// The image's device is open.
+    InUse,
+    /// The image is not attached on this host.
+    NotAttached,
+    /// The same request may succeed later.
+    Busy,
+    /// A kind of a later release.
+    #[serde(other)]
+    Other,
+}
+
+impl Failure {
+    /// The line that the daemon sends.
+    pub fn line(&self) -> String {
+        format!("{}\n", json!(self))
+    }
 }
 
 /// The reply to `restart`.

@@ -364,6 +364,9 @@ pub struct AttachedDisk {
     pub revoking_ms: Option<u64>,
     /// The attachment holds the lock of `--lock`.
     pub locked: bool,
+    /// The `--holder` of the lock.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub holder: Option<String>,
     /// The share of its requests in the last minutes that bypassed the daemon. `None` if there were too few to tell.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub bypass_percent: Option<u8>,

@@ -73,7 +73,7 @@ pub use fair::FairQueue;
 pub use gate::{LeaseGate, boottime_ms};
 pub use join::Join;
 pub use kernel::claim::Claim;
-pub use kernel::{device, file, identity, inquiry, loop_device, mapper, multipathd, nvme, path_state, peer};
+pub use kernel::{bare_loop, device, file, identity, inquiry, loop_device, mapper, multipathd, nvme, path_state, peer};
 pub use nbd::connection::NbdQueue;
 pub use nbd::fence::client_fence;
 pub use nbd::wire;

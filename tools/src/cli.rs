@@ -166,6 +166,12 @@ pub enum Command {
     /// Create the loop device of an attached image, on behalf of the daemon
     #[command(hide = true, name = luna_node::disks::loop_path::COMMAND)]
     LoopDevice(cmd::attach::LoopDeviceArgs),
+    /// Change the device of an attached image, on behalf of the daemon
+    #[command(hide = true, name = luna_node::disks::device_helper::COMMAND)]
+    ChangeDevice {
+        /// The change, as JSON
+        change: String,
+    },
     /// Serve the metrics of a mount on the listening socket passed as standard input
     #[command(hide = true)]
     ServeMetrics {

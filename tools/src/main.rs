@@ -154,6 +154,10 @@ fn run(command: Command) -> anyhow::Result<()> {
         Command::Supervise(a) => restart::supervisor::run(&a),
         Command::RestartCheck { requirements } => restart::check::answer(&requirements, check_mount_command),
         Command::OnEvict(a) => on_evict::run(&a),
+        Command::ChangeDevice { change } => {
+            cmd::attach::change_device(&change);
+            Ok(())
+        }
         Command::LoopDevice(a) => {
             cmd::attach::make_loop_device(&a);
             Ok(())

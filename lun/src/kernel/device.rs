@@ -100,7 +100,7 @@ pub fn all() -> std::io::Result<Vec<PathBuf>> {
     for entry in std::fs::read_dir(Path::new(SYSFS).join("class/block"))? {
         let dir = entry?.path();
         let is_attached_image = |dir: &PathBuf| read_text(dir.join("dm/uuid")).starts_with(mapper::UUID_PREFIX);
-        let belongs_to_guest = is_attached_image(&dir) || super::loop_device::is_ours(&dir);
+        let belongs_to_guest = is_attached_image(&dir) || super::loop_device::is_ours(&dir) || super::bare_loop::owner(&dir).is_some();
         if read_text(dir.join("size")) == "0" || belongs_to_guest || !entries(&dir.join("holders")).iter().all(is_attached_image) {
             continue;
         }

@@ -73,10 +73,24 @@ pub fn is_ours(dir: &Path) -> bool {
     std::fs::read_to_string(dir.join("loop/sizelimit")).is_ok_and(|limit| limit.trim().parse() == Ok(MARK))
 }
 
+/// Writes back and drops the page cache of any block device. The kernel itself drops it only at the last close.
+///
+/// # Errors
+/// `BLKFLSBUF` failed.
+pub fn drop_page_cache(device: &File) -> io::Result<()> {
+    ioctl_without_argument(device, linux_raw_sys::ioctl::BLKFLSBUF)
+}
+
+pub(super) fn ioctl_without_argument(device: &File, request: u32) -> io::Result<()> {
+    // SAFETY: the argument is null, so the kernel cannot write to this process's memory.
+    let result = unsafe { libc::ioctl(device.as_raw_fd(), request as libc::Ioctl, 0_usize) };
+    if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
+}
+
 #[cfg(test)]
 mod tests {
     #[test]
     fn the_udev_rule_has_the_mark() {
-        assert!(include_str!("../../../tools/56-dm-luna.rules").contains(&format!("ATTR{{loop/sizelimit}}==\"{}\"", super::MARK)));
+        assert!(include_str!("../../../tools/56-dm-luna.rules").contains(&format!("ATTR{{loop/sizelimit}}==\"{}|", super::MARK)));
     }
 }

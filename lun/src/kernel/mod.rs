@@ -7,11 +7,12 @@
 //! | `device`, `nvme`, `claim` | the properties of this host's block devices, and which process owns one |
 //! | `identity` | the identifiers of a device, which a copy of its LUN does not share |
 //! | `passthrough`, `inquiry` | SCSI and NVMe commands for which the block layer has no interface |
-//! | `mapper`, `multipathd`, `loop_device` | device-mapper, the multipath daemon and loop devices |
+//! | `mapper`, `multipathd`, `loop_device`, `bare_loop` | device-mapper, the multipath daemon and loop devices |
 //! | `peer` | the process behind a Unix socket, such as multipathd |
 //! | `write_cache` | makes the kernel send flushes if it has missed the write cache of a LUN |
 
 pub(crate) mod async_device;
+pub mod bare_loop;
 pub(crate) mod claim;
 pub mod device;
 mod failed_flushes;

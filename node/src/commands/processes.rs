@@ -29,13 +29,14 @@ pub(super) fn use_of(mount: &MountState, fs: &Fs, ino: Ino) -> Option<HostUse> {
     let attachment = mount.disks.get(ino).map(|disk| disk.status(false, None));
     let holders = fs.lock_holders(ino);
     let locked = !holders.is_empty() || attachment.as_ref().is_some_and(|disk| disk.locked);
+    let holder = attachment.as_ref().and_then(|disk| disk.holder.clone());
     let device = attachment.map(|disk| disk.device);
     let mut device_paths = Vec::from_iter(device.as_ref().map(PathBuf::from));
     device_paths.extend(device.as_ref().and_then(|path| std::fs::canonicalize(path).ok()));
     let wanted = Wanted { ino: ino.to_string(), file_system: mount.disks.file_system.get().map(String::as_str), device_paths };
     let pids = read_dir("/proc").into_iter().flatten().flatten().filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok());
     let found = pids.filter(|pid| *pid != std::process::id()).filter_map(|pid| wanted.examine(pid, holders.contains(&pid)));
-    Some(HostUse { host: mount.options.name.clone(), device, locked, processes: found.take(MAX_PROCESSES).collect() })
+    Some(HostUse { host: mount.options.name.clone(), device, locked, holder, processes: found.take(MAX_PROCESSES).collect() })
 }
 
 impl Wanted<'_> {

@@ -10,6 +10,7 @@
 use crate::cluster::host::now_ms;
 use crate::commands::error::CommandError;
 use crate::commands::undelete;
+use crate::disks::error::AttachError;
 use crate::reports::deletions::follow_retention;
 use crate::reports::history::tell;
 use crate::state::MountState;
@@ -80,9 +81,11 @@ pub(crate) fn answer(mount: &Arc<MountState>, line: &str, client: &UnixStream) -
         Command::DefragPass { ino, changed_bytes } => {
             reply::line(crate::commands::defrag::step(mount, |fs| fs.defragmenter().defragment_within_budget(ino, changed_bytes)))
         }
-        Command::Attach { ino, path, options } => reply::line(crate::commands::attach::attach(mount, ino, &path, options)),
-        Command::Detach(ino) => reply::line(crate::commands::attach::detach(mount, Some(ino))),
-        Command::DetachAll => reply::line(crate::commands::attach::detach(mount, None)),
+        Command::Attach { ino, path, options } => {
+            crate::commands::attach::attach(mount, ino, &path, &options).map_or_else(AttachError::line, reply::success)
+        }
+        Command::Detach(ino) => crate::commands::attach::detach(mount, Some(ino)).map_or_else(AttachError::line, reply::success),
+        Command::DetachAll => crate::commands::attach::detach(mount, None).map_or_else(AttachError::line, reply::success),
         Command::ImageUsers { ino, detach_here } => reply::line(crate::commands::image_users::find(mount, ino, detach_here)),
         Command::Openers(ino) => reply::line(crate::commands::open_files::openers(mount, ino)),
         Command::Retained => reply::line(undelete::list(mount)),

@@ -14,8 +14,9 @@
 pub(crate) mod saved;
 
 use crate::devices::luns::HeldLuns;
+use crate::disks::device_name::Identity;
 use crate::disks::error::AttachError;
-use crate::disks::guest_device::{self, BaseDevice};
+use crate::disks::guest_device::GuestDevice;
 use crate::disks::loop_path::LoopPath;
 use crate::disks::lun_access;
 use crate::disks::pace::{Outcome, Pacer, Sample, Step};
@@ -45,6 +46,8 @@ pub(crate) const HAS_LIMIT: &str = "the image has a limit ('luna limit'), which 
 const STALLED: &str = "some of its I/O was taking over a second; FUSE bypass will be tried again";
 /// Why an image with [`Bypass::Nothing`] gets no direct mapping.
 pub(crate) const NO_DM_DELAY: &str = "the kernel lacks the module dm-delay; install it, then detach the image and attach it again";
+/// Why an image on a bare loop device gets none.
+pub(crate) const NO_MAPPER: &str = "the kernel has no device-mapper (module dm_mod)";
 
 /// The parts of the mount that a direct mapping needs.
 pub(crate) struct BypassContext<'a> {
@@ -67,10 +70,9 @@ struct Resources {
 pub(crate) struct AttachedDisk {
     /// The image's path relative to the mount point, as the user gave it.
     pub(crate) path: String,
-    pub(crate) device: Arc<MappedDevice>,
+    pub(crate) device: GuestDevice,
     /// The device's logical block size, which is fixed for its life.
     pub(crate) sector_bytes: u32,
-    base: BaseDevice,
     route: Route,
     resources: Mutex<Resources>,
     pacer: Mutex<Pacer>,
@@ -90,36 +92,37 @@ impl AttachedDisk {
     /// Creates the guest's device, initially on the loop path. Takes `file` only on success.
     pub(crate) fn create(
         path: &str,
-        name: String,
-        id: String,
+        identity: &Identity,
         loop_path: LoopPath,
         file: &mut Option<Arc<OpenFile>>,
         attached: AttachedFile,
         bypass_writes: bool,
-    ) -> Result<Self, MapperError> {
-        let base = BaseDevice::create(&name, &id, loop_path.segment, !bypass_writes)?;
-        let loop_segment = base.segment(loop_path.segment.sectors);
-        let wanted = if bypass_writes { Bypass::ReadsAndWrites } else { Bypass::Reads };
-        let (device, bypass) = guest_device::create(&name, &id, loop_segment, wanted).inspect_err(|_| base.device.remove_when_closed())?;
-        Ok(Self::with_devices(path, (device, bypass), base, loop_path, file.take(), attached))
+    ) -> Result<Self, AttachError> {
+        let (device, bypass) = GuestDevice::create(identity, loop_path.segment, bypass_writes)?;
+        // A bare device could never be removed while this process has it open.
+        let loop_path = if device.is_bare() { LoopPath::unopened(loop_path.segment) } else { loop_path };
+        Ok(Self::with_devices(path, device, bypass, loop_path, file.take(), attached))
     }
 
     /// Whether overwrites bypass the file system too, which rules out discard. This is fixed for the life of the device.
     pub(crate) fn bypasses_writes(&self) -> bool {
-        !self.base.has_discard
+        matches!(&self.device, GuestDevice::Mapped { base, .. } if !base.has_discard)
     }
 
     fn with_devices(
         path: &str,
-        (device, bypass): (Arc<MappedDevice>, Bypass),
-        base: BaseDevice,
+        device: GuestDevice,
+        bypass: Bypass,
         loop_path: LoopPath,
         file: Option<Arc<OpenFile>>,
         attached: AttachedFile,
     ) -> Self {
-        let name = device.name().to_owned();
-        let id = device.id().unwrap_or_default().to_owned();
-        let loop_segment = base.segment(loop_path.segment.sectors);
+        let (name, id, loop_segment) = match &device {
+            GuestDevice::Mapped { top, base } => {
+                (top.name().to_owned(), top.id().unwrap_or_default().to_owned(), base.segment(loop_path.segment.sectors))
+            }
+            GuestDevice::Bare(bare) => (bare.name.clone(), String::new(), loop_path.segment),
+        };
         // Names are never reused, because another process may still have a device of an older mapping open.
         let serial = AtomicU64::new(luna_lun::boottime_ms() << 10);
         let create = move |role: &str, table: &Table| {
@@ -128,10 +131,9 @@ impl AttachedDisk {
         };
         Self {
             path: path.to_owned(),
-            route: Route::new(attached, bypass, Arc::clone(&device) as _, loop_segment, Box::new(create), None),
+            route: Route::new(attached, bypass, device.top(), loop_segment, Box::new(create), None),
             device,
             sector_bytes: mapper::property(loop_segment.device, "queue/logical_block_size").unwrap_or(512) as u32,
-            base,
             resources: Mutex::new(Resources { file, loop_path: Some(loop_path) }),
             pacer: Mutex::default(),
             attached_at: Instant::now(),
@@ -154,7 +156,11 @@ impl AttachedDisk {
     }
 
     fn fixed_obstacle(&self) -> Option<&'static str> {
-        if self.route.bypass() == Bypass::Nothing { Some(NO_DM_DELAY) } else { self.route.file().has_limit().then_some(HAS_LIMIT) }
+        match self.route.bypass() {
+            Bypass::Nothing if self.device.is_bare() => Some(NO_MAPPER),
+            Bypass::Nothing => Some(NO_DM_DELAY),
+            Bypass::Reads | Bypass::ReadsAndWrites => self.route.file().has_limit().then_some(HAS_LIMIT),
+        }
     }
 
     /// Whether nothing about the image itself prevents a direct mapping.
@@ -175,6 +181,7 @@ impl AttachedDisk {
             bypass_writes: self.bypasses_writes(),
             revoking_ms: self.wanted_since.lock().map(|since| since.elapsed().as_millis() as u64),
             locked: self.write_lock.is_locked(),
+            holder: self.write_lock.holder().map(|holder| holder.name),
         }
     }
 
@@ -293,7 +300,7 @@ impl AttachedDisk {
         self.resources.try_lock_for(STEP_TIMEOUT).ok_or_else(|| AttachError::Busy(self.device.path()))
     }
 
-    /// Switches to this loop device if it is larger than the current one.
+    /// Gives the device the size of this new loop device, if that is larger.
     pub(crate) fn grow(&self, loop_path: LoopPath) -> Result<(), AttachError> {
         let segment = loop_path.segment;
         if segment.sectors <= self.sectors.load(SeqCst) {
@@ -304,10 +311,15 @@ impl AttachedDisk {
             return Err(AttachError::Detaching);
         }
         if segment.sectors > self.sectors.load(SeqCst) {
-            self.interrupt(&mut resources)?;
-            self.base.switch_to(segment)?;
-            resources.loop_path = Some(loop_path);
-            self.route.grow(self.base.segment(segment.sectors))?;
+            match &self.device {
+                GuestDevice::Mapped { base, .. } => {
+                    self.interrupt(&mut resources)?;
+                    base.switch_to(segment)?;
+                    resources.loop_path = Some(loop_path);
+                    self.route.grow(base.segment(segment.sectors))?;
+                }
+                GuestDevice::Bare(device) => device.resize()?,
+            }
             self.sectors.store(segment.sectors, SeqCst);
         }
         Ok(())
@@ -316,16 +328,20 @@ impl AttachedDisk {
     /// Whether an administrator has removed or suspended the device, so that [`Self::repair`] is due. Never blocks.
     pub(crate) fn needs_repair(&self) -> bool {
         let is_broken = |device: &MappedDevice| device.status().is_ok_and(|status| status.is_none_or(|status| status.is_suspended));
-        self.resources.try_lock().is_some_and(|_resources| is_broken(&self.device) || is_broken(&self.base.device))
+        self.resources.try_lock().is_some_and(|_resources| match &self.device {
+            GuestDevice::Mapped { top, base } => is_broken(top) || is_broken(&base.device),
+            GuestDevice::Bare(device) => device.is_gone(),
+        })
     }
 
     /// Resumes a suspended device. Returns `false` if the device is gone and the image has been closed.
     pub(crate) fn repair(&self, fs: &Arc<Fs>) -> bool {
         let Some(mut resources) = self.resources.try_lock() else { return true };
         if !self.device.is_gone() && resources.file.is_some() {
-            let is_base_suspended = self.base.device.status().is_ok_and(|status| status.is_some_and(|status| status.is_suspended));
+            let GuestDevice::Mapped { base, .. } = &self.device else { return true };
+            let is_base_suspended = base.device.status().is_ok_and(|status| status.is_some_and(|status| status.is_suspended));
             if let Some(loop_path) = resources.loop_path.as_ref().filter(|_| is_base_suspended) {
-                let _ = self.base.switch_to(loop_path.segment);
+                let _ = base.switch_to(loop_path.segment);
             }
             let _ = self.interrupt(&mut resources).and_then(|()| self.route.resume());
             return true;
@@ -360,14 +376,19 @@ impl AttachedDisk {
         self.route.revoke()?;
         let mut resources = self.lock_with_timeout()?;
         self.close(&mut resources, fs)?;
-        stale::stop(&self.device)?;
-        self.device.remove_when_closed();
+        if let GuestDevice::Mapped { top, .. } = &self.device {
+            stale::stop(top)?;
+            top.remove_when_closed();
+        }
         Ok(())
     }
 
     fn close(&self, resources: &mut Resources, fs: &Arc<Fs>) -> Result<(), MapperError> {
         self.interrupt(resources)?;
-        self.base.device.remove_when_closed();
+        match &self.device {
+            GuestDevice::Mapped { base, .. } => base.device.remove_when_closed(),
+            GuestDevice::Bare(device) => device.remove_when_closed(),
+        }
         resources.loop_path = None;
         if let Some(file) = resources.file.take() {
             self.write_lock.close();

@@ -1,5 +1,6 @@
 //! Errors of attached images. Each message includes its cause, because it is sent over the control socket as one line.
 
+use luna_control::reply::{Failure, FailureKind};
 use luna_dlm::posix::PosixError;
 use luna_fs::error::FsError;
 use luna_lun::mapper::MapperError;
@@ -127,4 +128,22 @@ pub enum AttachError {
     /// The errors of a command that acts on several images.
     #[error("{}", .0.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "))]
     Several(Vec<AttachError>),
+}
+
+impl AttachError {
+    /// The daemon's reply.
+    pub(crate) fn line(self) -> String {
+        Failure { error: self.to_string(), kind: self.kind() }.line()
+    }
+
+    fn kind(&self) -> Option<FailureKind> {
+        match self {
+            Self::Locked(_) => Some(FailureKind::Locked),
+            Self::InUse { .. } => Some(FailureKind::InUse),
+            Self::NotAttached => Some(FailureKind::NotAttached),
+            Self::Busy(_) | Self::Detaching | Self::Renamed(_) | Self::NotMember | Self::NotMounted => Some(FailureKind::Busy),
+            Self::Several(errors) => errors.first()?.kind(),
+            _ => None,
+        }
+    }
 }

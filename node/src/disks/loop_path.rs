@@ -41,7 +41,7 @@ pub struct BackingFile<'a> {
 
 /// An open loop device. The kernel frees it once this value is dropped and no table refers to it, and may then reuse its number.
 pub(crate) struct LoopPath {
-    /// `None` in a successor, where the base device alone keeps it open.
+    /// `None` in a successor, where the base device alone keeps it open, and for a bare device.
     _device: Option<File>,
     /// The whole device.
     pub(crate) segment: Segment,
@@ -63,8 +63,8 @@ impl LoopPath {
         loop_path
     }
 
-    /// The loop device that a predecessor has set up. It is not opened, because that could wait for its I/O.
-    pub(super) fn inherit(segment: Segment) -> Self {
+    /// A loop device that lasts without this process. Opening it could wait for its I/O.
+    pub(super) fn unopened(segment: Segment) -> Self {
         Self { _device: None, segment }
     }
 

@@ -17,6 +17,9 @@
 //! | `placement` | translates addresses of the volume into ranges of its LUNs |
 //! | `lun_access` | lets device-mapper use the LUNs |
 //! | `guest_device` | the devices that last as long as the attachment |
+//! | `bare_device` | takes their place on a kernel without device-mapper |
+//! | `device_name` | chooses the name of the guest's device |
+//! | `device_helper` | changes a device from another process |
 //! | `doorbell` | wakes the watcher thread |
 //! | `write_lock` | keeps a second writer away from an attached image |
 //! | `error` | the errors of all of these |
@@ -24,6 +27,9 @@
 //! The commands and the watcher thread are in `commands::attach`.
 
 pub(crate) mod attached_disk;
+mod bare_device;
+pub mod device_helper;
+pub(crate) mod device_name;
 mod direct_mapping;
 pub(crate) mod doorbell;
 pub mod error;

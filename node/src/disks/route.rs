@@ -32,7 +32,7 @@ pub const MAX_STALL: Duration = Duration::from_secs(1);
 /// The I/O that a direct mapping may serve. This is fixed for the life of the guest's device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Deserialize, serde::Serialize)]
 pub enum Bypass {
-    /// None, because the kernel lacks `dm-delay`.
+    /// None, because the kernel lacks `dm-delay` or device-mapper.
     Nothing,
     /// Reads. Device-mapper cannot tell discards from writes, and only the file system can return their space, so both take the loop path.
     Reads,

@@ -6,6 +6,7 @@ use luna_format::{Ino, VolumeId};
 use luna_lun::mapper::{Number, stale};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
+use std::fs::File;
 use std::sync::{Arc, OnceLock};
 
 #[derive(Default)]
@@ -35,6 +36,8 @@ pub(crate) struct AttachedDisks {
     /// Held while an image is being attached. That is slow, so it is a separate lock from `table`.
     pub(crate) changes: Mutex<()>,
     pub(crate) table: Mutex<Table>,
+    /// Keeps the mount point busy. It is locked before `table`.
+    mount_point: Mutex<Option<File>>,
     /// Wakes the watcher thread. Created with the first attachment.
     pub(crate) doorbell: OnceLock<Arc<Doorbell>>,
     /// The `major:minor` of the FUSE mount.
@@ -68,7 +71,17 @@ impl AttachedDisks {
         if table.disks.get(&ino).is_some_and(|disk| Arc::ptr_eq(disk, detached)) {
             table.disks.remove(&ino);
         }
+        drop(table);
+        // `luna umount` unmounts as soon as the last image is detached.
+        self.keep_busy(true, || None);
         self.wake_watcher();
+    }
+
+    /// Keeps the mount point open while that `is_wanted` and any image is attached.
+    pub(crate) fn keep_busy(&self, is_wanted: bool, open: impl FnOnce() -> Option<File>) {
+        let mut mount_point = self.mount_point.lock();
+        let has_disks = !self.table.lock().disks.is_empty();
+        *mount_point = if is_wanted && has_disks { mount_point.take().or_else(open) } else { None };
     }
 
     /// Whether I/O to any attached image may reach the LUN without passing through the daemon.

@@ -34,11 +34,19 @@ const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// The owners of applications are 64-bit values that the kernel has scrambled, so small numbers do not collide with them.
 static NEXT_OWNER: AtomicU64 = AtomicU64::new(1);
 
+/// Who has asked for a lock with `--holder`. The field names are part of the restart state.
+#[derive(Clone, serde::Deserialize, serde::Serialize)]
+pub(crate) struct Holder {
+    pub(crate) name: String,
+    may_write: bool,
+}
+
 /// The locks on one image. Dropping this value releases them without blocking.
 pub(crate) struct WriteLock {
     client: Arc<PosixClient>,
     name: Name,
     owner: u64,
+    holder: Option<Holder>,
 }
 
 impl WriteLock {
@@ -47,16 +55,20 @@ impl WriteLock {
         client: &Arc<PosixClient>,
         ino: Ino,
         mode: LockMode,
+        holder: Option<&str>,
         name_of: impl Fn(Slot) -> Option<String>,
     ) -> Result<Self, AttachError> {
         let mut attempts = 1;
         loop {
             match Self::try_acquire(client, ino, mode) {
-                Ok(lock) => return Ok(lock),
+                Ok(mut lock) => {
+                    lock.holder = holder.map(|name| Holder { name: name.to_owned(), may_write: mode != LockMode::Read });
+                    return Ok(lock);
+                }
                 Err(PosixError::WouldBlock) if attempts < MAX_ATTEMPTS => std::thread::sleep(RETRY_DELAY),
                 Err(PosixError::WouldBlock) => {
-                    let holder = |byte| client.getlk(&lock_names::posix(ino), 0, byte, byte, true).ok().flatten();
-                    let host = holder(WRITES_BYTE).or_else(|| holder(FORBIDS_WRITES_BYTE)).and_then(|lock| name_of(lock.owner.slot));
+                    let lock_on = |byte| client.getlk(&lock_names::posix(ino), 0, byte, byte, true).ok().flatten();
+                    let host = lock_on(WRITES_BYTE).or_else(|| lock_on(FORBIDS_WRITES_BYTE)).and_then(|lock| name_of(lock.owner.slot));
                     return Err(AttachError::Locked(host.unwrap_or_else(|| "this host or another".into())));
                 }
                 Err(cause) => return Err(AttachError::Lock(cause)),
@@ -66,13 +78,18 @@ impl WriteLock {
     }
 
     /// The lock that a predecessor has acquired for this owner.
-    pub(super) fn inherit(client: &Arc<PosixClient>, ino: Ino, owner: u64) -> Self {
+    pub(super) fn inherit(client: &Arc<PosixClient>, ino: Ino, owner: u64, holder: Option<Holder>) -> Self {
         NEXT_OWNER.fetch_max(owner + 1, Ordering::Relaxed);
-        Self { client: Arc::clone(client), name: lock_names::posix(ino), owner }
+        Self { client: Arc::clone(client), name: lock_names::posix(ino), owner, holder }
     }
 
     fn try_acquire(client: &Arc<PosixClient>, ino: Ino, mode: LockMode) -> Result<Self, PosixError> {
-        let lock = Self { client: Arc::clone(client), name: lock_names::posix(ino), owner: NEXT_OWNER.fetch_add(1, Ordering::Relaxed) };
+        let lock = Self {
+            client: Arc::clone(client),
+            name: lock_names::posix(ino),
+            owner: NEXT_OWNER.fetch_add(1, Ordering::Relaxed),
+            holder: None,
+        };
         if mode == LockMode::Read {
             client.setlk(&lock.name, lock.owner, FORBIDS_WRITES_BYTE, FORBIDS_WRITES_BYTE, false, false, std::process::id())?;
             // The libvirt hook of earlier releases locks the whole file, for readers and writers alike.
@@ -131,6 +148,20 @@ impl LockSlot {
 
     pub(crate) fn owner(&self) -> Option<u64> {
         if let SlotState::Locked { lock, .. } = &*self.state.lock() { Some(lock.owner) } else { None }
+    }
+
+    pub(crate) fn holder(&self) -> Option<Holder> {
+        if let SlotState::Locked { lock, .. } = &*self.state.lock() { lock.holder.clone() } else { None }
+    }
+
+    /// Whether this holder already has a lock that allows what `mode` does. If so, that counts as a new `--lock`.
+    pub(crate) fn renew(&self, name: &str, mode: LockMode) -> bool {
+        let SlotState::Locked { lock, since } = &mut *self.state.lock() else { return false };
+        let is_held = lock.holder.as_ref().is_some_and(|holder| holder.name == name && (holder.may_write || mode == LockMode::Read));
+        if is_held {
+            *since = Instant::now();
+        }
+        is_held
     }
 
     pub(crate) fn is_locked(&self) -> bool {

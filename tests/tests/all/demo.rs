@@ -14,9 +14,12 @@ fn demo(args: &[&str]) -> Result<String> {
     let (is_attached, is_file) = (out.out.contains("from /dev/mapper/luna-"), out.out.contains("runs from the file"));
     ensure!(is_attached != is_file, "the demo does not say how the machine gets its disk: {}", out.out);
     let lacks_loop = out.out.contains("loop device: /dev/loop");
-    ensure!(lacks_loop || is_attached == has_mapper, "device-mapper can be used: {has_mapper}, but the demo says: {}", out.out);
     let has_driver = std::fs::read_to_string("/proc/misc")?.contains("device-mapper");
-    ensure!(lacks_loop || out.out.contains("no device-mapper") != has_driver, "the kernel has device-mapper: {has_driver}: {}", out.out);
+    ensure!(
+        lacks_loop || is_attached == (has_mapper || !has_driver),
+        "device-mapper can be used: {has_mapper}, but the demo says: {}",
+        out.out
+    );
     check_failover(&out.out).with_context(|| format!("the demo says: {}", out.out))?;
     Ok(out.out)
 }

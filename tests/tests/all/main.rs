@@ -2,6 +2,7 @@
 
 mod aging;
 mod array_copies;
+mod attach;
 mod backup;
 mod bad_blocks;
 mod bad_input;

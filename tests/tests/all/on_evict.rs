@@ -29,9 +29,14 @@ impl Process {
     /// A paused VM without a guest.
     pub(crate) fn vm(image: &Path) -> Result<Self> {
         File::create(image)?.set_len(1 << 20)?;
+        Self::vm_on("file", image)
+    }
+
+    /// The same on an existing file or device.
+    pub(crate) fn vm_on(driver: &str, image: &Path) -> Result<Self> {
         let mut command = Command::new("qemu-system-x86_64");
         command.args(["-machine", "none", "-nodefaults", "-display", "none", "-S", "-qmp", "stdio", "-blockdev"]);
-        let vm = Self::start(command.arg(format!("driver=file,node-name=disk,filename={}", image.display())))?;
+        let vm = Self::start(command.arg(format!("driver={driver},node-name=disk,filename={}", image.display())))?;
         let has_image = || {
             fs::read_dir(format!("/proc/{}/fd", vm.0.id()))
                 .into_iter()
@@ -61,7 +66,7 @@ impl Drop for Process {
     }
 }
 
-fn mount(cluster: &Cluster, host: usize, program: &Path) -> Result<Output> {
+pub(crate) fn mount(cluster: &Cluster, host: usize, program: &Path) -> Result<Output> {
     let mut command = cluster.mount_command(host, &cluster.hosts[host].name);
     command.arg("-o").arg(format!("on_evict={}", program.display())).env("LIBMOUNT_FSTAB", cluster.dir.join("fstab"));
     cluster.command(&mut command)
@@ -72,7 +77,7 @@ fn log_of(cluster: &Cluster, host: usize) -> String {
 }
 
 /// Whether the process that would run `program` exists.
-fn has_runner(program: &Path) -> bool {
+pub(crate) fn has_runner(program: &Path) -> bool {
     let lines =
         fs::read_dir("/proc").into_iter().flatten().flatten().filter_map(|process| fs::read_to_string(process.path().join("cmdline")).ok());
     lines.into_iter().any(|line| line.contains("\0on-evict\0") && line.contains(&*program.to_string_lossy()))

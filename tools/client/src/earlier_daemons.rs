@@ -3,7 +3,8 @@
 //! Invariant: only this module decides anything by the wording of a daemon's message. Released daemons cannot change theirs.
 
 use crate::escape::escaped;
-use luna_control::command::UNKNOWN;
+use luna_control::command::{NOT_ATTACHED, UNKNOWN};
+use luna_control::reply::{Failure, FailureKind};
 use std::path::{Path, PathBuf};
 
 /// The daemon does not know a command. The text is its reply.
@@ -17,9 +18,25 @@ pub struct UnknownCommand(String);
 pub struct DaemonTooOld(pub PathBuf);
 
 /// The error for a failure that the daemon of `dir` has reported, which may be an [`UnknownCommand`].
-pub fn reported_error(dir: &Path, reply: &str) -> anyhow::Error {
-    let message = format!("{}: {reply}", escaped(dir));
-    if reply.starts_with(UNKNOWN) { UnknownCommand(message).into() } else { anyhow::Error::msg(message) }
+pub fn reported_error(dir: &Path, reply: &Failure) -> anyhow::Error {
+    let message = format!("{}: {}", escaped(dir), reply.error);
+    let kind = reply.kind.or((reply.error == NOT_ATTACHED).then_some(FailureKind::NotAttached));
+    if reply.error.starts_with(UNKNOWN) { UnknownCommand(message).into() } else { Refusal { message, kind }.into() }
+}
+
+/// A failure that a daemon has reported.
+#[derive(Debug, thiserror::Error)]
+#[error("{message}")]
+pub struct Refusal {
+    pub(crate) message: String,
+    pub(crate) kind: Option<FailureKind>,
+}
+
+impl Refusal {
+    /// The kind of the refusal that has caused an error.
+    pub fn kind_of(error: &anyhow::Error) -> Option<FailureKind> {
+        error.downcast_ref::<Self>()?.kind
+    }
 }
 
 /// Replaces an [`UnknownCommand`] by the advice to mount again.
@@ -45,6 +62,7 @@ mod tests {
     #[test]
     fn an_unknown_command_is_recognized_under_any_context_and_never_by_a_file_name() {
         let dir = Path::new("/srv/unknown command");
+        let reported_error = |dir, error: &str| reported_error(dir, &Failure { error: error.into(), kind: None });
         let unknown = reported_error(dir, "unknown command 'sync'; the commands are status").context("cannot flush");
         assert!(advise_remount(dir, unknown).is::<DaemonTooOld>());
         assert!(!reported_error(dir, "cannot open unknown command.raw").is::<UnknownCommand>());

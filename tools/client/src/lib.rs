@@ -3,7 +3,7 @@
 //! | subject | modules |
 //! |---|---|
 //! | this host | [`mounts`], [`mount_copies`], [`hidden_files`], [`fstab`], [`processes`], [`open_files`] |
-//! | the daemon of a mount | [`daemon`], [`lun_check`], [`earlier_daemons`] |
+//! | the daemon of a mount | [`daemon`], [`attach`], [`lun_check`], [`earlier_daemons`] |
 //! | files on a volume | [`images`], [`disks`], [`snapshots`], [`fragmentation`], [`quota`], [`qos`], [`temporary`], [`file_flags`] |
 //! | VMs and their recurring jobs | [`vms`], [`jobs`] |
 //! | volumes without a mount | [`luns`], [`events`] |
@@ -14,6 +14,7 @@
 #![forbid(unsafe_code)]
 
 pub mod address;
+pub mod attach;
 pub mod background_scan;
 pub mod concurrent;
 pub mod daemon;

@@ -1,18 +1,14 @@
 //! `luna attach`: makes a disk image available as a block device that bypasses FUSE. The daemon does the work (`node/src/commands/attach/mod.rs`).
 
 use crate::output::terminal::bar_style;
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result};
 use indicatif::ProgressBar;
+use luna_client::attach::{Image, parse_holder};
 use luna_client::escape::escaped;
 use luna_client::lun_check::require_lun_of;
-use luna_client::{daemon, mounts};
 use luna_control::command::{AttachOptions, LockMode};
-use luna_control::{Command, disks::Attachment};
-use luna_node::disks::loop_path;
-use std::{os::unix::fs::MetadataExt, path::Path, path::PathBuf, time::Duration};
-
-/// Time limit of one request. The daemon may wait for a lock of another host.
-pub(super) const TIMEOUT: Duration = Duration::from_secs(120);
+use luna_node::disks::{device_helper, loop_path};
+use std::path::PathBuf;
 
 /// Arguments of `luna attach`.
 #[derive(Debug, clap::Args)]
@@ -47,6 +43,9 @@ pub struct AttachArgs {
     /// Lock the image against other writers on all hosts until it is detached
     #[arg(long, value_name = "MODE")]
     pub lock: Option<Lock>,
+    /// Who holds the lock, such as the name of a VM. The holder can repeat its request on this host; refusals show its name
+    #[arg(long, value_name = "TEXT", requires = "lock", value_parser = parse_holder)]
+    pub holder: Option<String>,
     /// Only print the device, or nothing if the image is not attached on this host
     #[arg(long, conflicts_with_all = ["direct", "bypass_writes", "lock"])]
     pub show: bool,
@@ -64,31 +63,6 @@ pub enum Lock {
     Shared,
     /// For a read-only disk or a backing file: fail if the image is locked for writing
     Read,
-}
-
-/// A file on a Luna mount.
-pub(super) struct Disk {
-    pub(super) mount: PathBuf,
-    pub(super) ino: u64,
-    /// Below the root of the volume.
-    path: String,
-}
-
-impl Disk {
-    pub(super) fn find(file: &Path) -> Result<Self> {
-        let shown = escaped(file);
-        let full = file.canonicalize().with_context(|| format!("cannot find {shown}"))?;
-        let mount = mounts::above(&full)?.with_context(|| format!("{shown} is not on a Luna mount"))?;
-        let meta = full.metadata().with_context(|| format!("cannot read {shown}"))?;
-        ensure!(meta.is_file(), "{shown} is not a regular file");
-        let path = mount.path_from_root(&full).to_string_lossy().into_owned();
-        Ok(Self { mount: mount.dir, ino: meta.ino(), path })
-    }
-}
-
-/// The inode number in the name of a device: `luna-VOLUME-INODE`, perhaps with another number.
-pub(super) fn inode_of(device: &str) -> Option<u64> {
-    device.split('-').nth(2)?.parse().ok()
 }
 
 /// Arguments of the process that makes the loop device of an attached image.
@@ -113,6 +87,12 @@ pub fn make_loop_device(args: &LoopDeviceArgs) {
     loop_path::serve(&loop_path::BackingFile { dir, path, file_system, ino: *ino, sector_bytes: *sector_bytes });
 }
 
+/// Runs as the child process of the daemon.
+pub fn change_device(change: &str) {
+    let _ = crate::daemon::signals::act_as_daemon(None);
+    device_helper::serve(change);
+}
+
 /// The output of `--json`.
 #[derive(serde::Serialize)]
 struct AttachJson<'a> {
@@ -132,38 +112,25 @@ fn print_device(args: &AttachArgs, device: Option<&str>) {
 /// Runs the command.
 pub fn run(args: &AttachArgs) -> Result<()> {
     let _lun = require_lun_of(&args.file, None)?;
-    let disk = Disk::find(&args.file)?;
+    let image = Image::find(&args.file)?;
     if args.show {
-        let disks = daemon::status(&disk.mount)?.fields.disks;
-        print_device(args, disks.iter().map(|attached| attached.device.as_str()).find(|device| inode_of(device) == Some(disk.ino)));
+        print_device(args, image.attachment()?.map(|disk| disk.device).as_deref());
         return Ok(());
     }
-    let Disk { ino, path, .. } = disk;
     let lock = args.lock.map(|lock| match lock {
         Lock::Exclusive => LockMode::Exclusive,
         Lock::Shared => LockMode::Shared,
         Lock::Read => LockMode::Read,
     });
-    let options = AttachOptions { direct: args.direct, bypass_writes: args.bypass_writes, lock };
-    let command = Command::Attach { ino, path, options };
+    let options = AttachOptions { direct: args.direct, bypass_writes: args.bypass_writes, lock, holder: args.holder.clone() };
     let mut bar: Option<ProgressBar> = None;
-    loop {
-        let reply = daemon::ask_recent(&disk.mount, &command, TIMEOUT);
-        let reply = reply.with_context(|| format!("cannot attach {}", escaped(&args.file)))?;
-        match reply.fields {
-            Some(Attachment::Done { device, warning, .. }) => {
-                bar.iter().for_each(ProgressBar::finish_and_clear);
-                print_device(args, Some(&device));
-                if let Some(warning) = warning {
-                    eprintln!("luna: {}: {}", escaped(&args.file), escaped(warning));
-                }
-                return Ok(());
-            }
-            Some(Attachment::Preparing { prepared_bytes, bytes }) => {
-                let bar = bar.get_or_insert_with(|| ProgressBar::new(bytes).with_style(bar_style("writing zeroes")));
-                bar.set_position(prepared_bytes);
-            }
-            None => bail!("cannot parse the daemon's reply: {}", reply.json),
-        }
+    let show_progress =
+        |done, total| bar.get_or_insert_with(|| ProgressBar::new(total).with_style(bar_style("writing zeroes"))).set_position(done);
+    let device = image.attach(options, show_progress).with_context(|| format!("cannot attach {}", escaped(&args.file)))?;
+    bar.iter().for_each(ProgressBar::finish_and_clear);
+    print_device(args, Some(&device.path));
+    if let Some(warning) = device.warning {
+        eprintln!("luna: {}: {}", escaped(&args.file), escaped(warning));
     }
+    Ok(())
 }

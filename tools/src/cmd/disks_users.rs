@@ -30,7 +30,8 @@ fn rows(host: &HostUse, has_answered: bool) -> Vec<[String; 5]> {
     }
     let has_other_lock = host.locked && !host.processes.iter().any(|process| process.locked);
     if let Some(device) = &host.device {
-        rows.push(row("-", "-", has_other_lock, &format!("attached as {device}")));
+        let holder = host.holder.as_ref().map(|holder| format!(" for {holder}")).unwrap_or_default();
+        rows.push(row("-", "-", has_other_lock, &format!("attached as {device}{holder}")));
     } else if rows.is_empty() {
         rows.push(row("-", "-", has_other_lock, "unknown, such as a loop device or a memory mapping"));
     } else if has_other_lock {

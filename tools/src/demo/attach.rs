@@ -35,8 +35,7 @@ impl Disks {
             return Ok(out.trim().into());
         }
         let error = said.unwrap_or("no error message");
-        let drivers = std::fs::read_to_string("/proc/misc").unwrap_or_default();
-        match why_files(error, &drivers) {
+        match why_files(error) {
             Some(why) if matches!(self, Self::Untried) => *self = Self::Files { why },
             _ => bail!("luna attach {shown}: {error}"),
         }
@@ -72,15 +71,9 @@ impl Disks {
     }
 }
 
-/// What this system lacks, if that is why `luna attach` has failed with `error`. `drivers`: the text of /proc/misc.
-fn why_files(error: &str, drivers: &str) -> Option<String> {
-    let is_mapper = error.contains("/dev/mapper/control: ");
-    let is_missing = [libc::ENOENT, libc::ENODEV].iter().any(|errno| error.contains(&format!("(os error {errno})")));
-    // in a container, the kernel can have the driver although its file is missing
-    if is_mapper && is_missing && !drivers.split_whitespace().any(|word| word == "device-mapper") {
-        return Some("this kernel has no device-mapper (module dm_mod)".into());
-    }
-    (is_mapper || error.contains("loop device: /dev/loop")).then(|| format!("'luna attach' failed: {error}"))
+/// What this system lacks, if that is why `luna attach` has failed with `error`.
+fn why_files(error: &str) -> Option<String> {
+    (error.contains("/dev/mapper/control: ") || error.contains("loop device: /dev/loop")).then(|| format!("'luna attach' failed: {error}"))
 }
 
 #[cfg(test)]
@@ -88,20 +81,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_missing_driver_is_told_as_that() {
-        let missing = "/dev/mapper/control: No such file or directory (os error 2); the kernel needs the module dm_mod";
-        assert!(why_files(missing, "229 fuse\n").is_some_and(|why| why.contains("no device-mapper")));
-        for (error, drivers) in [
-            (missing, "236 device-mapper\n229 fuse\n"),
-            ("/dev/mapper/control: Operation not permitted (os error 1); the kernel needs the module dm_mod", ""),
-            ("cannot make a loop device: /dev/loop-control: No such file or directory (os error 2)", ""),
+    fn only_an_inaccessible_driver_is_a_reason_for_files() {
+        for error in [
+            "/dev/mapper/control: Operation not permitted (os error 1); the kernel needs the module dm_mod",
+            "cannot make a loop device: /dev/loop-control: No such file or directory (os error 2)",
         ] {
-            assert_eq!(why_files(error, drivers), Some(format!("'luna attach' failed: {error}")));
+            assert_eq!(why_files(error), Some(format!("'luna attach' failed: {error}")));
         }
         for error in
             ["cannot open disk.raw: No such file or directory (os error 2)", "cannot make a loop device: the loop device has no direct I/O"]
         {
-            assert_eq!(why_files(error, ""), None, "{error}");
+            assert_eq!(why_files(error), None, "{error}");
         }
     }
 }

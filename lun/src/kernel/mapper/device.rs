@@ -9,7 +9,7 @@ use super::ioctl::{
 };
 use super::table::{Number, Table};
 use crate::kernel::nvme;
-use linux_raw_sys::ioctl::{DM_DEV_CREATE, DM_DEV_REMOVE, DM_DEV_STATUS, DM_DEV_SUSPEND, DM_TABLE_CLEAR, DM_TABLE_STATUS};
+use linux_raw_sys::ioctl::{DM_DEV_CREATE, DM_DEV_REMOVE, DM_DEV_RENAME, DM_DEV_STATUS, DM_DEV_SUSPEND, DM_TABLE_CLEAR, DM_TABLE_STATUS};
 use rustix::fs::{CWD, FileType, Mode};
 use std::fs::File;
 use std::io;
@@ -229,6 +229,22 @@ impl MappedDevice {
     /// The device is open.
     pub fn remove(&self) -> io::Result<()> {
         self.remove_with(0)
+    }
+
+    /// Frees the device's name now, even if it is open, and removes the device at its last close.
+    ///
+    /// # Errors
+    /// The kernel has refused.
+    pub fn retire(&self) -> io::Result<()> {
+        self.remove_with(DM_DEFERRED_REMOVE)?;
+        let (_, minor) = self.number;
+        let new_name = format!("{}.{minor:x}-dead\0", self.name);
+        // `DM_DEV_RENAME` cannot find a device by its UUID.
+        if Self::find(&self.name)?.is_some_and(|named| named.uuid == self.uuid) {
+            let renamed = DmIoctl::new(&self.name, "").with_flags(0, UDEV_NO_SCAN).call_with(DM_DEV_RENAME, new_name.as_bytes());
+            if_exists(renamed.map(|(reply, _)| reply))?;
+        }
+        Ok(())
     }
 
     fn remove_with(&self, flags: u32) -> io::Result<()> {

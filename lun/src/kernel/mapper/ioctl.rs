@@ -187,3 +187,9 @@ fn control() -> io::Result<&'static File> {
     let file = file.map_err(|e| io::Error::new(e.kind(), format!("{CONTROL}: {e}; the kernel needs the module dm_mod")))?;
     Ok(OPEN.get_or_init(|| file))
 }
+
+/// Whether the kernel has no device-mapper, even after the attempt to load its module.
+pub fn is_missing() -> bool {
+    let lacks_driver = |error: io::Error| matches!(error.raw_os_error(), Some(libc::ENOENT | libc::ENODEV));
+    File::open(CONTROL).is_err_and(lacks_driver) && !std::path::Path::new("/sys/class/misc/device-mapper").exists()
+}

@@ -10,6 +10,7 @@ use super::device::{Device, MappedDevice, UUID_PREFIX, property};
 use super::error::MapperError;
 use super::ioctl;
 use super::table::{Number, Table};
+use crate::kernel::bare_loop;
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::io;
@@ -120,6 +121,8 @@ pub(crate) fn stop_all_on(lun: Number) -> Result<(), MapperError> {
 pub fn stop_all_of_volume(volume: &str) -> Result<(), MapperError> {
     // The owners of earlier releases do not name their namespace.
     let is_stale = |owner @ (start_time, _): Number| start_time >= MIN_START_TIME && has_exited(owner);
+    // These do not name their volume, but nothing can use them without their daemon.
+    bare_loop::release_all(is_stale);
     let all = entries(Path::new(SYSFS)).map_err(MapperError::Sysfs)?;
     owners_of(&all, volume)?.into_iter().filter(|owner| is_stale(*owner)).try_for_each(stop_all)?;
     remove_empty(&|id| id.starts_with(volume) && owner(id).is_some_and(is_stale));
@@ -147,6 +150,7 @@ pub fn stop_all(wanted: Number) -> Result<(), MapperError> {
     stop_together(&on_lun)?;
     others.chunks(MAX_CONCURRENT_STOPS).try_for_each(stop_together)?;
     remove_empty(&|id| owner(id) == Some(wanted));
+    bare_loop::release_all(|owner| owner == wanted);
     Ok(())
 }
 

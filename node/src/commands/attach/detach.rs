@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 /// How long to wait for the images to be detached after the unmount.
 const DETACH_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Executes `detach INODE`, or `detach all` if `which` is `None`. `detach all` changes nothing if any of the devices is open.
+/// Executes `detach INODE`, or `detach all` if `which` is `None`. `detach all` changes nothing if any of the devices is known to be open.
 pub(crate) fn detach(mount: &MountState, which: Option<Ino>) -> Result<Detached, AttachError> {
     let Some(fs) = mount.fs() else { return Err(AttachError::NotMember) };
     let mut chosen = mount.disks.all();

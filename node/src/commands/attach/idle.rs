@@ -1,7 +1,7 @@
 //! Detaches images whose device no process has open, when the attachment is in the way: of a rollback (`commands::image_users`), or of
 //! freeing a deleted image.
 //!
-//! Invariant: an open device is never removed. The kernel checks that in `DM_DEV_REMOVE`, so the checks here only save work.
+//! Invariant: an open device is never removed. The kernel checks that during the removal, so the checks here only save work.
 
 use super::threads::{for_each, spawn};
 use crate::disks::attached_disk::AttachedDisk;

@@ -14,7 +14,8 @@ mod watcher;
 pub(crate) use detach::{detach, end_all};
 pub(crate) use idle::detach_if_idle;
 
-use crate::disks::attached_disk::{AttachedDisk, HAS_LIMIT};
+use crate::disks::attached_disk::{AttachedDisk, HAS_LIMIT, NO_MAPPER};
+use crate::disks::device_name::Identity;
 use crate::disks::doorbell::Doorbell;
 use crate::disks::error::AttachError;
 use crate::disks::loop_path::{BackingFile, LoopPath};
@@ -28,7 +29,7 @@ use luna_format::Ino;
 use luna_fs::error::FsError;
 use luna_fs::file::OpenFile;
 use luna_fs::mount::Fs;
-use luna_lun::mapper::{Device, MappedDevice, MapperError, Number, stale};
+use luna_lun::mapper::{self, MapperError};
 use obstacles::Obstacles;
 use std::sync::Arc;
 
@@ -45,7 +46,7 @@ struct Attached {
 }
 
 /// Executes `attach INODE PATH`. With `options.direct`, fails unless the guest would benefit from the device; see `obstacles`.
-pub(crate) fn attach(mount: &Arc<MountState>, ino: Ino, path: &str, options: AttachOptions) -> Result<Attachment, AttachError> {
+pub(crate) fn attach(mount: &Arc<MountState>, ino: Ino, path: &str, options: &AttachOptions) -> Result<Attachment, AttachError> {
     let fs = mount.fs().ok_or(AttachError::NotMember)?;
     if mount.options.read_only {
         return Err(AttachError::ReadOnly);
@@ -56,6 +57,9 @@ pub(crate) fn attach(mount: &Arc<MountState>, ino: Ino, path: &str, options: Att
             mount.disks.get(ino).map_or_else(|| obstacles.for_new_image(options.bypass_writes), |disk| obstacles.for_image(&disk))
     {
         return Err(AttachError::NoBypass(why.to_owned()));
+    }
+    if options.direct && mount.disks.get(ino).map_or_else(mapper::is_missing, |disk| disk.device.is_bare()) {
+        return Err(AttachError::NoBypass(NO_MAPPER.to_owned()));
     }
     let file = fs.require_unprotected(ino).and_then(|()| fs.open_wait(ino, libc::O_WRONLY | libc::O_DIRECT));
     let mut file = Some(file.map_err(|cause| match cause {
@@ -76,7 +80,7 @@ pub(crate) fn attach(mount: &Arc<MountState>, ino: Ino, path: &str, options: Att
         obstacle.map(|why| format!("FUSE bypass is not available, so the device is no faster than the image file: {why}"))
     };
     let mode_warning = match (options.bypass_writes, disk.bypasses_writes()) {
-        (true, false) => Some(KEEPS_MODE.to_owned()),
+        (true, false) if !disk.device.is_bare() => Some(KEEPS_MODE.to_owned()),
         // A resize needs no options.
         (false, true) if old_bytes == Some(disk.bytes()) => Some(KEEPS_BYPASS.to_owned()),
         _ => None,
@@ -92,7 +96,7 @@ fn attach_open(
     file: &mut Option<Arc<OpenFile>>,
     ino: Ino,
     path: &str,
-    options: AttachOptions,
+    options: &AttachOptions,
 ) -> Result<Attached, AttachError> {
     let attached = fs.attach(file.as_deref().ok_or(AttachError::NotAttached)?);
     let attached = attached.map_err(|cause| AttachError::Image { action: "read", path: path.to_owned(), cause })?;
@@ -102,9 +106,8 @@ fn attach_open(
     let file_system = mount.disks.file_system.get().ok_or(AttachError::NotMounted)?;
     let sector_bytes = mount.disks.get(ino).map_or_else(|| fs.volume.disk.geometry().block_bytes, |disk| disk.sector_bytes);
     // Locking the image and setting up the loop device may wait for other hosts, so do both before locking `changes`.
-    let name_of =
-        |slot| mount.host.inspect(|_, _, view| Some(view.as_ref()?.members.iter().find(|member| member.slot == slot)?.name.clone()));
-    let lock = options.lock.map(|mode| WriteLock::acquire(&fs.posix, ino, mode, name_of)).transpose()?;
+    let lock = lock_image(mount, fs, ino, options)?;
+    let is_repeated = options.lock.is_some() && lock.is_none();
     let loop_path = LoopPath::open(&BackingFile { dir: &mount.options.dir, path, file_system, ino, sector_bytes })?;
     let image_bytes = loop_path.segment.sectors * 512;
     let change = mount.disks.changes.lock();
@@ -119,22 +122,25 @@ fn attach_open(
         if disk.device.is_gone() {
             return Err(AttachError::Detaching);
         }
-        admit_user(&disk, options)?;
+        admit_user(&disk, options, is_repeated)?;
         disk.grow(loop_path)?;
+        disk.device.drop_page_cache()?;
+        if is_repeated && !is_holder(&disk, options) {
+            return Err(AttachError::Detaching);
+        }
         disk.write_lock.keep(lock)?;
         return Ok(Attached { disk, image_bytes });
     }
+    if is_repeated {
+        // The holder's lock has just ended with its attachment.
+        return Err(AttachError::Detaching);
+    }
     let doorbell = doorbell(mount)?;
-    let volume = table::id_prefix(mount.volume_id);
-    let owner = mount.disks.owner();
-    let (start_time, pid) = owner;
-    // Each attachment gets a new UUID, so that a late operation cannot hit the device of a later attachment.
-    let id = format!("{volume}-{ino}-{start_time}-{pid}-{:x}", luna_lun::boottime_ms());
-    let name = device_name(&volume, ino, owner)?;
-    let disk = Arc::new(AttachedDisk::create(path, name, id, loop_path, file, attached, options.bypass_writes)?);
+    let identity = Identity { volume: table::id_prefix(mount.volume_id), ino, owner: mount.disks.owner() };
+    let disk = Arc::new(AttachedDisk::create(path, &identity, loop_path, file, attached, options.bypass_writes)?);
     disk.write_lock.keep(lock)?;
     let mut table = mount.disks.table.lock();
-    doorbell.watch_node(&disk.device.path());
+    watch_opens(&doorbell, &disk);
     doorbell.ring();
     table.is_watched = table.is_watched || start_watcher(mount, doorbell);
     if !table.is_watched {
@@ -147,6 +153,35 @@ fn attach_open(
     Ok(Attached { disk, image_bytes })
 }
 
+fn is_holder(disk: &AttachedDisk, options: &AttachOptions) -> bool {
+    options.holder.as_deref().zip(options.lock).is_some_and(|(holder, mode)| disk.write_lock.renew(holder, mode))
+}
+
+/// Takes the lock of `--lock`. Returns `None` without that option, and if the holder has the lock already.
+fn lock_image(mount: &MountState, fs: &Arc<Fs>, ino: Ino, options: &AttachOptions) -> Result<Option<WriteLock>, AttachError> {
+    let has_lock = || mount.disks.get(ino).is_some_and(|disk| is_holder(&disk, options));
+    let Some(mode) = options.lock.filter(|_| !has_lock()) else { return Ok(None) };
+    let name_of =
+        |slot| mount.host.inspect(|_, _, view| Some(view.as_ref()?.members.iter().find(|member| member.slot == slot)?.name.clone()));
+    let lock = match WriteLock::acquire(&fs.posix, ino, mode, options.holder.as_deref(), name_of) {
+        // The holder's earlier request was still in progress.
+        Err(AttachError::Locked(_)) if has_lock() => return Ok(None),
+        acquired => acquired?,
+    };
+    // The device was attached without a lock, and only the attempt to remove it reveals a writer.
+    if let Some(disk) = mount.disks.get(ino).filter(|disk| mode == LockMode::Exclusive && disk.device.is_bare()) {
+        disk.detach(fs)?;
+        mount.disks.remove(ino, &disk);
+    }
+    Ok(Some(lock))
+}
+
+fn watch_opens(doorbell: &Doorbell, disk: &AttachedDisk) {
+    if !disk.device.is_bare() {
+        doorbell.watch_node(&disk.device.path());
+    }
+}
+
 /// Starts to watch the images that a successor has inherited.
 pub(crate) fn watch_inherited(mount: &Arc<MountState>) -> Result<(), AttachError> {
     let mut table = mount.disks.table.lock();
@@ -154,7 +189,7 @@ pub(crate) fn watch_inherited(mount: &Arc<MountState>) -> Result<(), AttachError
         return Ok(());
     }
     let doorbell = doorbell(mount)?;
-    table.disks.values().for_each(|disk| doorbell.watch_node(&disk.device.path()));
+    table.disks.values().for_each(|disk| watch_opens(&doorbell, disk));
     table.is_watched = start_watcher(mount, doorbell);
     if table.is_watched { Ok(()) } else { Err(AttachError::NoWatcher) }
 }
@@ -171,29 +206,13 @@ fn doorbell(mount: &MountState) -> Result<Arc<Doorbell>, MapperError> {
 }
 
 /// Checks that an existing device suits the new user that `--lock` announces. Without that option, the command only grows the device.
-fn admit_user(disk: &AttachedDisk, options: AttachOptions) -> Result<(), AttachError> {
+fn admit_user(disk: &AttachedDisk, options: &AttachOptions, is_repeated: bool) -> Result<(), AttachError> {
     match options.lock {
         // The device was attached without a lock, so only its open count reveals a writer.
-        Some(LockMode::Exclusive) if disk.device.is_open() => Err(disk.in_use()),
+        Some(LockMode::Exclusive) if !is_repeated && disk.device.may_be_open() => Err(disk.in_use()),
         Some(_) if disk.bypasses_writes() && !options.bypass_writes => Err(AttachError::BypassesWrites),
         _ => Ok(()),
     }
-}
-
-/// Chooses the device's name. It depends only on the image, because a migrating VM must find its disk under the same name on every host.
-fn device_name(volume: &str, ino: Ino, own: Number) -> Result<String, AttachError> {
-    let name = format!("luna-{}-{ino}", &volume[..8]);
-    let is_stale = |owner: Number| owner == own || stale::has_exited(owner);
-    // If the volume is mounted twice on this host, both mounts may attach the image. The later one gets a numbered name.
-    for candidate in std::iter::once(name.clone()).chain((2..).map(|n| format!("{name}-{n}"))) {
-        let Some(other) = MappedDevice::find(&candidate).map_err(MapperError::Io)? else { return Ok(candidate) };
-        let Some(id) = other.id().filter(|id| id.starts_with(&format!("{volume}-{ino}-"))) else { break };
-        if stale::owner(id).is_some_and(is_stale) {
-            other.remove().map_err(|cause| AttachError::StaleDevice { device: other.path(), cause })?;
-            return Ok(candidate);
-        }
-    }
-    Err(AttachError::NameTaken(name))
 }
 
 /// The attached images, for `luna status`.

@@ -33,7 +33,6 @@ const MAX_POLLS_PER_TICK: usize = 16;
 pub(super) fn watch(mount: &Arc<MountState>, doorbell: &Arc<Doorbell>) {
     let waker = Waker::from(Arc::clone(doorbell));
     let is_detaching = Arc::new(AtomicBool::new(false));
-    let mut mount_point = None;
     let mut obstacles = Obstacles::default();
     let mut has_direct_io = false;
     let mut next_slow_check = Instant::now();
@@ -68,8 +67,8 @@ pub(super) fn watch(mount: &Arc<MountState>, doorbell: &Arc<Doorbell>) {
             next_poll = now + BUSY_TICK * (disks.len() / MAX_POLLS_PER_TICK) as u32;
             has_direct_io = disks.iter().filter(|(_, disk)| disk.report_io()).count() > 0;
             // Keep the mount point busy. Otherwise an unmount, including the one at shutdown, could take it away from running guests.
-            let is_open = disks.iter().any(|(_, disk)| disk.device.is_open());
-            mount_point = if is_open { mount_point.or_else(|| open_mount_point(mount)) } else { None };
+            let is_open = disks.iter().any(|(_, disk)| disk.device.may_be_open());
+            mount.disks.keep_busy(is_open, || open_mount_point(mount));
         }
         drop(disks);
         let quiet_tick = if has_direct_io { DIRECT_TICK } else { IDLE_TICK };

@@ -12,7 +12,6 @@ use crate::state::freeze::{Participation, Progress, Step};
 use luna_format::Slot;
 use luna_fs::FsError;
 use luna_fs::mount::{Fs, HeldWrites};
-use luna_lun::mapper::Device;
 use parking_lot::{Condvar, Mutex};
 use std::fs::File;
 use std::sync::Arc;
@@ -160,7 +159,7 @@ fn reserve(mount: &Arc<MountState>, initiator: Slot, terms: Terms) -> Result<(),
 fn flush(mount: &MountState) -> Result<(), StepError> {
     let fs = usable_fs(mount)?;
     // The block device of an attached image has a page cache of its own, which the kernel writes back at the last close.
-    for (_, disk) in mount.disks.all().iter().filter(|(_, disk)| disk.device.is_open()) {
+    for (_, disk) in mount.disks.all().iter().filter(|(_, disk)| disk.device.may_be_open()) {
         if let Err(source) = File::open(disk.device.path()).and_then(|device| device.sync_data())
             && !disk.device.is_gone()
         {

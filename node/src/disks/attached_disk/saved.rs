@@ -3,13 +3,15 @@
 //! Invariant: only an image without a direct mapping is passed on, so all its I/O waits in the FUSE queue.
 
 use super::{AttachedDisk, Resources};
+use crate::disks::bare_device::BareDevice;
 use crate::disks::error::AttachError;
-use crate::disks::guest_device::BaseDevice;
+use crate::disks::guest_device::{BaseDevice, GuestDevice};
 use crate::disks::loop_path::LoopPath;
 use crate::disks::route::Bypass;
-use crate::disks::write_lock::WriteLock;
+use crate::disks::write_lock::{Holder, WriteLock};
 use luna_format::Ino;
 use luna_fs::mount::Fs;
+use luna_lun::bare_loop::BareLoop;
 use luna_lun::mapper::{Device, MappedDevice, Number, Segment};
 use parking_lot::MutexGuard;
 use serde::{Deserialize, Serialize};
@@ -27,9 +29,15 @@ struct SavedDevice {
 pub(crate) struct SavedDisk {
     pub(crate) ino: Ino,
     pub(crate) lock_owner: Option<u64>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    lock_holder: Option<Holder>,
     path: String,
     device: SavedDevice,
-    base: SavedDevice,
+    /// A bare device has none, so that even release 0.3.0 refuses it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    base: Option<SavedDevice>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    bare: Option<BareLoop>,
     loop_device: Number,
     sectors: u64,
     bypass: Bypass,
@@ -60,12 +68,21 @@ impl AttachedDisk {
         self.unmap(false)?;
         self.interrupt(&mut resources)?;
         let segment = resources.loop_path.as_ref().ok_or(AttachError::Detaching)?.segment;
+        let (device, base, bare) = match &self.device {
+            GuestDevice::Mapped { top, base } => (SavedDevice::of(top), Some(SavedDevice::of(&base.device)), None),
+            GuestDevice::Bare(bare) => {
+                let device = SavedDevice { name: bare.name.clone(), id: String::new(), number: bare.number() };
+                (device, None, Some(bare.handle))
+            }
+        };
         let saved = SavedDisk {
             ino,
             lock_owner: self.write_lock.owner(),
             path: self.path.clone(),
-            device: SavedDevice::of(&self.device),
-            base: SavedDevice::of(&self.base.device),
+            lock_holder: self.write_lock.holder(),
+            device,
+            base,
+            bare,
             loop_device: segment.device,
             sectors: self.bytes() / 512,
             bypass: self.route.bypass(),
@@ -80,11 +97,17 @@ impl SavedDisk {
     pub(crate) fn restore(&self, fs: &Arc<Fs>) -> Result<AttachedDisk, AttachError> {
         let (file, attached) =
             fs.restore_attachment(self.ino).map_err(|cause| AttachError::Image { action: "open", path: self.path.clone(), cause })?;
-        let base = BaseDevice { device: self.base.restore(), has_discard: !self.bypass_writes };
-        let loop_path = LoopPath::inherit(Segment { sectors: self.sectors, device: self.loop_device, offset: 0 });
-        let disk =
-            AttachedDisk::with_devices(&self.path, (Arc::new(self.device.restore()), self.bypass), base, loop_path, Some(file), attached);
-        disk.write_lock.keep(self.lock_owner.map(|owner| WriteLock::inherit(&fs.posix, self.ino, owner)))?;
+        let device = match (self.bare, &self.base) {
+            (None, None) => return Err(AttachError::NotAttached),
+            (Some(handle), _) => GuestDevice::Bare(Arc::new(BareDevice { name: self.device.name.clone(), handle })),
+            (None, Some(base)) => GuestDevice::Mapped {
+                top: Arc::new(self.device.restore()),
+                base: BaseDevice { device: base.restore(), has_discard: !self.bypass_writes },
+            },
+        };
+        let loop_path = LoopPath::unopened(Segment { sectors: self.sectors, device: self.loop_device, offset: 0 });
+        let disk = AttachedDisk::with_devices(&self.path, device, self.bypass, loop_path, Some(file), attached);
+        disk.write_lock.keep(self.lock_owner.map(|owner| WriteLock::inherit(&fs.posix, self.ino, owner, self.lock_holder.clone())))?;
         Ok(disk)
     }
 }

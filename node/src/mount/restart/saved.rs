@@ -29,6 +29,7 @@ const STATE_VERSION: u32 = 1;
 /// Below this key, a later release may store what its successor can do without.
 const HINTS: &str = "hints";
 /// A state with every optional part. The real one exists only during the pause, when it is too late for a refusal.
+/// It lacks holders and bare devices, or an earlier release would also refuse the mounts that have neither.
 const TRIAL_STATE: &str = include_str!("saved/trial_state.json");
 
 /// The names of the descriptors, beginning with that of `/dev/fuse`.

@@ -66,6 +66,7 @@ pub(super) fn status() -> Value {
             bytes: Some(0),
             why_slow: Some(String::new()),
             revoking_ms: Some(0),
+            holder: Some(String::new()),
             bypass_percent: Some(0),
             ..AttachedDisk::default()
         }],

@@ -309,7 +309,8 @@ fn table(r: &Status, replication: &Replication, protection: &Protection) -> Stri
         let slow = disk.why_slow.as_ref().filter(|_| disk.state == DiskState::Active).map(|why| format!(", loop path: {why}"));
         let way = if disk.direct { ", FUSE bypass".to_owned() } else { slow.unwrap_or_default() };
         let mode = if disk.bypass_writes { " (--bypass-writes)" } else { "" };
-        let lock = if disk.locked { "locked, " } else { "" };
+        let holder = disk.holder.as_ref().map(|holder| format!(" by {holder}")).unwrap_or_default();
+        let lock = if disk.locked { format!("locked{holder}, ") } else { String::new() };
         row("attached", format!("{} as {}{mode}, {size}{lock}{}{way}", disk.file, disk.device, disk.state));
     }
     protection.row().into_iter().for_each(|text| row("protect", text));

@@ -1,8 +1,8 @@
 //! Finds the block devices whose data is on the lost mount. It uses sysfs, because the ioctls of a loop device query its file.
 
 use luna_client::mounts::{Mount, parse_number};
-use luna_lun::loop_device;
 use luna_lun::mapper::{Number, UUID_PREFIX, stale};
+use luna_lun::{bare_loop, loop_device};
 use std::{
     collections::BTreeSet,
     ffi::OsStr,
@@ -65,13 +65,13 @@ fn entries(dir: &Path) -> Vec<PathBuf> {
 
 /// The owner of a device, if it belongs to an attached image.
 fn attached_by(dir: &Path) -> Option<Number> {
-    stale::owner(fs::read_to_string(dir.join("dm/uuid")).ok()?.strip_prefix(UUID_PREFIX)?)
+    bare_loop::owner(dir).or_else(|| stale::owner(fs::read_to_string(dir.join("dm/uuid")).ok()?.strip_prefix(UUID_PREFIX)?))
 }
 
 /// The file system that has the file of a loop device.
 fn loop_backed_by(dir: &Path, table: &[Mount]) -> Option<Number> {
     // The path of an attached image is relative to its volume, so it could be mistaken for a path on this host.
-    if loop_device::is_ours(dir) {
+    if loop_device::is_ours(dir) || bare_loop::owner(dir).is_some() {
         return None;
     }
     let path = backing_file(dir)?;

@@ -1,0 +1,119 @@
+//! Attaches and detaches disk images. The daemon does the work (`node/src/commands/attach`).
+
+use crate::earlier_daemons::Refusal;
+use crate::escape::escaped;
+use crate::snapshots::users;
+use crate::{daemon, mounts};
+use anyhow::{Context, Result, bail, ensure};
+use luna_control::Command;
+use luna_control::command::AttachOptions;
+use luna_control::disks::{Attachment, Detached};
+use luna_control::reply::FailureKind;
+use luna_control::status::AttachedDisk;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+/// Time limit of one request. The daemon may wait for a lock of another host.
+const TIMEOUT: Duration = Duration::from_secs(120);
+const MAX_HOLDER_BYTES: usize = 512;
+
+/// A file on a Luna mount.
+#[derive(Debug)]
+pub struct Image {
+    mount: PathBuf,
+    ino: u64,
+    /// Below the root of the volume.
+    path: String,
+}
+
+/// The device of an attached image.
+#[derive(Debug)]
+pub struct Device {
+    /// It is the same on every host.
+    pub path: String,
+    /// Its size.
+    pub bytes: u64,
+    /// Why it is slow, or differs from what was asked for.
+    pub warning: Option<String>,
+}
+
+/// Checks the value of `--holder`.
+pub fn parse_holder(text: &str) -> Result<String> {
+    ensure!((1..=MAX_HOLDER_BYTES).contains(&text.len()), "a holder must have 1 to {MAX_HOLDER_BYTES} bytes");
+    ensure!(!text.contains(crate::paste::changes_layout), "a holder must not contain control characters");
+    Ok(text.to_owned())
+}
+
+/// The inode number in the name of a device: `luna-VOLUME-INODE`, perhaps with another number.
+fn inode_of(device: &str) -> Option<u64> {
+    device.split('-').nth(2)?.parse().ok()
+}
+
+impl Image {
+    /// The image with this path.
+    pub fn find(file: &Path) -> Result<Self> {
+        let shown = escaped(file);
+        let full = file.canonicalize().with_context(|| format!("cannot find {shown}"))?;
+        let mount = mounts::above(&full)?.with_context(|| format!("{shown} is not on a Luna mount"))?;
+        let meta = full.metadata().with_context(|| format!("cannot read {shown}"))?;
+        ensure!(meta.is_file(), "{shown} is not a regular file");
+        let path = mount.path_from_root(&full).to_string_lossy().into_owned();
+        Ok(Self { mount: mount.dir, ino: meta.ino(), path })
+    }
+
+    /// The image of an entry in the status of `mount`. It may have no name any more.
+    pub fn of_attachment(mount: &Path, disk: &AttachedDisk) -> Option<Self> {
+        Some(Self { mount: mount.to_owned(), ino: inode_of(&disk.device)?, path: disk.file.clone() })
+    }
+
+    /// The image that is attached as `device`.
+    pub fn of_device(device: &Path) -> Result<Self> {
+        let has_it = |mount: mounts::Mount| {
+            let disks = daemon::status(&mount.dir).ok()?.fields.disks;
+            Self::of_attachment(&mount.dir, disks.iter().find(|disk| Path::new(&disk.device) == device)?)
+        };
+        let found = mounts::all_luna()?.into_iter().find_map(has_it);
+        found.with_context(|| format!("{} is not an attached image on this host; 'luna status' lists the attached images", escaped(device)))
+    }
+
+    /// Its attachment on this host.
+    pub fn attachment(&self) -> Result<Option<AttachedDisk>> {
+        Ok(daemon::status(&self.mount)?.fields.disks.into_iter().find(|disk| inode_of(&disk.device) == Some(self.ino)))
+    }
+
+    /// Attaches the image, or grows its device. The daemon of an early release first writes zeroes, and `on_progress` then gets the bytes
+    /// that are done and the total.
+    pub fn attach(&self, options: AttachOptions, mut on_progress: impl FnMut(u64, u64)) -> Result<Device> {
+        let command = Command::Attach { ino: self.ino, path: self.path.clone(), options };
+        loop {
+            let reply = daemon::ask_recent(&self.mount, &command, TIMEOUT).map_err(|error| self.name_holders(error))?;
+            match reply.fields {
+                Some(Attachment::Done { device, bytes, warning }) => return Ok(Device { path: device, bytes, warning }),
+                Some(Attachment::Preparing { prepared_bytes, bytes }) => on_progress(prepared_bytes, bytes),
+                None => bail!("cannot parse the daemon's reply: {}", reply.json),
+            }
+        }
+    }
+
+    /// A lock reveals only its host, so the hosts are asked for their holders.
+    fn name_holders(&self, error: anyhow::Error) -> anyhow::Error {
+        let kind = Refusal::kind_of(&error);
+        if kind != Some(FailureKind::Locked) {
+            return error;
+        }
+        let hosts = users::openers(&self.mount, self.ino).unwrap_or_default().hosts;
+        let holders: Vec<String> =
+            hosts.iter().filter_map(|user| Some(format!("on {}, by {}", user.host, user.holder.as_ref()?))).collect();
+        if holders.is_empty() {
+            return error;
+        }
+        let message = format!("{}: the image is in use {}; stop that first", escaped(&self.mount), escaped(holders.join(", and ")));
+        Refusal { message, kind }.into()
+    }
+
+    /// Removes the device and releases the lock. Fails while the device is open.
+    pub fn detach(&self) -> Result<()> {
+        daemon::ask_with_timeout::<Detached>(&self.mount, &Command::Detach(self.ino), TIMEOUT).map(drop)
+    }
+}
