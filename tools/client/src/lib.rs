@@ -5,7 +5,7 @@
 //! | this host | [`mounts`], [`mount_copies`], [`hidden_files`], [`fstab`], [`processes`], [`open_files`] |
 //! | the daemon of a mount | [`daemon`], [`attach`], [`lun_check`], [`earlier_daemons`] |
 //! | files on a volume | [`images`], [`disks`], [`snapshots`], [`fragmentation`], [`quota`], [`qos`], [`temporary`], [`file_flags`] |
-//! | VMs and their recurring jobs | [`vms`], [`jobs`] |
+//! | VMs and their recurring jobs | [`vms`], [`jobs`], [`kubernetes`] |
 //! | volumes without a mount | [`luns`], [`events`] |
 //! | long operations | [`progress`], [`signals`], [`limited`], [`concurrent`], [`background_scan`] |
 //! | text | [`size`], [`duration`], [`local_time`], [`address`], [`switch`], [`escape`], [`paste`], [`failure`], [`manual`], [`settings`] |
@@ -31,6 +31,7 @@ pub mod fstab;
 pub mod hidden_files;
 pub mod images;
 pub mod jobs;
+pub mod kubernetes;
 pub mod limited;
 pub mod local_time;
 pub mod lun_check;

@@ -26,6 +26,9 @@ pub(crate) struct Image {
     pub snapshots_reclaimable: Option<u64>,
     pub limit_iops: Option<u64>,
     pub limit_mibs: Option<u64>,
+    /// `NAMESPACE/NAME` of the Kubernetes claim that it was created for.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub claim: Option<String>,
 }
 
 impl Image {
@@ -34,6 +37,7 @@ impl Image {
         Self {
             inode: disk.inode,
             file: escaped(&disk.file),
+            claim: disk.claim.as_ref().map(escaped),
             deleted: disk.deleted,
             size: disk.size,
             used: disk.used,

@@ -10,6 +10,9 @@ pub struct Disk {
     /// Path below the mount point.
     #[serde(serialize_with = "lossy_path")]
     pub file: PathBuf,
+    /// `NAMESPACE/NAME` of the Kubernetes claim that it was created for.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub claim: Option<String>,
     /// The same on all hosts.
     pub inode: u64,
     /// The size that a guest sees.

@@ -188,6 +188,7 @@ fn describe(root: &Path, policy: Policy, entry: &Entry) -> Result<Option<Box<Dis
     let metadata = entry.metadata()?;
     Ok(Some(Box::new(Disk {
         file: entry.path.strip_prefix(root)?.to_owned(),
+        claim: crate::kubernetes::claim_of(&entry.path),
         inode: entry.inode,
         size: metadata.len(),
         used: metadata.blocks() * 512,

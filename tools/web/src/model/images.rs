@@ -108,7 +108,8 @@ impl<'a> Images<'a> {
             let order = if is_ascending { one.compare(other, column) } else { other.compare(one, column) };
             order.then_with(|| one.compare(other, Column::Name))
         });
-        let images = query.select(rows, |row| format!("{} {}", row.image.file, row.hosts.join(" ")));
+        let images = query
+            .select(rows, |row| format!("{} {} {}", row.image.file, row.hosts.join(" "), row.image.claim.as_deref().unwrap_or_default()));
         Self { freshness: seen.inventory.freshness(seen.volume_obstacle()), images }
     }
 }

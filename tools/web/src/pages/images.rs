@@ -80,6 +80,7 @@ fn headings(query: &Query) -> Markup {
 
 pub(super) fn tags(row: &Row<'_>) -> Markup {
     html! {
+        @if let Some(claim) = &row.image.claim { " " (Tone::Neutral.badge(&format!("Claim {claim}"))) }
         @if row.image.deleted { " " (Tone::Warning.badge("Deleted, still open")) }
         @if row.image.is_snapshot { " " (Tone::Neutral.badge("Snapshot")) }
     }
