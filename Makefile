@@ -23,7 +23,7 @@ build: setup-build
 
 # With --workspace, the dependencies get the same features as for the tests, which then reuse this build.
 demo: setup-demo
-	cargo build --workspace --bin luna --locked
+	cargo build --workspace --exclude luna-csi --bin luna --locked
 	./target/debug/luna demo $(DEMO)
 
 lint: setup-lint

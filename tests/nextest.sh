@@ -2,6 +2,7 @@
 # Builds the tests, or runs one of their groups with nextest.
 #
 #   tests/nextest.sh build
+#   tests/nextest.sh build-csi       the CSI driver, which all other commands leave out
 #   tests/nextest.sh quick           all tests without a real mount, and those in tests/promises
 #   tests/nextest.sh rest            all other tests that are not marked as ignored
 #   tests/nextest.sh listed FILE     those of the other tests that FILE names, in the form of tests/safety
@@ -14,9 +15,9 @@ cd "$(dirname "$0")/.."
 lists=target/nextest
 
 build() {
-    cargo build --workspace --tests --bin luna --locked
+    cargo build --workspace --exclude luna-csi --tests --bin luna --locked
     mkdir -p $lists
-    cargo nextest list --workspace --locked --list-type binaries-only --message-format json >$lists/binaries.json
+    cargo nextest list --workspace --exclude luna-csi --locked --list-type binaries-only --message-format json >$lists/binaries.json
     cargo metadata --format-version 1 --locked --filter-platform "$(rustc -vV | sed -n 's/^host: //p')" >$lists/cargo.json
 }
 
@@ -54,6 +55,8 @@ quick+=" or $(filter_of tests/promises)"
 
 case ${1:-} in
 build) build ;;
+# With --workspace, the crates that it shares with `luna` get the same features, and are not compiled again.
+build-csi) cargo build --workspace --bin luna-csi --locked ;;
 quick) nextest run --profile quick -E "$quick" ;;
 rest) nextest run --profile rest -E "not ($quick)" ;;
 listed) run_listed "$2" ;;
@@ -62,7 +65,7 @@ ignored) nextest run --profile slow --run-ignored only -E "test(/(^|::)($(ignore
 names) ignored_names "$2" ;;
 run) nextest run "${@:2}" ;;
 *)
-    echo "usage: tests/nextest.sh build | quick | rest | listed FILE | outside-gate | ignored TARGET | names TARGET | run OPTION..." >&2
+    echo "usage: tests/nextest.sh build | build-csi | quick | rest | listed FILE | outside-gate | ignored TARGET | names TARGET | run OPTION..." >&2
     exit 2
     ;;
 esac

@@ -37,6 +37,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("tools/health", &["protect", "client", "control", "replication", "label", "lun", "format"]),
     ("tools/web", &["health", "protect", "client", "control"]),
     ("tools/replication", &["guests", "client", "control", "lun", "format"]),
+    ("tools/csi", &["client", "control", "lun", "format"]),
     ("tools/client", &["cluster", "control", "fsck", "label", "lun", "format"]),
     (
         "tools",
@@ -94,10 +95,10 @@ const NODE_LAYERS: &[&str] =
 const ROOMS: &[(&str, &[&str])] = &[
     ("fuser", &["fs/src/fuse", "tests/bench/", "tools/backup/src/view.rs"]),
     ("raft", &["cluster/src", "tests/sim/src"]),
-    ("tokio", &["node/src", "tools/web/src/http.rs"]),
-    ("clap", &["tools/src", "tests/"]),
+    ("tokio", &["node/src", "tools/web/src/http.rs", "tools/csi/src/server.rs", "tools/csi/src/workers.rs"]),
+    ("clap", &["tools/src", "tools/csi/src/config.rs", "tools/csi/src/main.rs", "tests/"]),
     ("indicatif", &["tools/src"]),
-    ("hyper", &["tools/src", "tools/web/src"]),
+    ("hyper", &["tools/src", "tools/web/src", "tools/csi/src/server.rs"]),
     ("maud", &["tools/web/src/pages"]),
     ("stateright", &["tests/model/src"]),
     ("postcard", &["node/src", "dlm/src", "cluster/src", "tests/sim/src"]),
@@ -246,7 +247,8 @@ fn rooms() -> Result {
             }
             for (n, line) in source.code.iter().enumerate() {
                 let code = line.split("//").next().unwrap_or("");
-                if code.contains(&format!("{name}::")) || code.trim_start().starts_with(&format!("use {name}")) {
+                let is_named = code.match_indices(&format!("{name}::")).any(|(at, _)| !code[..at].ends_with(char::is_alphabetic));
+                if is_named || code.trim_start().starts_with(&format!("use {name}")) {
                     found.push(format!("{}:{}: {name}", source.path, n + 1));
                 }
             }
@@ -366,7 +368,9 @@ fn every_file_opens_with_an_essay() -> Result {
 fn no_unwrap_no_unsafe_no_async() -> Result {
     let mut found = Vec::new();
     for source in sources()?.iter().filter(|s| !s.is_test()) {
-        let shell = ["node/", "tools/web/src/http.rs", "tests/sim/", "tests/bench/"].iter().any(|d| source.path.starts_with(d));
+        let shell = ["node/", "tools/web/src/http.rs", "tools/csi/src/server.rs", "tools/csi/src/workers.rs", "tests/sim/", "tests/bench/"]
+            .iter()
+            .any(|d| source.path.starts_with(d));
         for (n, line) in source.code.iter().enumerate() {
             let code = line.split("//").next().unwrap_or("");
             let mut bad = |what: &str| found.push(format!("{}:{}: {what}", source.path, n + 1));

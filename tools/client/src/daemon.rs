@@ -301,7 +301,7 @@ pub fn listening_daemons(root: &Path) -> Vec<ListeningDaemon> {
     std::fs::read_dir(dir).into_iter().flatten().flatten().filter_map(listener).collect()
 }
 
-pub(crate) fn peer_pid(stream: &UnixStream) -> Option<i32> {
+fn peer_pid(stream: &UnixStream) -> Option<i32> {
     luna_lun::peer::Peer::of(stream).ok()?.pid
 }
 

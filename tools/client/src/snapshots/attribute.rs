@@ -14,6 +14,9 @@ use std::{
     path::{Path, PathBuf},
 };
 
+/// Marks a snapshot that a schedule has taken, and will delete.
+pub const SCHEDULE_MARK: &str = "user.luna.schedule";
+
 /// The file system of this file does not know an attribute, usually because it is not Luna.
 #[derive(Debug, thiserror::Error)]
 #[error("{} is not a file on a Luna mount", escaped(.0))]

@@ -1,0 +1,24 @@
+#!/bin/bash
+# Calls the CSI driver over gRPC, on real mounts of two hosts. tests/kubernetes adds the kubelets.
+#
+#   tests/csi/run.sh [-k PATTERN]      all tests, or those whose names contain PATTERN
+#   tests/csi/run.sh --san             the tests that need device-mapper and reservations, in the SAN guest
+#   tests/csi/run.sh --bench           prints the time of a clone, and the driver's memory with 1,000 claims
+set -euo pipefail
+cd "$(dirname "$0")/../.."
+LUNA_BIN=$(realpath -e "${LUNA_BIN:-target/debug/luna}")
+LUNA_CSI_BIN=$(realpath -e "${LUNA_CSI_BIN:-target/debug/luna-csi}")
+export LUNA_BIN LUNA_CSI_BIN PYTHONPATH=$PWD/target/grpcio PYTHONDONTWRITEBYTECODE=1
+python=$(python3 -c 'import sys; print(sys.executable)')
+
+case ${1:-} in
+--san)
+    export SAN=$PWD/target/san SAN_luna=$LUNA_BIN SAN_csi=$LUNA_CSI_BIN SAN_python=$python SAN_tree=$PWD SAN_limit=600
+    exec tests/contain.sh tests/san/case.sh san -n 2 -s 4G -m 1024M "$PWD/tests/csi/in_guest.sh"
+    ;;
+--bench) arguments=(tests/csi/bench.py) ;;
+*) arguments=(-m unittest discover --verbose --start-directory tests/csi "$@") ;;
+esac
+# The credentials of the service account have a fixed path below /run.
+exec timeout --verbose 1200 unshare --net tests/contain.sh \
+    sh -ec 'mount -t tmpfs none /run; ip link set lo up; exec "$@"' sh "$python" "${arguments[@]}"

@@ -1,0 +1,117 @@
+"""Devices, file systems, and who may write to them."""
+
+import os
+
+import api_server
+from api_server import new_pod
+from driver import EXT4, MIB, READ_WRITE_MANY, READ_WRITE_ONCE, READ_WRITE_ONCE_POD, block, file_system
+from hosts import LUNA, ClusterTest, get, put, run
+
+MIGRATING = {"kubevirt.io/migrationJobUID": "1"}
+
+
+class NodeTest(ClusterTest):
+    def setUp(self):
+        server = api_server.start()
+        self.addCleanup(server.server_close)
+        self.addCleanup(server.shutdown)
+        super().setUp()
+
+    def test_the_replacement_of_a_pod_is_refused_on_every_node(self):
+        owners = [{"kind": "StatefulSet", "name": "web", "uid": "1"}]
+        for mode in (READ_WRITE_MANY, READ_WRITE_ONCE, READ_WRITE_ONCE_POD):
+            volume = self.driver.create(f"pvc-{mode}", capability=block(mode), writers="one")
+            device = self.driver.publish(volume, "old", block(mode), **new_pod("web-0", ownerReferences=owners))
+            old_uid = api_server.pods["web-0"]["uid"]
+            replacement = new_pod("web-0", ownerReferences=owners)
+            for driver in (self.driver, self.other_driver):
+                with self.refused("FAILED_PRECONDITION", f"on node1, by Kubernetes pod shop/web-0 .{old_uid}"):
+                    driver.publish(volume, "new", block(mode), **replacement)
+                driver.unpublish(volume, "new")
+            put(device, "last words")
+            self.driver.unpublish(volume, "old")
+            self.assertEqual(get(self.other_driver.publish(volume, "new", block(mode), **replacement)), "last words")
+            self.other_driver.unpublish(volume, "new")
+
+    def test_a_migration_target_and_hotplug_pods_are_admitted(self):
+        volume = self.driver.create("disk", writers="one")
+        owners = [{"kind": "Pod", "name": "virt-launcher", "uid": "2"}]
+        for name in ("hotplug-1", "hotplug-2"):
+            source = self.driver.publish(volume, name, **new_pod(name, ownerReferences=owners))
+        self.driver.unpublish(volume, "hotplug-1")
+        target = self.other_driver.publish(volume, "target", **new_pod("target", labels=MIGRATING))
+        put(source, "migrated")
+        self.assertEqual(get(target), "migrated")
+        self.driver.unpublish(volume, "hotplug-2")
+        with self.refused("FAILED_PRECONDITION", "on node2, by Kubernetes pod shop/target"):
+            self.driver.publish(volume, "third", **new_pod("third"))
+        with self.refused("FAILED_PRECONDITION", "in use on node2"):
+            self.driver.delete(volume)
+        self.other_driver.unpublish(volume, "target")
+
+    def test_a_pod_that_the_api_server_does_not_confirm_gets_no_device(self):
+        volume = self.driver.create("disk", writers="one")
+        old = new_pod("web")
+        current = new_pod("web", labels=MIGRATING)
+        with self.refused("FAILED_PRECONDITION", "has been replaced"):
+            self.driver.publish(volume, "web", **old)
+        (api_server.ACCOUNT / "token").write_text("expired")
+        with self.refused("UNAVAILABLE", "403"):
+            self.driver.publish(volume, "web", **current)
+        api_server.new_certificate()
+        with self.refused("UNAVAILABLE", "certificate"):
+            self.driver.publish(volume, "web", **current)
+
+    def test_readers_share_a_static_image_and_keep_a_writer_out(self):
+        image = self.first.image("vms/imported")
+        image.parent.mkdir(parents=True)
+        image.write_bytes(b"imported".ljust(MIB, b"\0"))
+        for driver in (self.driver, self.other_driver):
+            self.assertEqual(get(driver.publish("vms/imported", "reader", read_only=True, **new_pod(driver.host.name))), "imported")
+        for driver in (self.driver, self.other_driver):
+            with self.refused("FAILED_PRECONDITION"):
+                self.driver.publish("vms/imported", "writer", **new_pod("writer"))
+            driver.unpublish("vms/imported", "reader")
+
+    def test_a_shared_device_grows_on_each_node(self):
+        volume = self.driver.create("shared")
+        drivers = (self.driver, self.other_driver)
+        for driver in drivers:
+            put(driver.publish(volume, "pod"), driver.host.name)
+        self.assertIn("user.luna.shared", os.listxattr(self.first.image(volume)))
+        self.driver.expand(volume, 48 * MIB)
+        for driver in drivers:
+            with open(driver.target("pod"), "rb") as device:
+                self.assertEqual(driver.expand_target(volume, "pod"), 48 * MIB)
+                self.assertEqual(device.seek(0, os.SEEK_END), 48 * MIB)
+            self.assertEqual(driver.total_bytes(volume, "pod"), 48 * MIB)
+            driver.unpublish(volume, "pod")
+
+    def test_a_file_system_is_shared_on_its_node_only(self):
+        volume = self.driver.create("files", capability=EXT4)
+        with self.refused("INVALID_ARGUMENT", "nonsense"):
+            self.other_driver.publish(volume, "writer", file_system(options="noatime,nonsense"))
+        reader = self.driver.publish(volume, "reader", EXT4, read_only=True)
+        writer = self.driver.publish(volume, "writer", file_system(options="noexec,commit=30"))
+        self.assertTrue(os.statvfs(writer).f_flag & os.ST_NOEXEC)
+        (writer / "file").write_text("content")
+        self.assertRaisesRegex(OSError, "Read-only", (reader / "file").unlink)
+        with self.refused("ALREADY_EXISTS"):
+            self.driver.publish(volume, "reader", EXT4)
+        self.driver.unpublish(volume, "writer")
+        with self.refused("FAILED_PRECONDITION", "node node1"):
+            self.other_driver.publish(volume, "writer", EXT4, **new_pod("target", labels=MIGRATING))
+        self.driver.unpublish(volume, "reader")
+        self.assertEqual((self.other_driver.publish(volume, "writer", EXT4) / "file").read_text(), "content")
+        self.other_driver.unpublish(volume, "writer")
+
+    def test_a_node_never_formats_and_never_detaches_for_an_administrator(self):
+        volume = self.driver.create("raw")
+        image = self.first.image(volume)
+        put(image, "data")
+        with self.refused("FAILED_PRECONDITION", "cannot be mounted as ext4"):
+            self.driver.publish(volume, "pod", EXT4)
+        device = run(LUNA, "attach", "--lock", "exclusive", image).strip()
+        self.driver.unpublish(volume, "pod")
+        self.assertEqual(get(device), "data")
+        run(LUNA, "detach", image)

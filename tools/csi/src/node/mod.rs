@@ -1,0 +1,114 @@
+//! The Node service. The host's daemon attaches and locks an image, and the driver only mounts its device where the kubelet wants it.
+//!
+//! Invariant: an image is attached before its first target is mounted, and detached only after the last one is gone.
+
+mod admission;
+mod pods;
+mod target;
+
+use crate::access::Access;
+use crate::config::Config;
+use crate::error::{coded, require};
+use crate::ext4;
+use crate::id::ImageId;
+use crate::protocol::node::{ExpandRequest, ExpandResponse, PublishRequest, PublishedVolume, StatsResponse};
+use crate::store::{Store, mount_of};
+use anyhow::{Context, Result, ensure};
+use luna_client::attach::Image;
+use luna_client::daemon;
+use luna_client::earlier_daemons::Refusal;
+use luna_client::kubernetes::IMAGE_NAME;
+use luna_control::command::AttachOptions;
+use luna_control::reply::FailureKind;
+use luna_control::status::AttachedDisk;
+use std::path::Path;
+use target::{Published, Target};
+
+pub(crate) fn publish(config: &Config, request: &PublishRequest) -> Result<()> {
+    let target = Target::parse(&request.target_path)?;
+    let capability = request.volume_capability.as_ref().with_context(|| coded!(InvalidArgument, "the request has no volume capability"))?;
+    let mut access = Access::parse(capability)?;
+    let mut options = capability.mount.as_ref().map(|mount| ext4::split_options(&mount.mount_flags)).unwrap_or_default();
+    options.extend((access.is_read_only || request.readonly).then(|| "ro".to_owned()));
+    access.is_read_only = options.iter().any(|option| option == "ro");
+    let id = ImageId::of_existing(&request.volume_id)?;
+    Store::with(config, id.label(), |store| {
+        let image = Image::find(&store.image(&id)?)?;
+        let attachment = image.attachment()?;
+        if let Some(published) = target.published()? {
+            let device = live_device(&published, attachment.as_ref())?;
+            let is_same = published.has_file_system == access.has_file_system
+                && (!access.has_file_system || published.is_read_only == access.is_read_only);
+            ensure!(is_same, coded!(AlreadyExists, "{id} is already published there in another mode"));
+            return published.grow_file_system(device);
+        }
+        let lock = admission::attach_options(config, request, access, attachment.is_some_and(|disk| disk.locked))?;
+        let attached = image.attach(lock, |_, _| {}).with_context(|| format!("cannot attach {id}"))?;
+        if let Some(warning) = &attached.warning {
+            tracing::info!("{id}: {warning}");
+        }
+        let device = Path::new(&attached.path);
+        let mounted = if access.has_file_system { target.mount(device, &options) } else { target.bind(device) };
+        // After a final error, the kubelet does not unpublish.
+        mounted.or_else(|error| {
+            let undone = target.remove().and_then(|()| detach_if_unused(config, &id));
+            undone.with_context(|| coded!(Unavailable, "{error:#}")).and(Err(error))
+        })
+    })
+}
+
+/// The device of an attachment, if a target has it.
+fn live_device<'a>(published: &Published, attachment: Option<&'a AttachedDisk>) -> Result<&'a Path> {
+    let device = attachment.map(|disk| Path::new(&disk.device)).filter(|device| published.has(device));
+    device.with_context(|| coded!(FailedPrecondition, "the target has another device, as after a crash of Luna's daemon; delete the pod"))
+}
+
+/// Succeeds even if the mount is missing or dead, so that its pods can be deleted. Their locks have ended with the daemon.
+pub(crate) fn unpublish(config: &Config, request: &PublishedVolume) -> Result<()> {
+    require("volume ID", &request.volume_id)?;
+    Target::parse(&request.path)?.remove()?;
+    ImageId::parse(&request.volume_id).map_or(Ok(()), |id| detach_if_unused(config, &id))
+}
+
+/// Asks only the daemon, because the image may have been deleted, and the LUN may be unreachable. What an administrator has attached stays.
+fn detach_if_unused(config: &Config, id: &ImageId) -> Result<()> {
+    let Some(mount) = mount_of(config, id.label())?.filter(|mount| daemon::is_running(&mount.dir)) else { return Ok(()) };
+    let is_image = |file: &Path| file.starts_with(&config.directory) && file.ends_with(Path::new(id.name()).join(IMAGE_NAME));
+    for disk in daemon::status(&mount.dir)?.disks.iter().filter(|disk| is_image(disk.file.as_ref()) && admission::is_ours(disk)) {
+        if target::any_has(disk.device.as_ref())? {
+            continue;
+        }
+        match Image::of_attachment(&mount.dir, disk).context("the device has an unknown kind of name")?.detach() {
+            Err(error) if Refusal::kind_of(&error) == Some(FailureKind::NotAttached) => {}
+            detached => detached.with_context(|| format!("cannot detach {id}"))?,
+        }
+    }
+    Ok(())
+}
+
+fn find_published(volume_id: &str, path: &str) -> Result<(ImageId, Published)> {
+    require("volume path", path)?;
+    let id = ImageId::of_existing(volume_id)?;
+    let published = Target::parse(path).map_or(Ok(None), |target| target.published())?;
+    Ok((id, published.with_context(|| coded!(NotFound, "{volume_id} is not published on {path}"))?))
+}
+
+pub(crate) fn expand(config: &Config, request: &ExpandRequest) -> Result<ExpandResponse> {
+    let (id, published) = find_published(&request.volume_id, &request.volume_path)?;
+    Store::with(config, id.label(), |store| {
+        let image = Image::find(&store.image(&id)?)?;
+        let attachment = image.attachment()?;
+        let device = live_device(&published, attachment.as_ref())?;
+        let capacity_bytes = image.attach(AttachOptions::default(), |_, _| {})?.bytes.cast_signed();
+        let required_bytes = request.capacity_range.as_ref().map_or(0, |range| range.required_bytes);
+        ensure!(capacity_bytes >= required_bytes, coded!(OutOfRange, "{id} has only {capacity_bytes} bytes, not {required_bytes}"));
+        published.grow_file_system(device)?;
+        Ok(ExpandResponse { capacity_bytes })
+    })
+}
+
+/// Needs neither the daemon nor the LUN, because the kubelet asks for each volume every minute.
+pub(crate) fn statistics(_config: &Config, request: &PublishedVolume) -> Result<StatsResponse> {
+    let (_, published) = find_published(&request.volume_id, &request.path)?;
+    Ok(StatsResponse { usage: published.usage()? })
+}
