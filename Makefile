@@ -3,6 +3,7 @@
 #   make demo          shows Luna on this host: three mounts of one LUN, and a VM that migrates, gets a snapshot and fails over to a second site
 #   make install       builds Luna and installs the same files as the package
 #   make deb           builds the Debian packages luna and luna-proxmox in target/packages; make repo makes a signed apt repository of them
+#   make csi-image     builds the container image of the Kubernetes CSI driver in target/packages
 #   make test          all tests without a real mount, and one or two with real mounts for each promise of the README
 #   make test-all      also the other real mounts, the SAN guests, the previous release, packages, linters and the manual
 #   make test-release  everything: also the slow tests, make model-large and make san. Takes three to four hours on two cores
@@ -13,7 +14,7 @@
 # Open-ended tests: soak, busy, linear, rounds, fuzz. make fstests FSTESTS=DIR runs a built fstests tree. make deny checks the dependencies.
 SHELL := /bin/bash
 export PATH := $(HOME)/.cargo/bin:$(PATH)
-.PHONY: demo test test-all test-release test-esxi test-proxmox built packages tests safety clippy rest doc book bench bench-micro bench-san soak busy linear san rounds model-large fuzz fstests lint fix build deny setup-% install deb repo
+.PHONY: demo test test-all test-release test-esxi test-proxmox built packages tests safety clippy rest doc book bench bench-micro bench-san soak busy linear san rounds model-large fuzz fstests lint fix build deny setup-% install deb repo csi-image
 
 setup-%:
 	@tests/setup.sh $*
@@ -175,3 +176,8 @@ REPO ?= target/repo
 URL ?= file:$(abspath $(REPO))
 repo: deb
 	integrations/debian/repo.sh $(REPO) $(URL) "$(KEY)" $(PACKAGES)/*.deb
+
+# The image of the CSI driver, as an archive for skopeo, podman or ctr. LUNA_CSI_BIN names another binary. `make deb` empties the directory.
+csi-image: setup-csi-image
+	[ -n "$(LUNA_CSI_BIN)" ] || cargo build --release --locked -p luna-csi
+	integrations/kubernetes/image.sh "$(or $(LUNA_CSI_BIN),target/release/luna-csi)" $(PACKAGES)

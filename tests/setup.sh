@@ -1,7 +1,7 @@
 #!/bin/bash
 # Installs the Debian packages that the build, the demo, the tests and the benchmarks of Luna need. Run it as root.
 #
-#   tests/setup.sh build|book|demo|deb|lint|test|test-all|bench|exports|older-libvirt|fstests
+#   tests/setup.sh build|book|demo|deb|csi-image|lint|test|test-all|bench|exports|older-libvirt|fstests
 #
 # It never changes or removes installed packages. If nothing is missing, it starts no package tool, so it can run before every `make`.
 # It starts and enables no services, and writes only through apt, to the directory of rustup, and to target/ (the kernel for the virtual
@@ -98,6 +98,12 @@ test-all | bench)
 esac
 case $what in
 exports | fstests) want ip iproute2 ;;
+esac
+case $what in
+csi-image)
+    want /sbin/mkfs.ext4 e2fsprogs
+    want strip binutils
+    ;;
 esac
 [ "$what" != book ] || want python3 python3
 # The programs that the tests of fstests call. Without one of them, its tests would not run.
