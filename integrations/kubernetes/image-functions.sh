@@ -10,6 +10,8 @@ libraries_of() {
         return 1
     fi
     sed -n 's|^[^/]*\(/.*\) (0x[0-9a-f]*)$|\1|p' <<<"$listing"
+    # ldd omits the dynamic linker of a program that needs no library.
+    LC_ALL=C readelf --program-headers "$1" 2>/dev/null | sed -n 's/.*program interpreter: \(.*\)]$/\1/p'
 }
 
 # add_program ROOT PROGRAM NAME: copies a program to ROOT/bin/NAME, and its libraries to their usual paths below ROOT.

@@ -30,7 +30,7 @@ storageClass:
   default: false
   # The label of the Luna volume. It may be empty if exactly one volume is mounted.
   volume: ""
-  # "one" refuses a second writer of a ReadWriteMany claim, except the target of a KubeVirt migration. Guest clusters need "many".
+  # "one" refuses a second writer of a Block claim, except the target of a KubeVirt migration. Guest clusters need "many".
   writers: one
   # Limits for each claim, in IOPS and MiB/s; 0 means no limit. A claim with a limit does not use FUSE bypass.
   iops: 0
