@@ -1,7 +1,7 @@
 //! `luna attach` on this host's kernel, with or without device-mapper. FUSE bypass needs the guests of `tests/san`.
 
 use crate::on_evict::Process;
-use crate::restart::kit::{LIMIT, expect_failure, restart, two_hosts};
+use crate::restart::kit::{LIMIT, expect_failure, restart, restart_with, script, two_hosts};
 use anyhow::ensure;
 use luna_tests::io::{Aligned, direct, expect};
 use luna_tests::{Cluster, Output, Result, Setup, have, luna_bin, wait_until};
@@ -40,6 +40,8 @@ fn only_the_holder_can_repeat_its_request_even_after_a_restart() -> Result {
     let cluster = cluster_with_image("holder", two_hosts())?;
     let device = attach(&cluster, 0, &FOR_WEB)?;
     let open = direct(&device)?;
+    let only_version_1 = script(&cluster, "earlier", r#"exec "$luna" "$1" "$(printf %s "$2" | sed 's/"state_version":2/&9/')""#)?;
+    expect_failure(&restart_with(&cluster, &only_version_1)?, "cannot read the state")?;
     restart(&cluster, 0)?;
     write(&open, 1)?;
     ensure!(attach(&cluster, 0, &FOR_WEB)? == device);

@@ -33,7 +33,7 @@ pub(crate) struct SavedDisk {
     lock_holder: Option<Holder>,
     path: String,
     device: SavedDevice,
-    /// A bare device has none, so that even release 0.3.0 refuses it.
+    /// A bare device has none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     base: Option<SavedDevice>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -61,6 +61,11 @@ impl SavedDevice {
 }
 
 impl AttachedDisk {
+    /// The earliest version of the saved state that can describe this image.
+    pub(crate) fn state_version(&self) -> u32 {
+        if self.device.is_bare() || self.write_lock.holder().is_some() { 2 } else { 1 }
+    }
+
     /// Moves the image to the loop path, and keeps it there.
     pub(crate) fn hold(&self, ino: Ino) -> Result<HeldDisk<'_>, AttachError> {
         let mut resources = self.lock_with_timeout()?;

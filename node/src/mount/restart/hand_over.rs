@@ -112,7 +112,8 @@ impl Restarter {
         let volume = Arc::clone(&fs.volume);
         let repair = move || crate::luns::scrub::repair_journal_header(&mount, &volume);
         run_within("reading the journal header", self.limits()?.preparation, repair)?.map_err(NodeError::from)?;
-        let mut requirements = Requirements::new(self.mount.host.inspect(|core, _, _| core.settings().level));
+        let state_version = self.mount.disks.all().iter().map(|(_, disk)| disk.state_version()).max().unwrap_or(1);
+        let mut requirements = Requirements::new(self.mount.host.inspect(|core, _, _| core.settings().level), state_version);
         requirements.rehearsal = Some(self.rehearsal()?);
         Ok(requirements)
     }

@@ -25,11 +25,11 @@ use std::fs::File;
 use std::os::unix::fs::FileExt;
 use zerocopy::IntoBytes;
 
-const STATE_VERSION: u32 = 1;
+/// Version 2 adds the holders and the bare devices of attached images. A mount without them asks only for version 1, and can be downgraded.
+const STATE_VERSION: u32 = 2;
 /// Below this key, a later release may store what its successor can do without.
 const HINTS: &str = "hints";
-/// A state with every optional part. The real one exists only during the pause, when it is too late for a refusal.
-/// It lacks holders and bare devices, or an earlier release would also refuse the mounts that have neither.
+/// A state with every optional part of version 1. The real one exists only during the pause, when it is too late for a refusal.
 const TRIAL_STATE: &str = include_str!("saved/trial_state.json");
 
 /// The names of the descriptors, beginning with that of `/dev/fuse`.
@@ -101,15 +101,15 @@ pub struct Requirements {
 }
 
 impl Requirements {
-    pub(super) fn new(feature_level: u32) -> Self {
-        Self { state_version: STATE_VERSION, feature_level, wire_version: WIRE.min, trial_state: Some(TRIAL_STATE.into()), rehearsal: None }
+    pub(super) fn new(feature_level: u32, state_version: u32) -> Self {
+        Self { state_version, feature_level, wire_version: WIRE.min, trial_state: Some(TRIAL_STATE.into()), rehearsal: None }
     }
 
     /// Fails unless this executable meets them.
     pub fn check(&self) -> Result<(), RestartError> {
         const UNREADABLE: &str = "cannot read the state of the running daemon";
         let incompatible = |cause: &str| RestartError::Incompatible(cause.to_owned());
-        if self.state_version != STATE_VERSION {
+        if !(1..=STATE_VERSION).contains(&self.state_version) {
             return Err(incompatible(UNREADABLE));
         }
         if self.feature_level > FEATURE_LEVEL {

@@ -91,3 +91,13 @@ fn hints_of_a_later_release_are_dropped() {
     state["hints"] = json!({ "cached_blocks": [1, 2] });
     assert_eq!(round_trip(&state).unwrap(), trial_state());
 }
+
+#[test]
+fn the_fields_of_version_2_keep_their_names() {
+    let mut state = trial_state();
+    let disk = &mut state["disks"][0];
+    disk.as_object_mut().unwrap().remove("base");
+    disk["bare"] = json!({ "number": [7, 3], "sequence": 41, "owner": [4096, 77] });
+    disk["lock_holder"] = json!({ "name": "web", "may_write": true });
+    assert_eq!(round_trip(&state).unwrap(), state);
+}
