@@ -7,6 +7,7 @@ import grpc
 from protobuf import decode, field
 
 MIB = 1 << 20
+READ_ONLY_MANY = 3
 READ_WRITE_MANY = 5
 READ_WRITE_ONCE_POD = 6
 READ_WRITE_ONCE = 7

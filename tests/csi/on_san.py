@@ -10,6 +10,7 @@ class SanTest(ClusterTest):
 
     def test_a_file_system_and_its_larger_clone_grow_online(self):
         volume = self.driver.create("files", 64 * MIB, EXT4)
+        self.driver.publish(volume, "reader", EXT4, read_only=True)
         file = self.driver.publish(volume, "pod", EXT4) / "file"
         file.write_text("content")
         run("sync", file)
@@ -19,12 +20,13 @@ class SanTest(ClusterTest):
         self.other_driver.expand(volume, 256 * MIB)
         self.driver.expand_target(volume, "pod")
         self.assertGreater(self.driver.total_bytes(volume, "pod"), 220 * MIB)
+        self.driver.unpublish(volume, "reader")
         for driver, name in ((self.driver, volume), (self.other_driver, clone)):
             driver.unpublish(name, "pod")
             run("e2fsck", "-fn", self.first.image(name))
 
     def test_a_device_bypasses_fuse_and_is_replaced_after_a_crash(self):
-        context = {"writers": "one", "bypassWrites": "true"}
+        context = {"bypassWrites": "true"}
         volume = self.driver.create("disk", **context)
         device = self.driver.publish(volume, "pod", **context)
         put(device, "one")

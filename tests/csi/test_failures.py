@@ -25,9 +25,9 @@ class FailureTest(ClusterTest):
         self.driver.call("Identity/Probe")
 
     def test_a_dead_or_missing_mount_is_unavailable_but_its_pods_can_go(self):
-        volume = self.driver.create("disk", writers="one")
-        put(self.driver.publish(volume, "pod", writers="one"), "before")
-        self.driver.publish(volume, "reader", read_only=True, writers="one")
+        volume = self.driver.create("disk")
+        put(self.driver.publish(volume, "pod"), "before")
+        self.driver.publish(volume, "reader", read_only=True)
         snapshot = self.driver.snapshot(volume, "snapshot")
         # The kubelet keeps the device open.
         with open(self.driver.target("pod"), "rb"):
@@ -39,9 +39,9 @@ class FailureTest(ClusterTest):
             self.assert_unavailable(volume, snapshot)
             self.assertEqual(os.listdir(self.first.mount), [])
             self.first.start_daemon()
-            with self.refused("FAILED_PRECONDITION", "delete the pod"):
-                self.driver.publish(volume, "pod", writers="one")
-            device = self.driver.publish(volume, "replacement", writers="one")
+            with self.refused("UNAVAILABLE", "delete the pod"):
+                self.driver.publish(volume, "pod")
+            device = self.driver.publish(volume, "replacement")
             self.assertRaises(OSError, put, self.driver.target("pod"), "late")
         self.driver.unpublish(volume, "pod")
         self.assertEqual(get(device), "before")

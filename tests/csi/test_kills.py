@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from driver import BLOCK, EXT4, MIB
 from hosts import ClusterTest, get, put, run
 
-# Requests to the daemon begin with connect. wait4 follows mkfs.ext4 and resize2fs. Not every architecture has those with a question mark.
+# Requests to the daemon begin with connect. wait4 follows mkfs.ext4. Not every architecture has those with a question mark.
 STEPS = "?mkdir,mkdirat,mknodat,flock,ftruncate,fsetxattr,fsync,renameat2,?unlink,?rmdir,unlinkat,mount,fsmount,move_mount,umount2,connect,wait4"
 
 
@@ -31,8 +31,9 @@ class KillTest(ClusterTest):
             call()
         finish()
         counts = Counter(re.findall(r"^\d+ +(\w+)\(", (self.work / "trace").read_text(), re.MULTILINE))
-        # How often a call asks the daemon depends on timing, but it is never less than this.
-        counts["connect"] = min(counts["connect"], 3 if counts["fsync"] else 5)
+        if counts["fsync"]:
+            # How often DeleteVolume asks for the image's users depends on timing, but the first three requests always happen.
+            counts["connect"] = min(counts["connect"], 3)
         self.assertGreater(counts.total(), 3)
         for step, count in counts.items():
             for number in range(1, count + 1):

@@ -4,7 +4,7 @@ import os
 
 import api_server
 from api_server import new_pod
-from driver import EXT4, MIB, READ_WRITE_MANY, READ_WRITE_ONCE, READ_WRITE_ONCE_POD, block, file_system
+from driver import EXT4, MIB, READ_ONLY_MANY, READ_WRITE_MANY, READ_WRITE_ONCE, READ_WRITE_ONCE_POD, block, file_system
 from hosts import LUNA, ClusterTest, get, put, run
 
 MIGRATING = {"kubevirt.io/migrationJobUID": "1"}
@@ -53,7 +53,7 @@ class NodeTest(ClusterTest):
         volume = self.driver.create("disk", writers="one")
         old = new_pod("web")
         current = new_pod("web", labels=MIGRATING)
-        with self.refused("FAILED_PRECONDITION", "has been replaced"):
+        with self.refused("UNAVAILABLE", "has been replaced"):
             self.driver.publish(volume, "web", **old)
         (api_server.ACCOUNT / "token").write_text("expired")
         with self.refused("UNAVAILABLE", "403"):
@@ -69,8 +69,8 @@ class NodeTest(ClusterTest):
         for driver in (self.driver, self.other_driver):
             self.assertEqual(get(driver.publish("vms/imported", "reader", read_only=True, **new_pod(driver.host.name))), "imported")
         for driver in (self.driver, self.other_driver):
-            with self.refused("FAILED_PRECONDITION"):
-                self.driver.publish("vms/imported", "writer", **new_pod("writer"))
+            with self.refused("FAILED_PRECONDITION", "pods that only read"):
+                self.driver.publish("vms/imported", "writer", block(READ_ONLY_MANY), **new_pod("writer"))
             driver.unpublish("vms/imported", "reader")
 
     def test_a_shared_device_grows_on_each_node(self):
@@ -115,3 +115,30 @@ class NodeTest(ClusterTest):
         self.driver.unpublish(volume, "pod")
         self.assertEqual(get(device), "data")
         run(LUNA, "detach", image)
+
+    def test_no_lock_outlives_its_users(self):
+        volume = self.driver.create("files", capability=EXT4)
+        # This is what an interrupted call leaves.
+        run(LUNA, "attach", "--lock", "exclusive", "--holder", "Kubernetes pod shop/gone (1)", self.first.image(volume))
+        run("mount", "--mkdir", "--bind", self.driver.publish(volume, "pod", EXT4), self.work / "agent")
+        with self.refused("FAILED_PRECONDITION", "is in use"):
+            self.driver.unpublish(volume, "pod")
+        run("umount", self.work / "agent")
+        self.driver.unpublish(volume, "pod")
+
+    def test_the_target_of_a_removed_device_never_leads_to_another_claim(self):
+        old, new = (self.driver.create(name) for name in ("old", "new"))
+        stale = self.driver.publish(old, "old")
+        run(LUNA, "detach", self.first.image(old))
+        self.assertNotEqual(self.driver.publish(new, "new").stat().st_rdev, stale.stat().st_rdev)
+        self.driver.unpublish(new, "new")
+        self.driver.unpublish(old, "old")
+
+    def test_a_file_system_that_cannot_grow_is_still_mounted(self):
+        volume = self.driver.create("damaged", capability=EXT4)
+        run("debugfs", "-w", "-R", "set_super_value state 2", self.first.image(volume))
+        self.driver.expand(volume, 64 * MIB)
+        self.assertEqual(os.listdir(self.driver.publish(volume, "pod", EXT4)), ["lost+found"])
+        with self.refused("UNAVAILABLE", "cannot grow"):
+            self.driver.expand_target(volume, "pod")
+        self.driver.unpublish(volume, "pod")

@@ -4,28 +4,27 @@
 
 use crate::error::coded;
 use anyhow::{Context, Result, ensure};
-use luna_client::escape::escaped;
 use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags, MoveMountFlags};
 use std::fs::File;
+use std::io::{Seek, SeekFrom};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Command;
 
 /// A smaller file system would get no journal, which snapshots and failover rely on.
 pub(crate) const MIN_BYTES: u64 = 8 << 20;
+/// The offsets of `s_blocks_count_lo`, `s_blocks_count_hi` and `s_magic` on the device.
+const BLOCKS_LOW_OFFSET: u64 = 1028;
+const BLOCKS_HIGH_OFFSET: u64 = 1360;
 const MAGIC_OFFSET: u64 = 1080;
 const MAGIC: u16 = 0xef53;
 
-fn run(command: &mut Command) -> Result<()> {
-    let program = escaped(command.get_program());
-    let output = command.stdin(Stdio::null()).output().with_context(|| coded!(Internal, "cannot run {program}"))?;
-    ensure!(output.status.success(), coded!(Internal, "{program} failed: {}", String::from_utf8_lossy(&output.stderr).trim()));
-    Ok(())
-}
-
 /// Blocks of 4 KiB work on LUNs with either sector size. The journal of a new image reads as zeroes already.
 pub(crate) fn format(image: &Path) -> Result<()> {
-    run(Command::new("mkfs.ext4").args(["-q", "-b", "4096", "-m", "0", "-E", "lazy_journal_init=1"]).arg(image))
+    let output = Command::new("mkfs.ext4").args(["-q", "-b", "4096", "-m", "0", "-E", "lazy_journal_init=1"]).arg(image).output();
+    let output = output.with_context(|| coded!(Internal, "cannot run mkfs.ext4"))?;
+    ensure!(output.status.success(), coded!(Internal, "mkfs.ext4 failed: {}", String::from_utf8_lossy(&output.stderr).trim()));
+    Ok(())
 }
 
 pub(crate) fn is_in(image: &File) -> Result<bool> {
@@ -35,8 +34,18 @@ pub(crate) fn is_in(image: &File) -> Result<bool> {
 }
 
 /// Grows a mounted file system to the size of its device. The kernel journals that, so it can be interrupted.
-pub(crate) fn grow(device: &Path) -> Result<()> {
-    run(Command::new("resize2fs").arg(device))
+/// resize2fs would choose the first mount point of the device, which may be a read-only one.
+pub(crate) fn grow(device: &Path, mount_point: &Path) -> Result<()> {
+    let root = File::open(mount_point)?;
+    let mut device = File::open(device)?;
+    let wanted_blocks = device.seek(SeekFrom::End(0))? / rustix::fs::fstatvfs(&root)?.f_bsize;
+    let mut blocks = [0; 8];
+    device.read_exact_at(&mut blocks[..4], BLOCKS_LOW_OFFSET)?;
+    device.read_exact_at(&mut blocks[4..], BLOCKS_HIGH_OFFSET)?;
+    if u64::from_le_bytes(blocks) < wanted_blocks {
+        rustix::fs::ext4_ioc_resize_fs(&root, wanted_blocks).context("cannot grow the file system (see the node's kernel log)")?;
+    }
+    Ok(())
 }
 
 /// The options that belong to a mount point rather than to its file system.

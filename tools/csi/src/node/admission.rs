@@ -40,7 +40,7 @@ impl Pod {
     fn writer_lock(mut self, sharing: Sharing) -> Result<(LockMode, String)> {
         let metadata =
             pods::metadata(&self.name).with_context(|| coded!(Unavailable, "cannot read the pod {} from the API server", self.name))?;
-        ensure!(metadata.uid == self.uid, coded!(FailedPrecondition, "the pod {} has been replaced", self.name));
+        ensure!(metadata.uid == self.uid, coded!(Unavailable, "the pod {} has been replaced", self.name));
         let is_migrating = sharing == Sharing::ManyNodes && metadata.labels.contains_key(MIGRATION_LABEL);
         // KubeVirt's successive hotplug pods overlap, and act for the VM's pod, which owns them.
         if let Some(owner) =
@@ -58,23 +58,21 @@ pub(super) fn is_ours(disk: &AttachedDisk) -> bool {
     disk.holder.as_ref().is_some_and(|holder| holder.starts_with(HOLDER_PREFIX))
 }
 
-/// `is_locked_here`: this node has attached and locked the image already.
-pub(super) fn attach_options(config: &Config, request: &PublishRequest, access: Access, is_locked_here: bool) -> Result<AttachOptions> {
+pub(super) fn attach_options(config: &Config, request: &PublishRequest, access: Access) -> Result<AttachOptions> {
     let parameters = Parameters::parse(&request.volume_context)?;
     let pod = Pod::parse(&request.volume_context)?;
-    let for_node = format!("node {}", config.node_name.as_deref().unwrap_or_default());
+    let for_node = format!("pods of the node {}", config.node_name.as_deref().unwrap_or_default());
     let for_pod = pod.as_ref().map_or_else(|| format!("target {}", file_name(&request.target_path, 0)), Pod::holder);
     // A write that bypasses FUSE can fail when a path is added. A VM pauses then, but ext4 would lose data.
-    let unlocked = AttachOptions { bypass_writes: parameters.bypass_writes && !access.has_file_system, ..AttachOptions::default() };
+    let bypass_writes = parameters.bypass_writes && !access.has_file_system;
     let has_one_writer = parameters.has_one_writer && !access.has_file_system;
     let (mode, holder) = match (access.sharing, pod) {
         (Sharing::OnePod, _) => (LockMode::Exclusive, for_pod),
         (Sharing::OneNode, _) if !has_one_writer => (LockMode::Exclusive, for_node),
         (Sharing::ManyNodes, _) if !has_one_writer => (LockMode::Shared, for_node),
-        _ if access.is_read_only && is_locked_here => return Ok(unlocked),
-        _ if access.is_read_only => (LockMode::Read, for_pod),
+        _ if access.is_read_only => (LockMode::Read, "pods that only read it".to_owned()),
         (sharing, Some(pod)) => pod.writer_lock(sharing)?,
         (_, None) => (LockMode::Exclusive, for_pod),
     };
-    Ok(AttachOptions { lock: Some(mode), holder: Some(format!("{HOLDER_PREFIX}{holder}")), ..unlocked })
+    Ok(AttachOptions { lock: Some(mode), holder: Some(format!("{HOLDER_PREFIX}{holder}")), bypass_writes, direct: false })
 }

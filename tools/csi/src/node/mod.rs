@@ -20,8 +20,7 @@ use luna_client::earlier_daemons::Refusal;
 use luna_client::kubernetes::IMAGE_NAME;
 use luna_control::command::AttachOptions;
 use luna_control::reply::FailureKind;
-use luna_control::status::AttachedDisk;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use target::{Published, Target};
 
 pub(crate) fn publish(config: &Config, request: &PublishRequest) -> Result<()> {
@@ -29,53 +28,72 @@ pub(crate) fn publish(config: &Config, request: &PublishRequest) -> Result<()> {
     let capability = request.volume_capability.as_ref().with_context(|| coded!(InvalidArgument, "the request has no volume capability"))?;
     let mut access = Access::parse(capability)?;
     let mut options = capability.mount.as_ref().map(|mount| ext4::split_options(&mount.mount_flags)).unwrap_or_default();
-    options.extend((access.is_read_only || request.readonly).then(|| "ro".to_owned()));
+    // The container runtime keeps only a pod with `readOnly` from writing to a device, whatever the access mode of its claim.
+    options.extend((request.readonly || access.is_read_only && access.has_file_system).then(|| "ro".to_owned()));
     access.is_read_only = options.iter().any(|option| option == "ro");
     let id = ImageId::of_existing(&request.volume_id)?;
     Store::with(config, id.label(), |store| {
         let image = Image::find(&store.image(&id)?)?;
-        let attachment = image.attachment()?;
-        if let Some(published) = target.published()? {
-            let device = live_device(&published, attachment.as_ref())?;
-            let is_same = published.has_file_system == access.has_file_system
-                && (!access.has_file_system || published.is_read_only == access.is_read_only);
-            ensure!(is_same, coded!(AlreadyExists, "{id} is already published there in another mode"));
-            return published.grow_file_system(device);
+        if target.published()?.is_none() {
+            // An interrupted call may have left the lock of another pod. If the device is in use, that lock decides.
+            let _ = detach_if_unused(config, &id, &target);
+            let is_new = image.attachment()?.is_none();
+            let device = attach(&image, &id, admission::attach_options(config, request, access)?)?;
+            let cleared = if is_new { target::unbind_predecessors(&device) } else { Ok(()) };
+            let mounted =
+                cleared.and_then(|()| if access.has_file_system { target.mount(&device, &options) } else { target.bind(&device) });
+            if let Err(error) = mounted {
+                // After a final error, the kubelet does not unpublish.
+                let undone = target.remove().and_then(|()| detach_if_unused(config, &id, &target));
+                return undone.with_context(|| coded!(Unavailable, "{error:#}")).and(Err(error));
+            }
         }
-        let lock = admission::attach_options(config, request, access, attachment.is_some_and(|disk| disk.locked))?;
-        let attached = image.attach(lock, |_, _| {}).with_context(|| format!("cannot attach {id}"))?;
-        if let Some(warning) = &attached.warning {
-            tracing::info!("{id}: {warning}");
-        }
-        let device = Path::new(&attached.path);
-        let mounted = if access.has_file_system { target.mount(device, &options) } else { target.bind(device) };
-        // After a final error, the kubelet does not unpublish.
-        mounted.or_else(|error| {
-            let undone = target.remove().and_then(|()| detach_if_unused(config, &id));
-            undone.with_context(|| coded!(Unavailable, "{error:#}")).and(Err(error))
-        })
+        finish_publishing(&image, &id, &target, access)
     })
 }
 
-/// The device of an attachment, if a target has it.
-fn live_device<'a>(published: &Published, attachment: Option<&'a AttachedDisk>) -> Result<&'a Path> {
-    let device = attachment.map(|disk| Path::new(&disk.device)).filter(|device| published.has(device));
-    device.with_context(|| coded!(FailedPrecondition, "the target has another device, as after a crash of Luna's daemon; delete the pod"))
+fn attach(image: &Image, id: &ImageId, options: AttachOptions) -> Result<PathBuf> {
+    let device = image.attach(options, |_, _| {}).with_context(|| format!("cannot attach {id}"))?;
+    if let Some(warning) = &device.warning {
+        tracing::info!("{id}: {warning}");
+    }
+    Ok(device.path.into())
+}
+
+/// Checks what this call or an earlier one has mounted.
+fn finish_publishing(image: &Image, id: &ImageId, target: &Target, access: Access) -> Result<()> {
+    let published = target.published()?.context("the target has just been unmounted")?;
+    let device = live_device(&published, image)?;
+    let is_same =
+        published.has_file_system == access.has_file_system && (!access.has_file_system || published.is_read_only == access.is_read_only);
+    ensure!(is_same, coded!(AlreadyExists, "{id} is already published there in another mode"));
+    // A clone may be larger than its source. The kernel refuses to grow a damaged file system, which must not keep a pod from its data.
+    if let Err(error) = published.grow_file_system(&device) {
+        tracing::warn!("{id} is mounted with less than its full size: {error:#}");
+    }
+    Ok(())
+}
+
+/// The current device of an image, if a target has it.
+fn live_device(published: &Published, image: &Image) -> Result<PathBuf> {
+    let device = image.attachment()?.map(|disk| PathBuf::from(disk.device)).filter(|device| published.has(device));
+    device.context("the target has another device, as after a crash of Luna's daemon; delete the pod")
 }
 
 /// Succeeds even if the mount is missing or dead, so that its pods can be deleted. Their locks have ended with the daemon.
 pub(crate) fn unpublish(config: &Config, request: &PublishedVolume) -> Result<()> {
     require("volume ID", &request.volume_id)?;
-    Target::parse(&request.path)?.remove()?;
-    ImageId::parse(&request.volume_id).map_or(Ok(()), |id| detach_if_unused(config, &id))
+    let target = Target::parse(&request.path)?;
+    target.remove()?;
+    ImageId::parse(&request.volume_id).map_or(Ok(()), |id| detach_if_unused(config, &id, &target))
 }
 
 /// Asks only the daemon, because the image may have been deleted, and the LUN may be unreachable. What an administrator has attached stays.
-fn detach_if_unused(config: &Config, id: &ImageId) -> Result<()> {
+fn detach_if_unused(config: &Config, id: &ImageId, target: &Target) -> Result<()> {
     let Some(mount) = mount_of(config, id.label())?.filter(|mount| daemon::is_running(&mount.dir)) else { return Ok(()) };
     let is_image = |file: &Path| file.starts_with(&config.directory) && file.ends_with(Path::new(id.name()).join(IMAGE_NAME));
     for disk in daemon::status(&mount.dir)?.disks.iter().filter(|disk| is_image(disk.file.as_ref()) && admission::is_ours(disk)) {
-        if target::any_has(disk.device.as_ref())? {
+        if target.has_sibling_on(disk.device.as_ref())? {
             continue;
         }
         match Image::of_attachment(&mount.dir, disk).context("the device has an unknown kind of name")?.detach() {
@@ -97,12 +115,11 @@ pub(crate) fn expand(config: &Config, request: &ExpandRequest) -> Result<ExpandR
     let (id, published) = find_published(&request.volume_id, &request.volume_path)?;
     Store::with(config, id.label(), |store| {
         let image = Image::find(&store.image(&id)?)?;
-        let attachment = image.attachment()?;
-        let device = live_device(&published, attachment.as_ref())?;
+        let device = live_device(&published, &image)?;
         let capacity_bytes = image.attach(AttachOptions::default(), |_, _| {})?.bytes.cast_signed();
         let required_bytes = request.capacity_range.as_ref().map_or(0, |range| range.required_bytes);
         ensure!(capacity_bytes >= required_bytes, coded!(OutOfRange, "{id} has only {capacity_bytes} bytes, not {required_bytes}"));
-        published.grow_file_system(device)?;
+        published.grow_file_system(&device)?;
         Ok(ExpandResponse { capacity_bytes })
     })
 }

@@ -12,6 +12,7 @@ use luna_lun::mapper::{Number, property, split_number};
 use rustix::fs::{CWD, FileType, Mode};
 use rustix::io::Errno;
 use rustix::mount::UnmountFlags;
+use std::fs::Metadata;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Component, Path, PathBuf};
 
@@ -27,13 +28,21 @@ pub(super) struct Published {
     pub(super) is_read_only: bool,
 }
 
-/// Whether any target on this node has this device. Unlike a file system, a bind mount does not keep it open.
-pub(super) fn any_has(device: &Path) -> Result<bool> {
-    let Some(node) = if_exists(device.canonicalize())? else { return Ok(false) };
-    let metadata = node.metadata()?;
-    let is_on = |mount: &Mount, number: u64| parse_number(&mount.device) == Some(split_number(number));
-    let is_bound = |mount: &Mount| is_on(mount, metadata.dev()) && mount.root.file_name() == node.file_name();
-    Ok(mounts::table()?.iter().any(|mount| is_on(mount, metadata.rdev()) || is_bound(mount)))
+/// The bind mounts of device nodes with the number of this one. Unlike a file system, they do not keep the device open.
+fn binds_of(node: &Metadata) -> Result<Vec<Mount>> {
+    let is_from_dev = |mount: &Mount| !mount.is_whole() && parse_number(&mount.device) == Some(split_number(node.dev()));
+    let is_same = |other: Metadata| other.file_type().is_block_device() && other.rdev() == node.rdev();
+    Ok(mounts::table()?.into_iter().filter(|mount| is_from_dev(mount) && mount.dir.metadata().is_ok_and(is_same)).collect())
+}
+
+/// The kernel reuses device numbers, so the target of a device that was removed would lead to this new one.
+pub(super) fn unbind_predecessors(device: &Path) -> Result<()> {
+    let node = device.metadata()?;
+    while let Some(stale) = binds_of(&node)?.into_iter().find(|mount| !mount.dir.starts_with("/dev")) {
+        let flags = UnmountFlags::NOFOLLOW | UnmountFlags::DETACH;
+        rustix::mount::unmount(&stale.dir, flags).with_context(|| format!("cannot unmount {}", escaped(&stale.dir)))?;
+    }
+    Ok(())
 }
 
 impl Target {
@@ -59,6 +68,16 @@ impl Target {
         Ok(Some(Published { device, has_file_system, is_read_only: mount.has_option("ro"), path: mount.dir }))
     }
 
+    /// Whether the target of another pod has this device, so that its removal will detach it. The kubelet's targets are all equally deep.
+    /// No call follows the end of other mounts, such as that of a backup agent.
+    pub(super) fn has_sibling_on(&self, device: &Path) -> Result<bool> {
+        let Some(node) = if_exists(device.metadata())? else { return Ok(false) };
+        let depth = |path: &Path| path.components().count();
+        let is_sibling =
+            |mount: &Mount| parse_number(&mount.device) == Some(split_number(node.rdev())) && depth(&mount.dir) == depth(&self.path);
+        Ok(mounts::table()?.iter().any(is_sibling) || !binds_of(&node)?.is_empty())
+    }
+
     fn check_created(&self, created: rustix::io::Result<()>) -> Result<()> {
         match created {
             Err(Errno::EXIST) => Ok(()),
@@ -74,11 +93,9 @@ impl Target {
         rustix::mount::mount_bind(device, &self.path).with_context(|| format!("cannot bind {} to {}", escaped(device), escaped(&self.path)))
     }
 
-    /// Mounts the file system, and grows it, because a clone may be larger than its source.
     pub(super) fn mount(&self, device: &Path, options: &[String]) -> Result<()> {
         self.check_created(rustix::fs::mkdir(&self.path, Mode::RWXU))?;
-        ext4::mount(device, &self.path, options)?;
-        self.published()?.context("the file system was unmounted")?.grow_file_system(device)
+        ext4::mount(device, &self.path, options)
     }
 
     /// Unmounts and deletes the target, as far as it exists.
@@ -101,7 +118,7 @@ impl Published {
 
     /// A reader has no use for more space, so that is left to the next writer.
     pub(super) fn grow_file_system(&self, device: &Path) -> Result<()> {
-        if self.has_file_system && !self.is_read_only { ext4::grow(device) } else { Ok(()) }
+        if self.has_file_system && !self.is_read_only { ext4::grow(device, &self.path) } else { Ok(()) }
     }
 
     pub(super) fn usage(&self) -> Result<Vec<Usage>> {
