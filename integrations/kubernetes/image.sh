@@ -3,7 +3,7 @@
 #
 #   integrations/kubernetes/image.sh BINARY DIR
 #
-# The image has no shell. It contains luna-csi, the two programs of e2fsprogs that the driver runs, and their libraries and licences.
+# The image has no shell. It contains luna-csi, mkfs.ext4, and their libraries and licences.
 # All but the driver come from the Debian packages of this host, so build the image again after a security update.
 set -euo pipefail
 if [ $# != 2 ]; then
@@ -55,11 +55,9 @@ add_crate_licences() {
 mkdir -p "$root/etc" "$root/var/lib/dpkg/status.d"
 add_program "$root" "$binary" luna-csi
 strip "$root/bin/luna-csi"
-for name in mkfs.ext4 resize2fs; do
-    [ -x "/sbin/$name" ] || fail "/sbin/$name is missing; install e2fsprogs"
-    add_program "$root" "/sbin/$name" "$name"
-    add_package_of "/sbin/$name"
-done
+[ -x /sbin/mkfs.ext4 ] || fail "/sbin/mkfs.ext4 is missing; install e2fsprogs"
+add_program "$root" /sbin/mkfs.ext4 mkfs.ext4
+add_package_of /sbin/mkfs.ext4
 # e2fsprogs reads this file to find out whether a device is mounted.
 ln -s /proc/self/mounts "$root/etc/mtab"
 
