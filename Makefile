@@ -6,7 +6,7 @@
 #   make csi-image     builds the container image of the Kubernetes CSI driver in target/packages
 #   make test          all tests without a real mount, and one or two with real mounts for each promise of the README
 #   make test-all      also the other real mounts, the SAN guests, the previous release, packages, linters and the manual
-#   make test-release  everything: also the slow tests, make model-large and make san. Takes three to four hours on two cores
+#   make test-release  everything: also the slow tests, make test-kubernetes, make model-large and make san. Takes three to four hours on two cores
 #   make bench         measures Luna, and for comparison the bare LUN and ext4 on it
 #   make book          builds the searchable manual in target/book, and checks its links
 #   make lint          checks formatting and runs the linter of each language; make fix applies what rustfmt and clippy can correct
@@ -14,7 +14,7 @@
 # Open-ended tests: soak, busy, linear, rounds, fuzz. make fstests FSTESTS=DIR runs a built fstests tree. make deny checks the dependencies.
 SHELL := /bin/bash
 export PATH := $(HOME)/.cargo/bin:$(PATH)
-.PHONY: demo test test-all test-release test-esxi test-proxmox built packages tests safety clippy rest doc book bench bench-micro bench-san soak busy linear san rounds model-large fuzz fstests lint fix build deny setup-% install deb repo csi-image
+.PHONY: demo test test-all test-release test-esxi test-proxmox test-kubernetes built packages tests safety clippy rest doc book bench bench-micro bench-san soak busy linear san rounds model-large fuzz fstests lint fix build deny setup-% install deb repo csi-image
 
 setup-%:
 	@tests/setup.sh $*
@@ -65,6 +65,12 @@ test-esxi: setup-test built
 # Runs luna-proxmox-selftest over ssh on a real cluster: LUNA_PVE=node1,node2 (docs/proxmox-selftest.md).
 test-proxmox: setup-test built
 	tests/nextest.sh ignored $@
+
+# Runs the CSI driver under two real kubelets (tests/kubernetes/README.md). LUNA_BIN and LUNA_CSI_BIN name other binaries.
+test-kubernetes: setup-kubernetes
+	[ -n "$(LUNA_BIN)" ] || cargo build --workspace --bin luna --locked
+	[ -n "$(LUNA_CSI_BIN)" ] || tests/nextest.sh build-csi
+	tests/kubernetes/run.sh
 
 packages:
 	$(TIMED) "other packages" nice tests/setup.sh test-all

@@ -25,6 +25,7 @@ step tests/timed.sh "release with feature level 4" tests/earlier.sh level-4
 step tests/setup.sh exports
 step tests/setup.sh older-libvirt
 step tests/timed.sh "slow tests" tests/nextest.sh ignored test-release
+step tests/timed.sh "Kubernetes" make --no-print-directory test-kubernetes
 step tests/timed.sh "large models" make --no-print-directory model-large
 
 # The packages are compiled in the CPU time that the guests leave. Their tools are installed first, because only one apt can run at a time.

@@ -1,7 +1,7 @@
 #!/bin/bash
 # Installs the Debian packages that the build, the demo, the tests and the benchmarks of Luna need. Run it as root.
 #
-#   tests/setup.sh build|book|demo|deb|csi-image|lint|test|test-all|bench|exports|older-libvirt|fstests
+#   tests/setup.sh build|book|demo|deb|csi-image|lint|test|test-all|bench|exports|older-libvirt|fstests|kubernetes
 #
 # It never changes or removes installed packages. If nothing is missing, it starts no package tool, so it can run before every `make`.
 # It starts and enables no services, and writes only through apt, to the directory of rustup, and to target/ (the kernel for the virtual
@@ -18,6 +18,8 @@ have() { command -v "$1" >/dev/null 2>&1; }
 # lacks MESSAGE: something could not be installed. The demo and the benchmarks work without it, but the tests must not pass without it.
 lacks() {
     say "$1"
+    # No part of `make test-kubernetes` can be skipped.
+    [ "$what" != kubernetes ] || exit 1
     if [[ ($what = test* || $what = exports || $what = older-libvirt) && ${LUNA_ALLOW_SKIP:-} != 1 ]]; then
         say "the tests need this; correct the error above, or set LUNA_ALLOW_SKIP=1 to skip the tests that depend on it"
         exit 1
@@ -51,7 +53,7 @@ test | test-all | bench)
     ;;
 esac
 case $what in
-demo | test-all | bench)
+demo | test-all | bench | kubernetes)
     want qemu-img qemu-utils
     want qemu-system-x86_64 qemu-system-x86
     # Only the static busybox runs in an initramfs without libraries.
@@ -100,11 +102,16 @@ case $what in
 exports | fstests) want ip iproute2 ;;
 esac
 case $what in
-csi-image)
+csi-image | kubernetes)
     want /sbin/mkfs.ext4 e2fsprogs
     want strip binutils
     ;;
 esac
+if [ "$what" = kubernetes ]; then
+    want ip iproute2
+    want openssl openssl
+    want pip3 python3-pip
+fi
 [ "$what" != book ] || want python3 python3
 # The programs that the tests of fstests call. Without one of them, its tests would not run.
 if [ "$what" = fstests ]; then
@@ -207,13 +214,13 @@ guest_kernel() {
     compgen -G "$dir/vmlinuz-*" >/dev/null
 }
 case $what in
-demo | test-all | bench)
+demo | test-all | bench | kubernetes)
     # Without this kernel, the demo moves a plain writer process instead of a virtual machine, and prints that.
     guest_kernel || lacks "no guest kernel: the demo cannot run a virtual machine"
     ;;
 esac
 case $what in
-demo | test | test-all | bench)
+demo | test | test-all | bench | kubernetes)
     [ -e /dev/fuse ] || modprobe fuse || { say "no /dev/fuse: this machine's kernel has no FUSE"; exit 1; }
     ;;
 esac
@@ -294,4 +301,8 @@ fi
 if [ "$what" = exports ] && [ ! target/exports -nt tests/exports/setup.sh ]; then
     say "unpacking nfs-ganesha and virtiofsd into target/exports (not installed)"
     tests/exports/setup.sh || lacks "cannot unpack nfs-ganesha and virtiofsd"
+fi
+if [ "$what" = kubernetes ] && [ ! target/kubernetes/complete -nt tests/kubernetes/setup.sh ]; then
+    say "unpacking Kubernetes, Helm and containerd into target/kubernetes (not installed)"
+    tests/kubernetes/setup.sh || lacks "cannot set up the programs of the Kubernetes cluster; correct the error above"
 fi
