@@ -5,7 +5,7 @@
 #   make deb           builds the Debian packages luna and luna-proxmox in target/packages; make repo makes a signed apt repository of them
 #   make csi-image     builds the container image of the Kubernetes CSI driver in target/packages
 #   make test          all tests without a real mount, and one or two with real mounts for each promise of the README
-#   make test-all      also the other real mounts, the SAN guests, the previous release, packages, linters and the manual
+#   make test-all      also the other real mounts, the SAN guests, the CSI calls, the previous release, packages, linters and the manual
 #   make test-release  everything: also the slow tests, make test-kubernetes, make model-large and make san. Takes three to four hours on two cores
 #   make bench         measures Luna, and for comparison the bare LUN and ext4 on it
 #   make book          builds the searchable manual in target/book, and checks its links
@@ -14,7 +14,7 @@
 # Open-ended tests: soak, busy, linear, rounds, fuzz. make fstests FSTESTS=DIR runs a built fstests tree. make deny checks the dependencies.
 SHELL := /bin/bash
 export PATH := $(HOME)/.cargo/bin:$(PATH)
-.PHONY: demo test test-all test-release test-esxi test-proxmox test-kubernetes built packages tests safety clippy rest doc book bench bench-micro bench-san soak busy linear san rounds model-large fuzz fstests lint fix build deny setup-% install deb repo csi-image
+.PHONY: demo test test-all test-release test-esxi test-proxmox test-csi test-kubernetes built packages tests safety clippy rest doc book bench bench-csi bench-micro bench-san soak busy linear san rounds model-large fuzz fstests lint fix build deny setup-% install deb repo csi-image
 
 setup-%:
 	@tests/setup.sh $*
@@ -53,7 +53,7 @@ test-all:
 	$(TIMED) "packages for the quick tests" tests/setup.sh test
 	+$(SUBMAKE) -j2 built packages
 	$(TIMED) "previous release" tests/earlier.sh
-	+$(SUMMARY) $(SUBMAKE) -j2 tests book lint
+	+$(SUMMARY) bash -c '$(SUBMAKE) test-csi && $(SUBMAKE) -j2 tests book lint'
 
 test-release:
 	+$(SUMMARY) tests/release.sh
@@ -66,9 +66,17 @@ test-esxi: setup-test built
 test-proxmox: setup-test built
 	tests/nextest.sh ignored $@
 
+# Tests the calls of the CSI driver on real mounts, without Kubernetes.
+test-csi: setup-test-all
+	cargo build --workspace --exclude luna-csi --bin luna --locked
+	$(TIMED) "build of the CSI driver" tests/nextest.sh build-csi
+	cargo test --workspace --bin luna-csi --locked
+	$(TIMED) "CSI calls" tests/csi/run.sh
+	$(TIMED) "CSI calls on the SAN" tests/csi/run.sh --san
+
 # Runs the CSI driver under two real kubelets (tests/kubernetes/README.md). LUNA_BIN and LUNA_CSI_BIN name other binaries.
 test-kubernetes: setup-kubernetes
-	[ -n "$(LUNA_BIN)" ] || cargo build --workspace --bin luna --locked
+	[ -n "$(LUNA_BIN)" ] || cargo build --workspace --exclude luna-csi --bin luna --locked
 	[ -n "$(LUNA_CSI_BIN)" ] || tests/nextest.sh build-csi
 	tests/kubernetes/run.sh
 
@@ -111,6 +119,12 @@ bench: setup-bench
 # Prints the cost of a cached lock, and of messages and handshakes between hosts, with the build of the tests.
 bench-micro: setup-test built
 	tests/nextest.sh ignored $@ --no-capture
+
+# Prints the times of the CSI driver's calls, and its memory with 1,000 claims, with the build of the tests.
+bench-csi: setup-test-all
+	cargo build --workspace --exclude luna-csi --bin luna --locked
+	tests/nextest.sh build-csi
+	tests/csi/run.sh --bench
 
 # Compares Luna with OCFS2 and GFS2 on NVMe/TCP, then measures attached images on iSCSI (docs/reference/performance.md).
 # With options, such as BENCH_SAN="--quick --lanes 4", only the first part runs. LUNA_BIN names another binary.

@@ -53,7 +53,8 @@ detach_own_loop_devices() {
 detach_own_images() {
     namespace=$(($(stat -L -c %i /proc/self/ns/pid) % 2048))
     for link in /dev/mapper/luna-*; do
-        device=$(readlink "$link") && read -r mark <"/sys/block/${device##*/}/loop/sizelimit" || continue
+        device=$(readlink "$link") || continue
+        read -r mark <"/sys/block/${device##*/}/loop/sizelimit" || continue
         [ $(((((mark - 5600000000000000000) >> 22) - 4096) >> 20)) != $namespace ] || { rm "$link" && losetup --detach "$device"; }
     done
 }

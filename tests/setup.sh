@@ -107,7 +107,7 @@ csi-image | kubernetes)
     want strip binutils
     ;;
 esac
-if [ "$what" = kubernetes ]; then
+if [[ $what = kubernetes || $what = test-all ]]; then
     want ip iproute2
     want openssl openssl
     want pip3 python3-pip
@@ -301,6 +301,10 @@ fi
 if [ "$what" = exports ] && [ ! target/exports -nt tests/exports/setup.sh ]; then
     say "unpacking nfs-ganesha and virtiofsd into target/exports (not installed)"
     tests/exports/setup.sh || lacks "cannot unpack nfs-ganesha and virtiofsd"
+fi
+if [[ $what = kubernetes || $what = test-all ]] && ! PYTHONPATH=target/grpcio python3 -c 'import grpc' 2>/dev/null; then
+    say "unpacking the gRPC client of the CSI tests into target/grpcio (not installed)"
+    python3 -m pip install --quiet --disable-pip-version-check --upgrade --target target/grpcio grpcio==1.76.0 || lacks "cannot unpack grpcio"
 fi
 if [ "$what" = kubernetes ] && [ ! target/kubernetes/complete -nt tests/kubernetes/setup.sh ]; then
     say "unpacking Kubernetes, Helm and containerd into target/kubernetes (not installed)"

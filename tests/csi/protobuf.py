@@ -1,4 +1,4 @@
-"""The part of the Protocol Buffers encoding that sidecars.py needs: integers, strings, nested messages and maps of strings."""
+"""The part of the Protocol Buffers encoding that CSI uses: integers, strings, nested messages and maps of strings."""
 
 from collections import defaultdict
 from io import BytesIO

@@ -4,7 +4,16 @@ import os
 
 import api_server
 from api_server import new_pod
-from driver import EXT4, MIB, READ_ONLY_MANY, READ_WRITE_MANY, READ_WRITE_ONCE, READ_WRITE_ONCE_POD, block, file_system
+from driver import (
+    EXT4,
+    MIB,
+    READ_ONLY_MANY,
+    READ_WRITE_MANY,
+    READ_WRITE_ONCE,
+    READ_WRITE_ONCE_POD,
+    block,
+    file_system,
+)
 from hosts import LUNA, ClusterTest, get, put, run
 
 MIGRATING = {"kubevirt.io/migrationJobUID": "1"}

@@ -71,7 +71,8 @@ run_cluster() {
     for dir in "${cgroups[@]}"; do
         echo $BASHPID >"$dir/cgroup.procs"
     done
-    exec env -i PATH="$WORK/bin:$TOOLS/bin:$PATH" HOME="$WORK" TMPDIR="$WORK" PYTHONPATH="$HERE:$TOOLS/python" PYTHONDONTWRITEBYTECODE=1 \
+    exec env -i PATH="$WORK/bin:$TOOLS/bin:$PATH" HOME="$WORK" TMPDIR="$WORK" \
+        PYTHONPATH="$HERE:$TREE/tests/csi:$TREE/target/grpcio" PYTHONDONTWRITEBYTECODE=1 \
         HERE="$HERE" TREE="$TREE" TOOLS="$TOOLS" WORK="$WORK" LOGS="$LOGS" RUN_ID="$RUN_ID" CGROUPS="${cgroups[*]}" \
         timeout --verbose --kill-after 30 "${LIMIT_SECONDS:-1800}" unshare --net --cgroup --uts --ipc "$TREE/tests/contain.sh" "$HERE/cluster.sh" "$@"
 }

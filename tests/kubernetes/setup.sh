@@ -5,7 +5,6 @@ cd "$(dirname "$0")/../.."
 # Later kubelets refuse cgroup v1 by default.
 KUBERNETES_VERSION=1.34.3
 HELM_VERSION=4.2.0
-GRPCIO_VERSION=1.76.0
 tools=$PWD/target/kubernetes
 
 if ! command -v micromamba >/dev/null; then
@@ -17,7 +16,6 @@ mkdir -p "$tools/debian"
 cd "$tools"
 micromamba create -q -y -p "$tools/conda" --override-channels -c conda-forge \
     kubernetes-{client,node,server}=$KUBERNETES_VERSION kubernetes-helm=$HELM_VERSION
-python3 -m pip install --quiet --disable-pip-version-check --root-user-action ignore --target python grpcio==$GRPCIO_VERSION
 
 # The Debian release determines these versions, because its archive drops those that an update has replaced.
 download() { apt-get -qq -o APT::Sandbox::User=root download containerd containernetworking-plugins etcd-server runc; }

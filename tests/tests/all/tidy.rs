@@ -70,7 +70,22 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("tests/bench", &["tests", "node", "control", "fsck", "label", "fs", "dlm", "journal", "serve", "lun", "format"]),
     (
         "tests/fuzz",
-        &["node", "cluster", "fsck", "label", "vmfs", "descriptors", "replication", "fs", "dlm", "journal", "serve", "lun", "format"],
+        &[
+            "node",
+            "control",
+            "cluster",
+            "fsck",
+            "label",
+            "vmfs",
+            "descriptors",
+            "replication",
+            "fs",
+            "dlm",
+            "journal",
+            "serve",
+            "lun",
+            "format",
+        ],
     ),
     // beside the program: it must not borrow what it is to judge
     ("tests/model", &[]),

@@ -6,7 +6,7 @@
 //! detected by a timeout. `lun/tests/own.rs` tests the fence of the server.
 
 use luna_lun::{Durability, LunSpec, OpenOptions};
-use luna_node::commands::control::{self, Control};
+use luna_node::commands::control::Control;
 use luna_serve::{Listen, ServeOptions, Server};
 use parking_lot::Mutex;
 use std::io::{Read, Write};
@@ -87,7 +87,7 @@ pub fn control(input: &[u8]) {
         let device = format!("fuzz-{}", std::process::id());
         let answer = Arc::new(|line: &str, _: &std::os::unix::net::UnixStream| format!("{{\"bytes\":{}}}", line.len()));
         // only root can create the socket
-        Some((Control::start(&device, answer).ok()?, control::socket_path(&device)))
+        Some((Control::start(&device, answer).ok()?, luna_control::names::socket_path(&device)))
     });
     if let Some((_, socket)) = mount {
         converse(socket, input);
