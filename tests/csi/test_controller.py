@@ -115,7 +115,7 @@ class ControllerTest(ClusterTest):
             ("OUT_OF_RANGE", "limit", {"size": (1 << 63) - 1}),
             ("OUT_OF_RANGE", "limit", {"source": source, "size": MIB, "limit": MIB}),
             ("NOT_FOUND", "does not exist", {"source": f"{source}@missing"}),
-            ("UNAVAILABLE", "not mounted on .*/other", {"volume": "other"}),
+            ("UNAVAILABLE", "not mounted on .*/other; .* one of: vms", {"volume": "other"}),
         ]:
             with self.subTest(pattern), self.refused(code, pattern):
                 self.driver.create("bad", **arguments)

@@ -74,6 +74,9 @@ class NodeTest(ClusterTest):
     def test_readers_share_a_static_image_and_keep_a_writer_out(self):
         image = self.first.image("vms/imported")
         image.parent.mkdir(parents=True)
+        image.write_bytes(b"not raw")
+        with self.refused("FAILED_PRECONDITION", "luna import"):
+            self.driver.publish("vms/imported", "reader")
         image.write_bytes(b"imported".ljust(MIB, b"\0"))
         for driver in (self.driver, self.other_driver):
             self.assertEqual(get(driver.publish("vms/imported", "reader", read_only=True, **new_pod(driver.host.name))), "imported")

@@ -77,8 +77,12 @@ fn has_directory(path: &Path) -> Result<bool> {
 
 /// Asks the daemon first, because a system call on a volume whose LUN is unreachable cannot be interrupted.
 fn working_mount(config: &Config, label: &str) -> Result<Mount> {
-    let mount = mount_of(config, label)?;
-    let mount = mount.with_context(|| format!("it is not mounted on {}; mount it on the host", escaped(config.mounts.join(label))))?;
+    let Some(mount) = mount_of(config, label)? else {
+        let labels = labels(config)?;
+        let is_expected = labels.is_empty() || labels.iter().any(|known| known == label);
+        let alternative = if is_expected { String::new() } else { format!(", or use one of: {}", labels.join(", ")) };
+        bail!("it is not mounted on {}; mount it on the host{alternative}", escaped(config.mounts.join(label)));
+    };
     let status = daemon::status(&mount.dir)?;
     ensure!(status.state != HostState::Withdrawn, "this host has stopped using it; see 'luna status' there");
     ensure!(status.silent_luns.is_empty(), "its LUN is unreachable; see 'luna status' on the host");

@@ -33,7 +33,12 @@ pub(crate) fn publish(config: &Config, request: &PublishRequest) -> Result<()> {
     access.is_read_only = options.iter().any(|option| option == "ro");
     let id = ImageId::of_existing(&request.volume_id)?;
     Store::with(config, id.label(), |store| {
-        let image = Image::find(&store.image(&id)?)?;
+        let path = store.image(&id)?;
+        ensure!(
+            path.metadata()?.len().is_multiple_of(512),
+            coded!(FailedPrecondition, "{id} does not end at a sector boundary; convert it to a raw image with 'luna import'")
+        );
+        let image = Image::find(&path)?;
         if target.published()?.is_none() {
             // An interrupted call may have left the lock of another pod. If the device is in use, that lock decides.
             let _ = detach_if_unused(config, &id, &target);
