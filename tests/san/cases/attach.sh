@@ -69,10 +69,11 @@ umount -l /mnt/h1
 is "the first host mounts again, while the old guest still writes" "\[0\]" timeout 60 luna mount /dev/san/h1 /mnt/h1 --name h1
 sleep 3; is "no old write arrives" "\[0\]" cmp -n 4194304 /run/new $G
 is "the old guest is still there" "\[0\]" kill -0 $old
-truncate -s 64M $F; is "so its disk cannot be attached" "earlier mount.*\[1\]" luna attach --bypass-writes $F
+truncate -s 64M $F; is "its image gets a new device with the same name" "$D.*\[0\]" luna attach --bypass-writes $F
+sleep 3; is "no old write arrives" "\[0\]" cmp -n 4194304 /run/new $G
 kill $old; wait $old 2>/dev/null; sleep 1
-is "after its end it can" "$D.*\[0\]" luna attach --bypass-writes $F
-is "and has the new data" "\[0\]" cmp -n 4194304 /run/new $D
+is "the dead device ends with its guest" "^0 " sh -c 'dmsetup ls | grep -c -- -dead'
+is "the new one has the new data" "\[0\]" cmp -n 4194304 /run/new $D
 direct $D; kill -9 "$(pgrep -f 'mount --daemon /dev/san/h1 ')"
 is "only the daemon is killed: its guard ends the disk" "\[0\]" soon no_device
 ln -sfn /dev/san/h1 /run/lun

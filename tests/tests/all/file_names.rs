@@ -1,7 +1,7 @@
 //! Any file name works in every command, and none can forge a line of output or control the terminal.
 
 use anyhow::{Context, ensure};
-use luna_tests::{Cluster, Output, Result, Setup, attached::can_attach, io, run, wait_until};
+use luna_tests::{Cluster, Output, Result, Setup, io, run, wait_until};
 use serde_json::Value;
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, File};
@@ -79,7 +79,7 @@ const COMMANDS: &[(&str, Expect)] = &[
     ("detach -- NAME", Expect::Error),
 ];
 
-const WITH_DEVICE_MAPPER: &[(&str, Expect)] = &[
+const WHILE_ATTACHED: &[(&str, Expect)] = &[
     ("attach -- NAME", Expect::Success),
     ("status DIR", Expect::Success),
     ("status --json DIR", Expect::Json),
@@ -182,13 +182,7 @@ fn every_command_takes_every_name() -> Result {
 
     for case in &cases {
         case.check_all(COMMANDS)?;
-        if can_attach() {
-            case.check_all(WITH_DEVICE_MAPPER)?;
-        } else {
-            // The daemon finds the image by its name before it needs the kernel, so it must get as far as with a plain name.
-            let error = case.run("attach -- NAME")?.err;
-            ensure!(error == case.run("attach c")?.err.replace("attach c:", &format!("attach {}:", case.printed)), "{error}");
-        }
+        case.check_all(WHILE_ATTACHED)?;
         // Without `--`, a name that starts with a dash is a usage error, which quotes it.
         case.run("du NAME")?;
         fs::remove_file(image_of(case))?;
