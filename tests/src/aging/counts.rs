@@ -103,6 +103,8 @@ pub fn map_work(extents: usize, seed: u64) -> Result<MapWork> {
     Image::thin(&volume.dir, IMAGE, image_bytes)?.write(&blocks)?;
 
     let second = volume.mount_second_host()?;
+    // The counters include the background work with which a mount begins.
+    wait_for_rest(&second)?;
     let path = second.join(IMAGE);
     // The lookup is not part of the walk.
     fs::metadata(&path)?;
