@@ -4,7 +4,7 @@ use super::source::look_up;
 use crate::earlier_daemons::UnknownCommand;
 use crate::escape::escaped;
 use crate::{daemon, mounts};
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail};
 use luna_control::Command;
 use luna_control::disks::{HostUse, ImageUsers, Openers};
 use rustix::fs::{AtFlags, StatxFlags};
@@ -16,7 +16,7 @@ use std::{
 /// The daemon waits for this host's attachment and then for the other hosts.
 const TIMEOUT: Duration = Duration::from_secs(120);
 /// The kernel tells the daemon about a close only after the process has exited.
-const CLOSE_DELAY: Duration = Duration::from_secs(1);
+const CLOSE_DELAY: Duration = Duration::from_secs(2);
 
 /// Finds the users of an image. This host keeps an idle attachment of its own, unless `detach_here` is set. Only root may ask. A daemon of an
 /// earlier release asks nobody, and knows only the large images that were in use a few seconds ago.
@@ -73,14 +73,25 @@ pub fn other_hosts(users: &ImageUsers) -> Option<String> {
 
 /// Fails if any host has the image open or attached. Only root can ask. For other users, the rollback itself refuses an image that is in use.
 pub fn require_unused(image: &Path) -> Result<()> {
-    let deadline = Instant::now() + CLOSE_DELAY;
-    while rustix::process::geteuid().is_root() {
-        let users = find(image, false)?;
-        let Some(host) = other_hosts(&users).or(users.is_open_here.then(|| "this host".to_owned())) else { break };
-        ensure!(Instant::now() < deadline, "{} is in use on {host}: stop its VM, and detach it if it is attached", escaped(image));
-        std::thread::sleep(CLOSE_DELAY / 10);
+    if !rustix::process::geteuid().is_root() {
+        return Ok(());
     }
-    Ok(())
+    let Some(users) = wait_until_unused(image, false)? else { return Ok(()) };
+    let host = other_hosts(&users).unwrap_or_else(|| "this host".to_owned());
+    bail!("{} is in use on {host}: stop its VM, and detach it if it is attached", escaped(image))
+}
+
+/// Repeats [`find`] for as long as a close may take to reach the daemon. Returns the users that remain, if any.
+pub fn wait_until_unused(image: &Path, detach_here: bool) -> Result<Option<ImageUsers>> {
+    let deadline = Instant::now() + CLOSE_DELAY;
+    loop {
+        let users = find(image, detach_here)?;
+        let is_used = users.is_open_here || users.is_open_elsewhere;
+        if !is_used || Instant::now() >= deadline {
+            return Ok(is_used.then_some(users));
+        }
+        std::thread::sleep(CLOSE_DELAY / 20);
+    }
 }
 
 /// The processes on all hosts that have a file open. Unlike [`find`], this removes no attachment. Of a daemon of an earlier release, only

@@ -8,7 +8,7 @@ use crate::error::{coded, if_exists, require};
 use crate::id::ImageId;
 use crate::protocol::Reference;
 use crate::store::{Store, regular_file};
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail};
 use luna_client::escape::escaped;
 use luna_client::jobs::JobStore;
 use luna_client::kubernetes::IMAGE_NAME;
@@ -18,10 +18,6 @@ use luna_client::snapshots::new_file::remove_left;
 use luna_client::snapshots::users;
 use rustix::io::Errno;
 use std::path::Path;
-use std::time::{Duration, Instant};
-
-/// The daemon learns of a close only some time after it.
-const CLOSE_DELAY: Duration = Duration::from_secs(2);
 
 pub(crate) fn delete(config: &Config, request: &Reference) -> Result<()> {
     require("volume ID", &request.id)?;
@@ -44,27 +40,18 @@ pub(crate) fn delete(config: &Config, request: &Reference) -> Result<()> {
 
 /// Unlinking an image would succeed even while a VM uses it.
 fn require_unused(image: &Path) -> Result<()> {
-    let begun = Instant::now();
-    loop {
-        let found = users::find(image, true)?;
-        let host = users::other_hosts(&found).or_else(|| found.is_open_here.then(|| "the controller's node".to_owned()));
-        let Some(host) = host else { return Ok(()) };
-        ensure!(begun.elapsed() < CLOSE_DELAY, coded!(FailedPrecondition, "{} is in use on {host}; stop its user first", escaped(image)));
-        std::thread::sleep(CLOSE_DELAY / 20);
-    }
+    let Some(found) = users::wait_until_unused(image, true)? else { return Ok(()) };
+    let host = users::other_hosts(&found).unwrap_or_else(|| "the controller's node".to_owned());
+    bail!(coded!(FailedPrecondition, "{} is in use on {host}; stop its user first", escaped(image)))
 }
 
 /// Otherwise `luna protect` would report the claim as lost until an administrator confirms its deletion.
 fn forget_protection(store: &Store, dir: &Path) -> Result<()> {
     let jobs = JobStore { root: store.mount.clone() };
     let source = jobs.relative(dir);
-    for name in jobs.record_names()? {
-        // A damaged record of another VM must not prevent the deletion.
-        let record = jobs.read::<luna_client::jobs::Record>(&name).ok().flatten();
-        if let Some(job) = record.map(|record| record.job).filter(|job| job.source == source) {
-            let _lock = jobs.lock_job(&job)?;
-            jobs.forget(&job)?;
-        }
+    for record in jobs.records()?.iter().filter(|record| record.job.source == source) {
+        let _lock = jobs.lock_job(&record.job)?;
+        jobs.forget(&record.job)?;
     }
     Ok(())
 }
