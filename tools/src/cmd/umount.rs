@@ -209,12 +209,10 @@ fn unmount_one(
     daemon: Option<&daemon::Daemon>,
 ) -> Result<u8> {
     let shown = path(&mount.dir);
-    // Whoever removes the last copy may not run this command, and would lose data that waits for space without being told.
-    if others.lose_main_mount && !args.force && daemon::status(&mount.dir).is_ok_and(|status| !status.full_luns.is_empty()) {
-        ensure_written(&mount.dir)?;
+    if others.lose_main_mount {
+        ensure_nothing_waits_for_space(args, mount)?;
     }
-    let mut flags = UnmountFlags::NOFOLLOW;
-    flags.set(UnmountFlags::DETACH, args.lazy);
+    let flags = single_mount_flags(args);
     let farewell = daemon::Farewell::ask(&mount.dir);
     let mut result = unmount_beside_reader(mount, flags);
     // Attached images use the main mount.
@@ -223,10 +221,8 @@ fn unmount_one(
         result = unmount_beside_reader(mount, flags);
     }
     match result {
-        Ok(()) => {}
-        Err(Errno::BUSY) => bail!("{}, or detach it with --lazy", describe_use(mount)),
         Err(Errno::PERM) => unprivileged(&mount.dir)?,
-        Err(e) => return Err(e).with_context(|| format!("cannot unmount {shown}")),
+        result => explain_failure(result, mount)?,
     }
     if others.lose_main_mount && daemon.is_none() && !mount.is_standalone() {
         not_left(mount, DAEMON_GONE);
@@ -252,17 +248,13 @@ fn unmount_one(
 /// socket shows whether this was the last one. Returns the exit status.
 fn unmount_in_container(args: &UmountArgs, mount: &mounts::Mount) -> Result<u8> {
     let shown = path(&mount.dir);
-    if mount.is_whole() && !args.force && daemon::status(&mount.dir).is_ok_and(|status| !status.full_luns.is_empty()) {
-        ensure_written(&mount.dir)?;
+    if mount.is_whole() {
+        ensure_nothing_waits_for_space(args, mount)?;
     }
     let farewell = daemon::Farewell::ask(&mount.dir).filter(|_| !mount.is_standalone());
-    let mut flags = UnmountFlags::NOFOLLOW;
-    flags.set(UnmountFlags::DETACH, args.lazy);
-    match unmount_beside_reader(mount, flags) {
-        Ok(()) if !mount.is_whole() => return Ok(0),
-        Ok(()) => {}
-        Err(Errno::BUSY) => bail!("{}, or detach it with --lazy", describe_use(mount)),
-        Err(e) => return Err(e).with_context(|| format!("cannot unmount {shown}")),
+    explain_failure(unmount_beside_reader(mount, single_mount_flags(args)), mount)?;
+    if !mount.is_whole() {
+        return Ok(0);
     }
     let begun = Instant::now();
     while luna_control::names::socket_path(&mount.device).exists() {
@@ -273,6 +265,22 @@ fn unmount_in_container(args: &UmountArgs, mount: &mounts::Mount) -> Result<u8> 
         std::thread::sleep(Duration::from_millis(20));
     }
     Ok(farewell.map_or(0, |farewell| judge(&farewell.result_within(LEAVE_TIMEOUT), mount)))
+}
+
+/// Whoever removes the last copy of the mount may not run this command, and would lose data that waits for space without being told.
+fn ensure_nothing_waits_for_space(args: &UmountArgs, mount: &mounts::Mount) -> Result<()> {
+    let may_wait = !args.force && daemon::status(&mount.dir).is_ok_and(|status| !status.full_luns.is_empty());
+    if may_wait { ensure_written(&mount.dir) } else { Ok(()) }
+}
+
+/// Never includes `FORCE`, which would affect all mounts of the volume.
+fn single_mount_flags(args: &UmountArgs) -> UnmountFlags {
+    if args.lazy { UnmountFlags::NOFOLLOW | UnmountFlags::DETACH } else { UnmountFlags::NOFOLLOW }
+}
+
+fn explain_failure(result: rustix::io::Result<()>, mount: &mounts::Mount) -> Result<()> {
+    ensure!(result != Err(Errno::BUSY), "{}, or detach it with --lazy", describe_use(mount));
+    result.with_context(|| format!("cannot unmount {}", path(&mount.dir)))
 }
 
 /// umount2(2), but it ends the scans of `luna web`, and waits for the reader of `luna status`, which a metrics scraper may have started just now.
@@ -339,8 +347,7 @@ fn report_holders(mount: &mounts::Mount, daemon: &daemon::Daemon) {
 fn unmount_standalone(args: &UmountArgs, mount: &mounts::Mount) -> Result<()> {
     let shown = path(&args.dir);
     let daemon = daemon::daemon(&mount.dir);
-    let mut flags = UnmountFlags::NOFOLLOW;
-    flags.set(UnmountFlags::DETACH, args.lazy);
+    let mut flags = single_mount_flags(args);
     // A forced unmount aborts the connection even if the mount then turns out to be in use.
     flags.set(UnmountFlags::FORCE, args.lazy && args.force && daemon.is_some());
     match unmount(&mount.dir, flags) {
