@@ -1,10 +1,11 @@
-"""Missing, dead and hanging mounts."""
+"""Missing, dead, hanging and full volumes."""
 
 import os
 import signal
 import subprocess
+from pathlib import Path
 
-from driver import MIB
+from driver import EXT4, MIB, READ_WRITE_ONCE_POD, block
 from hosts import LUNA, ClusterTest, get, put, run, wait_until
 
 
@@ -46,6 +47,57 @@ class FailureTest(ClusterTest):
         self.driver.unpublish(volume, "pod")
         self.assertEqual(get(device), "before")
         self.driver.unpublish(volume, "replacement")
+
+    def test_a_daemon_without_its_socket_is_not_taken_for_dead(self):
+        volume = self.driver.create("files", capability=EXT4)
+        self.driver.publish(volume, "pod", EXT4)
+        socket = Path(f"/run/luna/mounts/{run('mountpoint', '--fs-devno', self.first.mount).strip()}.sock")
+        moved = socket.rename(socket.with_suffix(".moved"))
+        with self.refused("UNAVAILABLE", "cannot connect to the daemon"):
+            self.driver.unpublish(volume, "pod")
+        moved.rename(socket)
+        self.driver.unpublish(volume, "pod")
+        self.other_driver.publish(volume, "pod", EXT4)
+        self.other_driver.unpublish(volume, "pod")
+
+    def test_a_quota_refuses_new_claims_but_not_deletions(self):
+        volume = self.driver.create("disk")
+        put(self.first.image(volume), "data")
+        snapshot = self.driver.snapshot(volume, "snapshot")
+        files = self.first.files()
+        run(LUNA, "quota", self.first.store / "_", "--files", "1")
+        for source in (None, volume, snapshot):
+            with self.subTest(source), self.refused("RESOURCE_EXHAUSTED", "quota"):
+                self.driver.create("new", source=source)
+        with self.subTest("snapshot"), self.refused("RESOURCE_EXHAUSTED", "quota"):
+            self.driver.snapshot(volume, "new")
+        run(LUNA, "quota", self.first.store / "_", "--size", "16M", "--files", "none")
+        with self.subTest("mkfs"), self.refused("RESOURCE_EXHAUSTED", "quota"):
+            self.driver.create("new", 1 << 40, EXT4)
+        self.assertEqual(self.first.files(), files)
+        self.assertEqual(get(self.other_driver.publish(volume, "pod")), "data")
+        self.other_driver.unpublish(volume, "pod")
+        self.driver.delete(volume)
+        self.driver.delete_snapshot(snapshot)
+        self.assertEqual(self.first.files(), [])
+
+    def test_an_evicted_node_cannot_write_and_its_pod_can_move(self):
+        volume = self.driver.create("disk")
+        alone = block(READ_WRITE_ONCE_POD)
+        old_device = self.driver.publish(volume, "old", alone)
+        put(old_device, "before")
+        run("sync", old_device)
+        self.first.daemon.send_signal(signal.SIGSTOP)
+        new_device = self.other_driver.publish(volume, "new", alone)
+        self.assertEqual(get(new_device), "before")
+        put(new_device, "after")
+        self.first.daemon.send_signal(signal.SIGCONT)
+        self.assertRaises(OSError, put, old_device, "late")
+        self.driver.unpublish(volume, "old")
+        self.first.unmount()
+        self.first.start_daemon()
+        self.assertEqual(get(new_device), "after")
+        self.other_driver.unpublish(volume, "new")
 
     def test_a_call_keeps_its_turn_after_its_client_has_given_up(self):
         volume = self.driver.create("disk")

@@ -43,7 +43,12 @@ pub(crate) fn if_exists<T>(result: io::Result<T>) -> io::Result<Option<T>> {
 }
 
 pub(crate) fn status_of(error: &anyhow::Error) -> Status {
-    Status::new(code_of(error), one_line(error).chars().take(MAX_MESSAGE_CHARS).collect::<String>())
+    let code = code_of(error);
+    let mut message: String = one_line(error).chars().take(MAX_MESSAGE_CHARS).collect();
+    if code == Code::ResourceExhausted {
+        message.push_str("; the volume or a quota is full: run 'luna status' and 'luna quota' on a node");
+    }
+    Status::new(code, message)
 }
 
 fn code_of(error: &anyhow::Error) -> Code {

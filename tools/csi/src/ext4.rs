@@ -4,6 +4,7 @@
 
 use crate::error::coded;
 use anyhow::{Context, Result, ensure};
+use rustix::io::Errno;
 use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags, MoveMountFlags};
 use std::fs::File;
 use std::io::{Seek, SeekFrom};
@@ -21,9 +22,15 @@ const MAGIC: u16 = 0xef53;
 
 /// Blocks of 4 KiB work on LUNs with either sector size. The journal of a new image reads as zeroes already.
 pub(crate) fn format(image: &Path) -> Result<()> {
-    let output = Command::new("mkfs.ext4").args(["-q", "-b", "4096", "-m", "0", "-E", "lazy_journal_init=1"]).arg(image).output();
+    let options = ["-q", "-b", "4096", "-m", "0", "-E", "lazy_journal_init=1"];
+    let output = Command::new("mkfs.ext4").env("LC_ALL", "C").args(options).arg(image).output();
     let output = output.with_context(|| coded!(Internal, "cannot run mkfs.ext4"))?;
-    ensure!(output.status.success(), coded!(Internal, "mkfs.ext4 failed: {}", String::from_utf8_lossy(&output.stderr).trim()));
+    let errors = String::from_utf8_lossy(&output.stderr);
+    // The exit status is the same for all failures.
+    if errors.contains("No space left on device") {
+        return Err(Errno::NOSPC).context("cannot create the file system");
+    }
+    ensure!(output.status.success(), coded!(Internal, "mkfs.ext4 failed: {}", errors.trim()));
     Ok(())
 }
 
