@@ -23,6 +23,7 @@ const RECLAIM_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) struct Counters {
     pub(super) transactions: u64,
     pub(super) lun_reads: u64,
+    pub(super) cached_blocks: u64,
     dirty_blocks: u64,
     /// The backlogs are `None` for a release that does not report them.
     discard_backlog_bytes: Option<u64>,
@@ -39,6 +40,7 @@ impl Counters {
         Ok(Self {
             transactions: required("/counters/runs")?,
             lun_reads: required("/times/lun_read/count")?,
+            cached_blocks: required("/counters/meta_blocks")?,
             dirty_blocks: required("/counters/meta_dirty")?,
             discard_backlog_bytes: optional("/counters/discard_backlog_bytes"),
             defrag_backlog_bytes: optional("/counters/defrag_backlog_bytes"),

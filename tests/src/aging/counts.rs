@@ -90,8 +90,10 @@ pub fn tree_reads_per_io(workload: &Scattered, reads: usize) -> Result<f64> {
 pub struct MapWork {
     /// Metadata transactions, each of which searches the extent tree.
     pub transactions: u64,
-    /// Reads of the LUN.
+    /// Reads of the LUN. Each covers several nodes of the tree, unless the LUN has just been too fast for read-ahead to pay.
     pub lun_reads: u64,
+    /// Distinct metadata blocks that were read.
+    pub loaded_blocks: u64,
 }
 
 /// Writes `extents` separate blocks to a thin image, and maps the image on another host.
@@ -114,5 +116,9 @@ pub fn map_work(extents: usize, seed: u64) -> Result<MapWork> {
     let data_ranges = map.matches("\"data\": true").count();
     ensure!(data_ranges == extents, "qemu-img map found {data_ranges} ranges of data instead of {extents}");
     volume.finish()?;
-    Ok(MapWork { transactions: after.transactions - before.transactions, lun_reads: after.lun_reads - before.lun_reads })
+    Ok(MapWork {
+        transactions: after.transactions - before.transactions,
+        lun_reads: after.lun_reads - before.lun_reads,
+        loaded_blocks: after.cached_blocks.saturating_sub(before.cached_blocks),
+    })
 }

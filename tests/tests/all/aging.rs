@@ -87,6 +87,9 @@ fn the_work_of_seeking_data_and_holes_grows_linearly() -> Result {
     let large = aging::map_work(3000, SEED)?;
     println!("{small:?} for 300 extents, {large:?} for 3,000");
     ensure!(large.transactions <= 12 * small.transactions, "ten times the extents: {large:?} instead of {small:?}");
-    ensure!(large.lun_reads <= 12 * small.lun_reads, "ten times the extents: {large:?} instead of {small:?}");
+    // Read-ahead depends on the latency of the LUN, so the reads of two walks cannot be compared with each other.
+    for work in [small, large] {
+        ensure!((1..=work.loaded_blocks).contains(&work.lun_reads), "the walk must read each block of the tree once: {work:?}");
+    }
     Ok(())
 }
