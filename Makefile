@@ -186,7 +186,7 @@ install: setup-build
 	integrations/install.sh target/release/luna $(PREFIX) $(DESTDIR)
 	if [ -z "$(DESTDIR)" ]; then for name in mkfs.luna fsck.luna mount.luna mount.fuse.luna umount.fuse.luna; do ln -sf $(PREFIX)/sbin/luna /sbin/$$name; done; fi
 
-# Packages of the present commit; VERSION sets another Debian version, for example VERSION=0.4.0-2.
+# Packages of the present commit; VERSION sets another Debian version, for example VERSION=0.5.0-2.
 PACKAGES := target/packages
 deb: setup-deb
 	integrations/debian/build.sh $(PACKAGES) $(VERSION)
