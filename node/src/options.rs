@@ -28,8 +28,8 @@ pub struct MountOptions {
     pub listen: Option<SocketAddr>,
     /// Discard freed blocks on the LUN. `None`: as the volume says.
     pub discard: Option<bool>,
-    /// Every write has reached the LUN when it returns. Otherwise data that extends a file is buffered for up to a second.
-    pub write_through: bool,
+    /// Every write and every other change is durable when the call returns.
+    pub sync: bool,
     /// A changed directory is durable when the call returns.
     pub dirsync: bool,
     /// Defragment images in the background.
@@ -104,7 +104,7 @@ impl MountOptions {
             name: luna_lun::host::host_name(),
             listen: None,
             discard: None,
-            write_through: false,
+            sync: false,
             dirsync: false,
             auto_defrag: true,
             cache: CacheBudget::default(),

@@ -71,7 +71,7 @@ pub struct Settings {
     pub standalone: bool,
     /// `discard`, `nodiscard`: whether to discard freed blocks on the LUN.
     pub discard: Option<bool>,
-    /// `sync`: appended data is not buffered.
+    /// `sync`: every change is durable when the call returns.
     pub sync: bool,
     /// `dirsync`: changes of directories are durable when the call returns.
     pub dirsync: bool,

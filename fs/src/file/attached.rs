@@ -133,6 +133,11 @@ impl AttachedFile {
         self.inode.usage.count_regions(counts);
     }
 
+    /// Whether the mount has the option `sync`, which a write that bypasses the daemon would ignore.
+    pub fn is_synchronous(&self) -> bool {
+        self.io.is_synchronous.load(Relaxed)
+    }
+
     /// Whether the image had a limit (`luna limit`) when its inode was last read.
     pub fn has_limit(&self) -> bool {
         self.inode.limiter.has_limit.load(Relaxed)

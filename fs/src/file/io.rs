@@ -55,6 +55,8 @@ pub(crate) struct FileIo {
     pub(crate) lanes: OnceLock<Arc<Lanes>>,
     /// Whether appended data is buffered.
     pub(crate) buffers_appends: AtomicBool,
+    /// The mount option `sync`: every change of a file is durable before its reply.
+    pub(crate) is_synchronous: AtomicBool,
     /// Why appends must not be buffered now, as a set of [`PAUSED_HERE`], [`PAUSED_ELSEWHERE`] and [`FROZEN`].
     pub(crate) unbuffered_reasons: AtomicU32,
     /// The writes that wait because of [`FROZEN`].
@@ -95,6 +97,7 @@ impl FileIo {
             in_flight: AtomicU32::new(0),
             lanes: OnceLock::new(),
             buffers_appends: AtomicBool::new(true),
+            is_synchronous: AtomicBool::new(false),
             unbuffered_reasons: AtomicU32::new(0),
             gated_writes: Mutex::default(),
             paused_writes: Mutex::default(),

@@ -1,4 +1,4 @@
-//! Keeps acknowledged changes from being lost with the daemon, on a mount that has a mirror.
+//! Keeps acknowledged changes from being lost with the daemon, on a mount that has a mirror or the option `sync`.
 //!
 //! Invariant: before the reply to a change of a file's content, either the change is in the ring, or the file's metadata is durable and the
 //! ring has no older entry for it.
@@ -16,7 +16,7 @@ use crate::metadata::rule::Rule;
 use luna_format::inode::MAX_SIZE;
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::Ordering::SeqCst;
+use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 
 /// Whether a write will probably change no metadata. A wrong guess costs a copy or a wait, but is safe.
 fn seems_overwrite(inode: &OpenInode, request: &WriteRequest) -> bool {
@@ -57,14 +57,21 @@ impl FileIo {
         Ok(())
     }
 
-    /// Wraps the reply to a change that the ring cannot hold, so that it waits for the journal if there is a mirror.
+    /// Makes all changes and their data durable if the mount has the option `sync`. Call it before the reply to any change but a write.
+    pub(crate) fn sync_if_synchronous(&self) -> Result<(), FsError> {
+        if self.is_synchronous.load(Relaxed) { self.volume.sync_all() } else { Ok(()) }
+    }
+
+    /// Wraps the reply to a change that the ring cannot hold, so that it waits for the journal with a mirror or the option `sync`.
     pub(crate) fn after_journal<T: Send + 'static, F: FnOnce(Result<T, FsError>) + Send + 'static>(
         self: &Arc<Self>,
         reply: F,
     ) -> impl FnOnce(Result<T, FsError>) + Send + use<T, F> {
-        let io = self.mirror.get().map(|_| Arc::clone(self));
+        let io = (self.mirror.get().is_some() || self.is_synchronous.load(Relaxed)).then(|| Arc::clone(self));
         move |result| match io.filter(|_| result.is_ok()) {
-            Some(io) => Arc::clone(&io.pool).spawn_transaction(move || reply(io.empty_ring().and(result))),
+            Some(io) => {
+                Arc::clone(&io.pool).spawn_transaction(move || reply(io.sync_if_synchronous().and_then(|()| io.empty_ring()).and(result)))
+            }
             None => reply(result),
         }
     }

@@ -675,7 +675,8 @@ impl Filesystem for FuseHandler {
             move |fs, wait| {
                 fs.io.wait_for_lease(&ticket)?;
                 fs.prepare_change(&file, change, &ticket, || caller::with_groups(&cred, tid))?;
-                fs.io.fallocate_for(&ticket, &file.inode, mode, offset, length, wait)
+                let done = fs.io.fallocate_for(&ticket, &file.inode, mode, offset, length, wait)?;
+                fs.io.sync_if_synchronous().map(|()| done)
             },
             move |_, got| reply_empty(got, reply),
         );
@@ -728,8 +729,9 @@ impl Filesystem for FuseHandler {
             move |fs, _| {
                 fs.prepare_change(&to, ContentChange::Overwrite, &ticket, || caller::with_groups(&cred, tid))?;
                 fs.io.begin_changes(&ticket)?;
-                fs.copy_range((&from, offset_in), (&to, offset_out), len.min(max_bytes), len >= max_bytes)
-                    .and_then(|copied| fs.io.empty_ring().map(|()| Some(copied)))
+                let copied = fs.copy_range((&from, offset_in), (&to, offset_out), len.min(max_bytes), len >= max_bytes)?;
+                fs.io.sync_if_synchronous()?;
+                fs.io.empty_ring().map(|()| Some(copied))
             },
             move |_, got| reply_with(got, reply, |n, reply| reply.written(n as u32)),
         );

@@ -406,8 +406,15 @@ impl Fs {
     }
 
     /// Disables append buffering, so that every write has reached the LUN when it returns.
-    pub fn write_through(&self) {
+    fn write_through(&self) {
         self.io.buffers_appends.store(false, Ordering::Relaxed);
+    }
+
+    /// Every write and every other change of an application is durable when the call returns.
+    pub fn sync_all_changes(&self) {
+        self.write_through();
+        self.sync_names();
+        self.io.is_synchronous.store(true, Ordering::Relaxed);
     }
 
     /// The names that applications create, change or remove are durable when the call returns.

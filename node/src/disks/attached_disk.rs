@@ -42,6 +42,7 @@ const MAX_REMOVE_ATTEMPTS: u32 = 4;
 
 /// Why an image with a QoS limit gets no direct mapping.
 pub(crate) const HAS_LIMIT: &str = "the image has a limit ('luna limit'), which only the daemon can enforce";
+const IS_SYNCHRONOUS: &str = "the mount option 'sync' needs every write to pass the daemon; attach the image without --bypass-writes";
 /// Why an image has no direct mapping after [`Outcome::Stalled`].
 const STALLED: &str = "some of its I/O was taking over a second; FUSE bypass will be tried again";
 /// Why an image with [`Bypass::Nothing`] gets no direct mapping.
@@ -159,6 +160,7 @@ impl AttachedDisk {
         match self.route.bypass() {
             Bypass::Nothing if self.device.is_bare() => Some(NO_MAPPER),
             Bypass::Nothing => Some(NO_DM_DELAY),
+            Bypass::ReadsAndWrites if self.route.file().is_synchronous() => Some(IS_SYNCHRONOUS),
             Bypass::Reads | Bypass::ReadsAndWrites => self.route.file().has_limit().then_some(HAS_LIMIT),
         }
     }

@@ -97,8 +97,8 @@ pub(super) fn create_fs(
     let fs =
         Fs::new(Arc::clone(&volume), Arc::clone(&posix), Arc::new(move |ino| wake.get().into_iter().for_each(|reaper| reaper.wake(ino))));
     fs.follow_level();
-    if mount.options.write_through {
-        fs.write_through();
+    if mount.options.sync {
+        fs.sync_all_changes();
     }
     if mount.options.dirsync {
         fs.sync_names();

@@ -6,6 +6,7 @@
 
 use anyhow::{Context, bail, ensure};
 use luna_tests::{Cluster, Kind, Result, Setup, io, load::HostPrograms, wait_until};
+use rustix::fs::{FallocateFlags, copy_file_range, fallocate};
 use rustix::process::Signal;
 use std::{
     fs::{self, File},
@@ -154,5 +155,66 @@ fn names_survive_a_power_cut_with_dirsync() -> Result {
     let names: Vec<_> = fs::read_dir(c.path(1, "dir"))?.map(|entry| Ok(entry?.file_name())).collect::<Result<_>>()?;
     ensure!(names == ["new"] && !c.path(1, "old").exists(), "{names:?}");
     c.discard();
+    Ok(())
+}
+
+/// A change of the file `path`, whose first 16 KiB are ones, and the same change of a copy in memory.
+type Change = fn(&Path, &mut Vec<u8>) -> Result;
+
+fn write_twos(file: &File, model: &mut Vec<u8>, offset: usize, len: usize) -> Result {
+    let mut data = io::Aligned::new(len);
+    data.bytes_mut().fill(2);
+    model.resize(model.len().max(offset + len), 0);
+    model[offset..offset + len].fill(2);
+    Ok(file.write_all_at(data.bytes(), offset as u64)?)
+}
+
+const CHANGES: [(&str, Change); 8] = [
+    ("direct write into a hole", |path, model| write_twos(&io::direct(path)?, model, 1 << 19, 1 << 16)),
+    ("direct overwrite", |path, model| write_twos(&io::direct(path)?, model, 0, 16384)),
+    ("buffered, unaligned write", |path, model| write_twos(&io::buffered(path)?, model, 100, 16000)),
+    ("append", |path, model| write_twos(&io::buffered(path)?, model, 1 << 20, 100)),
+    ("hole", |path, model| {
+        model[100..12388].fill(0);
+        Ok(fallocate(io::buffered(path)?, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, 100, 12288)?)
+    }),
+    ("truncation", |path, model| {
+        model.truncate(5000);
+        Ok(io::buffered(path)?.set_len(5000)?)
+    }),
+    ("copy_file_range", |path, model| {
+        model.copy_within(..16384, 1 << 19);
+        let file = io::buffered(path)?;
+        ensure!(copy_file_range(&file, Some(&mut 0), &file, Some(&mut (1 << 19)), 16384)? == 16384);
+        Ok(())
+    }),
+    ("replacement by rename", |path, model| {
+        *model = b"new".to_vec();
+        fs::write(path.with_extension("new"), &model)?;
+        Ok(fs::rename(path.with_extension("new"), path)?)
+    }),
+];
+
+/// Each change is the last one before a power cut, because a later one would make it durable too.
+#[test]
+fn every_change_survives_a_power_cut_with_sync() -> Result {
+    let cluster = Cluster::with("sync", Setup { kind: Kind::LunaVolatile, hosts: 2, options: "sync", ..Setup::default() })?;
+    let mut lost = Vec::new();
+    for (seed, (name, change)) in (1..).zip(CHANGES) {
+        let file = io::buffered(&cluster.path(0, name))?;
+        let mut model = vec![1; 16384];
+        file.write_all_at(&model, 0)?;
+        model.resize(1 << 20, 0);
+        file.set_len(1 << 20)?;
+        file.sync_all()?;
+        drop(file);
+        change(&cluster.path(0, name), &mut model)?;
+        cluster.signal(0, Signal::KILL)?;
+        cluster.server.as_ref().context("a server")?.power_cut(seed)?;
+        cluster.remount(0)?;
+        lost.extend((fs::read(cluster.path(0, name))? != model).then_some(name));
+    }
+    ensure!(lost.is_empty(), "lost: {lost:?}");
+    cluster.discard();
     Ok(())
 }

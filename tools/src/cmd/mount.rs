@@ -291,7 +291,7 @@ fn mount_options(args: &MountArgs, settings: &Settings, report: fn(&str)) -> Res
     options.read_only = settings.read_only;
     options.report = report;
     options.discard = settings.discard;
-    options.write_through = settings.sync;
+    options.sync = settings.sync;
     options.dirsync = settings.dirsync;
     options.auto_defrag = !settings.noautodefrag;
     options.cache = settings.cache;

@@ -15,8 +15,8 @@ const MOUNT_HELP: &str = "Mount options:
                      LUN. Specify all other LUNs of the snapshot with lun=
   discard, nodiscard Whether to discard freed blocks on the LUN (default: only if 'luna certify'
                      recommended it before 'luna mkfs')
-  sync               Do not buffer appended data (default: it may stay in memory for a second,
-                     unless the application syncs or closes the file)
+  sync               Make every write and other change durable before it returns, for
+                     applications that never flush (slow; implies dirsync)
   dirsync            Make create, rename, link and unlink durable before they return
   noautodefrag       Do not defragment images in the background. Snapshots then take less space,
                      but sequential reads become slower over time (default: autodefrag)

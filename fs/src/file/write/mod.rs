@@ -75,7 +75,7 @@ impl FileIo {
         let flags = file.how;
         let len = data.len() as u32;
         let append = options.append.unwrap_or(flags.append) && !is_writeback;
-        let sync = flags.sync || options.sync;
+        let sync = flags.sync || options.sync || self.is_synchronous.load(Ordering::Relaxed);
         let allows_concurrent_writers = !is_writeback && (flags.direct || !flags.read);
         let alignment_bits = offset | u64::from(len);
         let is_sector_aligned =
