@@ -3,10 +3,11 @@
 #
 #   tests/earlier.sh           the release in tests/previous-release, as target/earlier/luna
 #   tests/earlier.sh level-4   the last release with feature level 4, as target/earlier/level-4/luna
+#   tests/earlier.sh level-7   the last release with feature level 7, as target/earlier/level-7/luna
 #   tests/earlier.sh oldest    the oldest supported release, as target/earlier/oldest/luna
 #   tests/earlier.sh COMMIT    any commit or tag, as target/earlier/HASH/luna
 #
-# The tests find the first three through tests/tests/all/upgrade.rs. A binary is kept until its commit changes.
+# The tests find the first four through tests/tests/all/upgrade.rs. A binary is kept until its commit changes.
 # Build the current tree first: the earlier version reuses its compiled dependencies.
 set -euo pipefail
 cd "$(dirname "$0")/.."
@@ -15,6 +16,8 @@ cd "$(dirname "$0")/.."
 oldest_release=dc448dd462884fc7be46b6176e7fbdc85a64d9e4
 # Its hosts know nothing of undelete, `luna freeze` and copies of a LUN, and the current version must stay safe beside them.
 level_4_release=55b24252903365e9c5c38a660fefdd69b72bc0dd
+# Its hosts evict others sooner, and store no writer epochs.
+level_7_release=8eabe5c0b44dfb96af5d8da68a65153e18b5a339
 
 # Cargo reuses a compiled dependency only if the profile is the same, so the earlier tree gets the current profiles.
 use_current_profiles() {
@@ -44,13 +47,14 @@ compile() {
 case ${1:-} in
 '') revision=$(cat tests/previous-release) ;;
 level-4) revision=$level_4_release ;;
+level-7) revision=$level_7_release ;;
 oldest) revision=$oldest_release ;;
 *) revision=$1 ;;
 esac
 commit=$(git rev-parse --quiet --verify "$revision^{commit}" 2>/dev/null || true)
 case ${1:-} in
 '') destination=target/earlier ;;
-level-4 | oldest) destination=target/earlier/$1 ;;
+level-4 | level-7 | oldest) destination=target/earlier/$1 ;;
 *) destination=target/earlier/${commit:-unknown} ;;
 esac
 

@@ -195,8 +195,8 @@ pub struct Core {
     latency: HeartbeatLatency,
     registers: Registers,
     bad_log_block: Option<BadLogBlock>,
-    /// Another process has the same identity.
-    is_copied: bool,
+    /// Why the membership has ended, unless this host has left.
+    stop_cause: Option<StopCause>,
     /// Not even a last heartbeat may be written after the end.
     suppresses_last_beat: bool,
     /// When the first of the current series of failed heartbeat writes failed.
@@ -270,7 +270,7 @@ impl Core {
             latency: HeartbeatLatency::default(),
             registers: Registers::default(),
             bad_log_block: None,
-            is_copied: false,
+            stop_cause: None,
             suppresses_last_beat: false,
             beats_fail_since: None,
             reported_silent: 0,
@@ -626,7 +626,8 @@ impl Core {
     }
 
     /// Ends the membership of this host permanently.
-    fn stop_core(&mut self, reason: String, out: &mut Vec<Output>) {
+    fn stop_core(&mut self, cause: StopCause, reason: String, out: &mut Vec<Output>) {
+        self.stop_cause = Some(cause);
         self.stop_with(Refusal::Stopped(reason), out);
     }
 
@@ -635,13 +636,14 @@ impl Core {
         let member = matches!(self.phase, Phase::Member | Phase::Leaving);
         self.proposal.forget_register(self.now);
         self.phase = Phase::Ended;
+        self.stop_cause.get_or_insert(StopCause::Other);
         out.push(if member { Output::Evicted { reason: reason.to_string() } } else { Output::Refused { reason } });
     }
 
     /// Ends the membership, and writes nothing more to the LUN, not even a last heartbeat.
-    fn stop_silently(&mut self, reason: String, out: &mut Vec<Output>) {
+    fn stop_silently(&mut self, cause: StopCause, reason: String, out: &mut Vec<Output>) {
         self.suppresses_last_beat = true;
-        self.stop_core(reason, out);
+        self.stop_core(cause, reason, out);
     }
 
     /// The first heartbeat as a member is on the LUN, and the log still lists this host: it may start.

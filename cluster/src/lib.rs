@@ -55,6 +55,7 @@
 #![forbid(unsafe_code)]
 
 mod core;
+mod footprint;
 mod heartbeats;
 mod links;
 mod membership;
@@ -65,8 +66,9 @@ mod types;
 
 pub use crate::core::Core;
 pub use crate::core::bad_log_blocks::registers_confirm_owner;
+pub use footprint::{Discontinuity, Footprint};
 pub use membership::{newest_record, owns_slot};
 pub use types::{
     ClusterLayout, Config, Doubts, Event, FailedHost, FenceMethod, Input, KnownSize, LeaseState, LinkState, Member, Ms, Msg, OutageLimits,
-    Output, Refusal, Spared, SwitchOff, Takeover, TakeoverStep, Timing, Token, View, WATCHDOG_MS, Waiter, WireVersions,
+    Output, Refusal, Spared, StopCause, SwitchOff, Takeover, TakeoverStep, Timing, Token, View, WATCHDOG_MS, Waiter, WireVersions,
 };

@@ -440,8 +440,8 @@ pub enum Input {
         slot: Slot,
         /// Incarnation of the failed host.
         incarnation: Incarnation,
-        /// Success, or an error text; the core then tries again.
-        result: Result<(), String>,
+        /// The first batch that the journal lacked, or an error text; the core then tries again.
+        result: Result<u64, String>,
     },
     /// This host wants to power off a failed host with the fence command. Repeat it while
     /// [`Core::may_switch_off`](crate::Core::may_switch_off) answers [`SwitchOff::Wait`].
@@ -693,6 +693,21 @@ pub enum Output {
     },
     /// A log line, level info.
     Log(String),
+}
+
+/// Why a host has lost the volume.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum StopCause {
+    /// A record has removed it.
+    Evicted,
+    /// The LUN has failed or rejected an I/O that cannot be repeated, as it does for a fenced host.
+    IoFailed,
+    /// The LUN has an older content than before.
+    LunReverted,
+    /// Another process has its identity.
+    HostCloned,
+    /// Any cause that nobody needs to tell apart.
+    Other,
 }
 
 /// Whether this host may use the LUN.

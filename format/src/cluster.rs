@@ -235,6 +235,11 @@ impl Decision {
         self.argument
     }
 
+    /// RECOVERED: the sequence number of the first batch that the replayed journal lacked. Earlier releases do not record it.
+    pub fn journal_end(&self) -> Option<u64> {
+        (self.argument != 0).then_some(self.argument)
+    }
+
     /// SETTING: the new value.
     pub fn setting_value(&self) -> u64 {
         self.argument

@@ -37,7 +37,7 @@ pub use error::{JournalError, Result};
 pub use layout::{Image, Region, blocks_for};
 pub use overlay::Overlay;
 pub use proof::{Fenced, ReplayProof};
-pub use replay::{Gap, HeaderInfo, InFlightWrites, Plan, Report, clear_damage, inspect, plan};
+pub use replay::{Gap, HeaderInfo, InFlightWrites, Plan, Report, clear_damage, end_sequence, inspect, plan};
 pub use space::provide_space;
 pub use writer::{Journal, Sequence, Stats};
 

@@ -26,7 +26,7 @@
 
 use crate::layout::{Region, crc, extend_chain};
 use crate::writer::{reach_ahead, write_header};
-use crate::{JournalError, ReplayProof, Result};
+use crate::{JournalError, ReplayProof, Result, Sequence};
 use luna_format::journal::{Descriptor, ENTRIES_AT, ImageEntry, JournalHeader, MAX_IMAGES, STATE_CLEAN, STATE_DIRTY};
 use luna_format::{BLOCK_BYTES, BLOCK_U64, Block, BlockNo, Expect, HEADER_BYTES, Incarnation, Kind, Slot, VolumeId, open, peek};
 use luna_lun::{Disk, Durability, bad_blocks};
@@ -104,6 +104,8 @@ pub struct Report {
     pub current: u64,
     /// Number of written home blocks that were torn before.
     pub torn: u64,
+    /// See [`Plan::end_sequence`].
+    pub end_sequence: Sequence,
 }
 
 /// Fields of a journal header, for `status`, `dump` and `fsck`.
@@ -187,7 +189,18 @@ pub fn plan(
     Ok(plan)
 }
 
+/// Reads [`Plan::end_sequence`], whether or not the journal has been replayed. Writes nothing, so its host need not be fenced.
+pub fn end_sequence(disk: &dyn Disk, volume: VolumeId, region: (BlockNo, u64), homes: Range<BlockNo>, slot: Slot) -> Result<Sequence> {
+    plan(disk, volume, region, homes, slot, ReplayProof::FirstMount).map(|plan| plan.end_sequence())
+}
+
 impl Plan {
+    /// The first batch that the journal of a failed host lacks. Its replay does not change the result.
+    pub fn end_sequence(&self) -> Sequence {
+        // `mark_clean` has skipped one number.
+        (self.header.tail_sequence + self.records).saturating_sub(u64::from(self.is_clean()))
+    }
+
     /// Whether the last host closed the journal, so that there is nothing to replay.
     pub fn is_clean(&self) -> bool {
         self.header.state == STATE_CLEAN
@@ -295,7 +308,8 @@ impl Plan {
         {
             return Err(JournalError::Damaged { slot: self.region.slot, missing: g.missing, position: g.position, later: g.later });
         }
-        let mut report = Report { records: self.records, images: self.images.len() as u64, ..Report::default() };
+        let mut report =
+            Report { records: self.records, images: self.images.len() as u64, end_sequence: self.end_sequence(), ..Report::default() };
         if !self.images.is_empty() {
             // The newest record may be only in the volatile cache of the target; make it durable before a part of it is
             // written to its home.

@@ -19,7 +19,7 @@ use crate::fencing::fencer::{FenceFailure, FenceResult, Fencer};
 use luna_cluster::{Core, FenceMethod, Input, Takeover, TakeoverStep};
 use luna_format::superblock::Superblock;
 use luna_format::{Epoch, Incarnation, Slot, VolumeId};
-use luna_journal::{Fenced, InFlightWrites, Plan, ReplayProof, Report};
+use luna_journal::{Fenced, InFlightWrites, Plan, ReplayProof, Report, Sequence};
 use luna_lun::{Disk, LunError};
 use parking_lot::Mutex;
 use std::sync::{Arc, OnceLock};
@@ -87,8 +87,8 @@ pub struct Replay {
 }
 
 impl Replay {
-    /// What the core must get when the replay has ended with this result.
-    pub fn answer(self, result: Result<(), ReplayError>) -> Input {
+    /// What the core must get when the replay has failed, or has found this [end of the journal](Plan::end_sequence).
+    pub fn answer(self, result: Result<Sequence, ReplayError>) -> Input {
         let result = result.map_err(|error| error.to_string());
         Input::ReplayDone { slot: self.slot, incarnation: self.incarnation, result }
     }
@@ -187,7 +187,7 @@ impl<S: ReplaySite> Replayer<S> {
             self.withdraw_if_flush_fails();
             self.site.sleep(S::RETRY);
         }
-        self.site.answer(replay.answer(result.map(|_| ())));
+        self.site.answer(replay.answer(result.map(|report| report.end_sequence)));
     }
 
     fn replay_now(&self, Replay { slot, incarnation, fenced_epoch }: Replay) -> Result<Report, ReplayError> {
@@ -346,7 +346,8 @@ impl ReplaySite for MountSite {
     }
 
     fn withdraw(&self, error: &LunError) {
-        self.answer(Input::Withdraw { reason: format!("flush failed: {error}") });
+        self.host.withdraw_after_io_error(format!("flush failed: {error}"));
+        self.host.process_inputs();
     }
 
     fn answer(&self, input: Input) {

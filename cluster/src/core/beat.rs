@@ -130,7 +130,7 @@ impl Core {
         let is_first = self.beats_fail_since.is_none();
         let since = *self.beats_fail_since.get_or_insert(self.now);
         if self.me.is_none() && self.restart_announced_ms.is_none() && self.now >= since + self.cfg.timing.request_ms {
-            return self.stop_core(format!("this host cannot write to the LUN: {error}"), out);
+            return self.stop_core(StopCause::IoFailed, format!("this host cannot write to the LUN: {error}"), out);
         }
         if is_first {
             out.push(Output::Log(format!("writing the heartbeat failed, trying again until it works: {error}")));

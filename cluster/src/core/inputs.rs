@@ -47,7 +47,7 @@ impl Core {
             }
             Input::PeerLink { .. } => {}
             Input::Nudge => self.next_log_read = self.now,
-            Input::Withdraw { reason } => self.stop_core(reason, out),
+            Input::Withdraw { reason } => self.stop_core(StopCause::Other, reason, out),
             Input::UnknownHost => {
                 self.next_log_read = self.now;
                 self.next_beats_read = self.now;

@@ -5,10 +5,10 @@
 //!
 //! `decisions.rs` decides what to propose, `proposal.rs` when.
 
-use super::own_block::LUN_ROLLED_BACK;
 use super::proposal::FirstStep;
 use super::summary::LogSummary;
 use super::{Core, HostName, Lease, Op, Phase};
+use crate::footprint::chain_of;
 use crate::membership::{Membership, describe, newest};
 use crate::paxos::Step;
 use crate::types::Refusal;
@@ -109,6 +109,11 @@ impl Core {
             // This read was stuck, and saw an older log.
             return;
         }
+        // After a revert, other hosts may have extended the log beyond what this host knows.
+        let known_chain = chain_of(&self.cfg.layout, blocks, self.membership.epoch());
+        if self.phase == Phase::Member && known_chain.is_some_and(|found| found != self.membership.chain) {
+            return self.stop_on_reverted_lun(out);
+        }
         match newest(&self.cfg.layout, blocks) {
             Some((r, b)) if r.index > self.membership.epoch() => {
                 if r.index > self.membership.epoch() + 1 {
@@ -118,7 +123,7 @@ impl Core {
             }
             // Each record is durable before the next one is proposed, so a power failure removes only the newest one.
             Some((r, _)) if (r.index + 1..known).any(|index| !self.is_unreadable(blocks, 0, index)) => {
-                return self.stop_silently(LUN_ROLLED_BACK.into(), out);
+                return self.stop_on_reverted_lun(out);
             }
             // This host read the record before it was durable, and the target lost it in a power failure. It was chosen
             // nevertheless, so write it again. Not during a proposal: the next read notices it again.
@@ -194,7 +199,11 @@ impl Core {
 
     /// The LUN has no record of this volume any more. Write nothing, not even a last heartbeat.
     fn stop_without_volume(&mut self, out: &mut Vec<Output>) {
-        self.stop_silently("the LUN no longer holds this volume: it was formatted, or another LUN is in its place".into(), out);
+        self.stop_silently(
+            StopCause::Other,
+            "the LUN no longer holds this volume: it was formatted, or another LUN is in its place".into(),
+            out,
+        );
     }
 
     /// Applies a newer state and reports all changes.
@@ -265,6 +274,7 @@ impl Core {
             return self.proposal.stop(self.now);
         }
         self.phase = Phase::Ended;
+        self.stop_cause = Some(StopCause::Evicted);
         let reason =
             format!("this host (slot {slot}, incarnation {incarnation}) was evicted: {}", describe(&self.membership.record.decision));
         out.push(Output::Evicted { reason });

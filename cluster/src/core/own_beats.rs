@@ -112,6 +112,12 @@ impl OwnBeats {
         is_due && !is_first
     }
 
+    /// The time of the oldest heartbeat that the LUN can have: the last one written, unless a recent one may land after it.
+    pub(super) fn oldest_on_lun(&self, duplicate_window_ms: Ms) -> u64 {
+        let recent = self.unsettled.values().map(|sent| sent.time).filter(|time| time + duplicate_window_ms >= self.written);
+        recent.fold(self.written, u64::min)
+    }
+
     /// Whether a heartbeat with the nonce of this process was written by another one.
     pub(super) fn is_foreign(&self, beat: &Beat) -> bool {
         beat.sent_ms > self.sent

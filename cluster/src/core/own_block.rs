@@ -14,7 +14,7 @@ const MAX_FAILED_READS: u32 = 3;
 const HOST_CLONED: &str = "another copy of this host uses the volume: its machine was copied or set back with its memory while the volume was \
                       mounted; unmount here, then mount again, a copy under a host name of its own";
 
-pub(super) const LUN_ROLLED_BACK: &str = "the LUN has an older content than before: it was set back while the volume was mounted; unmount on all \
+const LUN_ROLLED_BACK: &str = "the LUN has an older content than before: it was set back while the volume was mounted; unmount on all \
                                    hosts, set it back again, then mount";
 
 impl Core {
@@ -45,7 +45,7 @@ impl Core {
                 // A clone of this host has the same effect if it was made while this heartbeat was in flight, and has resent it. One more
                 // heartbeat makes that clone stop too.
                 self.write_member_beat(slot, state, out);
-                self.stop_silently(LUN_ROLLED_BACK.into(), out);
+                self.stop_on_reverted_lun(out);
             }
         }
     }
@@ -67,13 +67,16 @@ impl Core {
         }
     }
 
-    fn duplicate_window_ms(&self) -> Ms {
+    pub(super) fn duplicate_window_ms(&self) -> Ms {
         DUPLICATE_WINDOW_LEASES * self.cfg.timing.lease_ms
     }
 
     /// Another process has the same identity. This process detected that first, so it is the one that stops.
     pub(super) fn stop_as_clone(&mut self, out: &mut Vec<Output>) {
-        self.is_copied = true;
-        self.stop_silently(HOST_CLONED.into(), out);
+        self.stop_silently(StopCause::HostCloned, HOST_CLONED.into(), out);
+    }
+
+    pub(super) fn stop_on_reverted_lun(&mut self, out: &mut Vec<Output>) {
+        self.stop_silently(StopCause::LunReverted, LUN_ROLLED_BACK.into(), out);
     }
 }

@@ -1,7 +1,8 @@
 //! Read-only queries about other hosts, for `luna status` and for fencing.
 
 use super::{Core, Phase};
-use crate::types::{KnownSize, Ms};
+use crate::footprint::Footprint;
+use crate::types::{KnownSize, Ms, StopCause};
 use luna_format::cluster::*;
 use luna_format::{Incarnation, Slot};
 
@@ -133,7 +134,19 @@ impl Core {
 
     /// Whether this process stopped because a clone of it uses the same identity.
     pub fn is_copied(&self) -> bool {
-        self.is_copied
+        self.stop_cause == Some(StopCause::HostCloned)
+    }
+
+    /// Why this host was evicted or refused, once it was.
+    pub fn stop_cause(&self) -> Option<StopCause> {
+        self.stop_cause
+    }
+
+    /// What this host knows to be on the LUN, while it is a member.
+    pub fn footprint(&self) -> Option<Footprint> {
+        let (slot, _) = self.me.filter(|_| self.phase == Phase::Member)?;
+        let min_heartbeat_ms = self.own_beats.oldest_on_lun(self.duplicate_window_ms());
+        Some(Footprint { slot, nonce: self.cfg.nonce, epoch: self.membership.epoch(), chain: self.membership.chain, min_heartbeat_ms })
     }
 
     /// Whether a watchdog resets the host of this incarnation when its lease ends.

@@ -38,7 +38,8 @@ fn is_due<T>(request: Option<&RequestState<T>>, now: Ms) -> bool {
 #[derive(Debug, Default)]
 pub(super) struct Recovery {
     fences: BTreeMap<Host, RequestState<FenceMethod>>,
-    replays: BTreeMap<Host, RequestState<()>>,
+    /// With the first batch that each journal lacked.
+    replays: BTreeMap<Host, RequestState<u64>>,
     /// The error of the last replay, which stays while the next one runs.
     pub(super) replay_errors: BTreeMap<Host, String>,
     /// When this host knew that the EVICT record of a failed host was on the LUN.
@@ -118,19 +119,19 @@ impl Recovery {
     }
 
     /// The caller has replayed the journal, or must try again at the time in `Err`.
-    pub(super) fn replay_done(&mut self, host: Host, result: Result<(), Ms>) {
+    pub(super) fn replay_done(&mut self, host: Host, result: Result<u64, Ms>) {
         match (self.replays.get(&host), result) {
             // The host was recovered meanwhile, or the journal is replayed already.
-            (None, Ok(())) | (Some(RequestState::Done(())), _) => {}
+            (None, Ok(_)) | (Some(RequestState::Done(_)), _) => {}
             (_, result) => {
                 self.replays.insert(host, result.map_or_else(RequestState::Failed, RequestState::Done));
             }
         }
     }
 
-    /// The hosts whose journals this host has replayed.
-    pub(super) fn replayed(&self) -> impl Iterator<Item = Host> {
-        self.replays.iter().filter(|(_, request)| matches!(request, RequestState::Done(()))).map(|(host, _)| *host)
+    /// The hosts whose journals this host has replayed, each with the end of its journal.
+    pub(super) fn replayed(&self) -> impl Iterator<Item = (Host, u64)> {
+        self.replays.iter().filter_map(|(host, request)| if let RequestState::Done(end) = request { Some((*host, *end)) } else { None })
     }
 }
 
@@ -160,8 +161,8 @@ mod tests {
         assert!(r.request_replay(HOST, 9000) && !r.request_replay(HOST, 9999));
         r.replay_done(HOST, Err(10_000));
         assert!(!r.request_replay(HOST, 9999) && r.request_replay(HOST, 10_000) && r.replayed().next().is_none());
-        r.replay_done(HOST, Ok(()));
-        assert!(!r.request_replay(HOST, 99_999) && r.replayed().eq([HOST]));
+        r.replay_done(HOST, Ok(12));
+        assert!(!r.request_replay(HOST, 99_999) && r.replayed().eq([(HOST, 12)]));
         r.apply_record(&state_of_host(SLOT_FREE), 20_000);
         assert!(r.replayed().next().is_none() && r.fenced_by(HOST).is_none() && r.evicted_ms(HOST).is_none());
     }

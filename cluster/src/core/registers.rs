@@ -116,7 +116,7 @@ impl Core {
     pub(super) fn register_lost(&mut self, error: &str, out: &mut Vec<Output>) {
         let reason =
             format!("writing this host's Paxos register failed ({error}), and the write may still land; check the LUN and mount again");
-        self.stop_core(reason, out);
+        self.stop_core(StopCause::IoFailed, reason, out);
     }
 
     /// The claim or lease ended while a write of the register was queued. That is normal during a mount: another host can decide this host's

@@ -8,7 +8,7 @@
 //! - Every successor that reports [`Output::Joined`] has an incarnation of its own, even if an earlier one has died halfway.
 
 use super::{Core, Lease, Op};
-use crate::types::{Input, LeaseState, Output};
+use crate::types::{Input, LeaseState, Output, StopCause};
 use luna_format::cluster::{DECIDE_RESTART, Decision, GIVES_GRACE, RESTARTING, SLOT_MEMBER, text};
 use luna_format::{Incarnation, Slot};
 
@@ -56,7 +56,7 @@ impl Core {
     /// Reading the log makes a successor the owner of its slot, unless the log no longer lists its nonce.
     pub(super) fn require_predecessor(&mut self, out: &mut Vec<Output>) {
         if self.log_read_ms.is_some() {
-            self.stop_silently("this host was evicted during the restart".into(), out);
+            self.stop_silently(StopCause::Evicted, "this host was evicted during the restart".into(), out);
         }
     }
 

@@ -19,7 +19,11 @@ impl Core {
         let by = self.register()?;
         let layout = &self.cfg.layout;
         // RECOVERED has to wait while a host that failed meanwhile is not fenced.
-        let recovered = |(s, i)| Decision { name: text(&self.name_of(s, i)), ..Decision::new(DECIDE_RECOVERED, s, i, by) };
+        let recovered = |((s, i), journal_end)| Decision {
+            argument: journal_end,
+            name: text(&self.name_of(s, i)),
+            ..Decision::new(DECIDE_RECOVERED, s, i, by)
+        };
         if let Some(d) = self.recovery.replayed().map(recovered).find(|d| self.membership.fits(layout, d)) {
             return Some(d);
         }
@@ -201,7 +205,7 @@ impl Core {
         self.recovery.fence_done((s, i), result);
     }
 
-    pub(super) fn replay_done(&mut self, s: Slot, i: Incarnation, result: Result<(), String>, out: &mut Vec<Output>) {
+    pub(super) fn replay_done(&mut self, s: Slot, i: Incarnation, result: Result<u64, String>, out: &mut Vec<Output>) {
         self.recovery.replay_errors.remove(&(s, i));
         let result = result.map_err(|e| {
             out.push(Output::Log(format!("replay of slot {s} incarnation {i} failed, trying again: {e}")));

@@ -469,7 +469,7 @@ impl World {
                 self.trace.push(format!("{} host {i} replays slot {slot} incarnation {incarnation}", self.now));
                 self.replaying.insert((slot, incarnation), i);
                 let fail = self.rng.chance(self.faults.fail_percent);
-                let result = if fail { Err("unreadable".to_owned()) } else { Ok(()) };
+                let result = if fail { Err("unreadable".to_owned()) } else { Ok(100 + incarnation) };
                 let late = 5 + self.rng.below(100);
                 let input = Box::new(Input::ReplayDone { slot, incarnation, result });
                 self.at(late, Event::Give { host: i, life, input });
@@ -611,7 +611,7 @@ impl World {
                 }
             }
             Event::Give { host, life, input } => {
-                if let Input::ReplayDone { slot, incarnation, result: Ok(()) } = *input
+                if let Input::ReplayDone { slot, incarnation, result: Ok(_) } = *input
                     && self.hosts[host].life == life
                 {
                     self.replayed.insert((slot, incarnation));

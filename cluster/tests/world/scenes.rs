@@ -2,6 +2,8 @@
 
 use super::World;
 use luna_cluster::Timing;
+use luna_format::Block;
+use std::collections::BTreeMap;
 
 /// Time limits of about a second.
 pub(crate) fn quick() -> Timing {
@@ -34,4 +36,12 @@ pub(crate) fn up_of(n: usize, hosts: usize, slots: u16, timing: Timing) -> World
         assert!(w.run_until(3000, World::is_healthy), "host {i} did not become a member\n{}", w.tail());
     }
     w
+}
+
+impl World {
+    /// Like [`World::set_back`], for a test in which hosts go on to choose other records.
+    pub(crate) fn fork_from(&mut self, content: BTreeMap<u64, Block>) {
+        self.records.retain(|_, record| content.values().any(|block| block.0 == record.0));
+        self.set_back(content);
+    }
 }

@@ -61,6 +61,8 @@ impl FileIo {
             }
             self.volume.sync_records_to(sequence)?;
         }
+        // From now on, a journal without the mark shows that the LUN was reverted.
+        self.trim_ring();
         inode.marked_epoch.fetch_max(epoch, SeqCst);
         Ok(true)
     }

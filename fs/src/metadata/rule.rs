@@ -81,6 +81,8 @@ pub enum Rule {
     RedoOnlyNewest,
     /// A file whose redo has failed is not resumed.
     FailWithRedo,
+    /// Nothing is resumed if the old journal lacks a batch that was durable.
+    RequireWholeJournal,
 }
 
 /// The set of rules that a test has switched off.

@@ -44,7 +44,7 @@ pub use defrag::{DefragCounts, DefragStep, Defragmenter};
 pub use freeing::{Freeing, FreeingBacklog};
 pub use freeze::HeldWrites;
 pub use open_disks::{DeletedDisk, OpenDisks};
-pub use reclaim::{LossCause, LostFile, Reclaimed};
+pub use reclaim::{LossCause, LostFile, ReclaimError, Reclaimed};
 pub use restart::SavedFs;
 pub use snapshots::Snapshots;
 pub use undelete::{RetainedImage, Undelete, UndeleteError};

@@ -1,6 +1,7 @@
 //! Reclaims the open files of a daemon that has crashed or was evicted, after this one has joined the cluster as any mount does.
 //!
 //! Invariants, which `tests/model/src/resume.rs` shows to be needed:
+//! - Nothing is reclaimed if the old journal lacks a batch that was durable, because the ring no longer has its writes.
 //! - The inode lock is held from the check of the writer epoch until the redo has ended.
 //! - File locks are retaken only after that check, so that a host which has lost a file does not disturb its new user.
 //! - The mirror stays as it is until [`Reclaimed::commit`].
@@ -19,6 +20,7 @@ use crate::volume::{Ticket, Wait};
 use luna_dlm::posix::{PosixError, Space};
 use luna_dlm::{Answer, Mode};
 use luna_format::Ino;
+use luna_journal::Sequence;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
@@ -49,6 +51,17 @@ impl From<FsError> for LossCause {
     fn from(error: FsError) -> Self {
         if matches!(error, FsError::Stale) { Self::Deleted } else { Self::Failed(error) }
     }
+}
+
+/// Why no file was resumed.
+#[derive(Debug, thiserror::Error)]
+pub enum ReclaimError {
+    /// The LUN was reverted.
+    #[error("the journal of the previous daemon lacks changes that were durable")]
+    JournalTooShort,
+    /// This daemon has lost the volume too. Another one may try again.
+    #[error(transparent)]
+    VolumeLost(#[from] FsError),
 }
 
 /// A file whose handles fail from now on.
@@ -149,11 +162,11 @@ impl Reclaimed {
 
 impl Fs {
     /// Opens and locks the files in the mirror that no other host has used, and makes their acknowledged writes durable. Waits for the recovery
-    /// of the previous daemon.
-    ///
-    /// # Errors
-    /// This daemon has lost the volume too. Another one may try again.
-    pub fn reclaim(self: &Arc<Self>, mirror: &Mirror) -> Result<Reclaimed, FsError> {
+    /// of the previous daemon, whose journal has the batches before `journal_end`.
+    pub fn reclaim(self: &Arc<Self>, mirror: &Mirror, journal_end: Sequence) -> Result<Reclaimed, ReclaimError> {
+        if !mirror.ring.is_continuation_of(journal_end) && !self.io.disabled.contains(Rule::RequireWholeJournal) {
+            return Err(ReclaimError::JournalTooShort);
+        }
         #[cfg(feature = "fault-injection")]
         if std::env::var_os("LUNA_SKIP_REDO").is_some() {
             self.disable_rule(Rule::Redo);
@@ -177,7 +190,8 @@ impl Fs {
         }
         // Overwrites of the previous daemon may still be in the cache of the LUN, and no later fsync would know.
         self.volume.note_data_write();
-        self.volume.sync_all().map(|()| reclaimed)
+        self.volume.sync_all()?;
+        Ok(reclaimed)
     }
 
     /// Drops what the kernel has cached under the locks of the previous daemon. Requests must be served meanwhile.

@@ -151,7 +151,7 @@ pub fn serve_disk(host: &Arc<Host>, cluster_disk: &ClusterDisk, jobs: &Receiver<
         let gone = disk.permanent_error();
         drop(connection);
         if let Some(why) = gone.filter(|_| !std::mem::replace(&mut reported, true)) {
-            host.post(RouterInput::Cluster(Input::Withdraw { reason: why.to_string() }));
+            host.withdraw_after_io_error(why.to_string());
         }
         host.post(RouterInput::Cluster(done));
     }

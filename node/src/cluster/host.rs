@@ -15,7 +15,7 @@ use crate::links::exchange::Exchange;
 use crate::links::peers::{Events, Peers};
 use crate::links::wire;
 use crossbeam_channel::Sender;
-use luna_cluster::{self as cluster, LinkState};
+use luna_cluster::{self as cluster, Footprint, LinkState, StopCause};
 use luna_dlm as dlm;
 use luna_dlm::{LockCache, PosixClient};
 use luna_format::{Incarnation, Slot};
@@ -43,6 +43,15 @@ struct Cores {
     locks_active_until_ms: u64,
 }
 
+/// Learns of changes of the membership before anything else acts on them. It is called under the mutex of the router, and must not wait.
+pub(crate) trait Witness: Send + Sync {
+    /// This member has read a record or written a heartbeat.
+    fn note_footprint(&self, footprint: Footprint);
+
+    /// This host has lost the volume. No request has failed for this cause yet.
+    fn note_loss(&self, cause: StopCause, reason: &str);
+}
+
 /// The router of this host, with its input queue and the places where its outputs go.
 pub struct Host {
     cores: Mutex<Cores>,
@@ -57,6 +66,7 @@ pub struct Host {
     peers: OnceLock<Arc<Peers>>,
     locks: OnceLock<Arc<LockCache>>,
     posix: OnceLock<Arc<PosixClient>>,
+    witness: OnceLock<Box<dyn Witness>>,
     hold_times: Mutex<HoldTimes>,
     disk: Sender<DiskJob>,
     notices: Sender<Notice>,
@@ -87,6 +97,7 @@ impl Host {
             peers: OnceLock::new(),
             locks: OnceLock::new(),
             posix: OnceLock::new(),
+            witness: OnceLock::new(),
             hold_times: Mutex::default(),
             disk,
             notices,
@@ -126,6 +137,19 @@ impl Host {
         let _ = self.locks.set(locks);
         let _ = self.posix.set(posix);
         self.post(RouterInput::Serving);
+    }
+
+    /// Call it at most once, before [`Self::run`].
+    pub(crate) fn set_witness(&self, witness: Box<dyn Witness>) {
+        let _ = self.witness.set(witness);
+    }
+
+    /// Queues the end of the membership, because the LUN has failed or rejected an I/O that cannot be repeated.
+    pub(crate) fn withdraw_after_io_error(&self, reason: String) {
+        if let Some(witness) = self.witness.get() {
+            witness.note_loss(StopCause::IoFailed, &reason);
+        }
+        self.queue(RouterInput::Cluster(cluster::Input::Withdraw { reason }));
     }
 
     /// Queues an input without processing it. For callers that hold a mutex which an output may need.
@@ -280,11 +304,17 @@ impl Host {
     fn apply(&self, c: &mut Cores, i: RouterInput) {
         let now = now_ms();
         let epoch = c.router.cluster().epoch();
+        let heartbeat_ms = c.router.cluster().last_written_heartbeat_ms();
         let is_link_change = matches!(i, RouterInput::Link(..));
         if matches!(&i, RouterInput::Dlm(input) if !matches!(input, dlm::Input::Tick)) {
             c.locks_active_until_ms = now + LOCK_ACTIVITY_MS;
         }
         c.router.step(now, i, &mut c.outputs);
+        if let Some(witness) = self.witness.get() {
+            let core = c.router.cluster();
+            let has_advanced = core.epoch() != epoch || core.last_written_heartbeat_ms() != heartbeat_ms;
+            tell_witness(&**witness, core, &c.outputs, has_advanced);
+        }
         // update the gates before any output is executed: the step may have ended this host's lease
         self.gate.open_until(match c.router.cluster().lease_state() {
             cluster::LeaseState::Active { until_ms } => until_ms,
@@ -397,6 +427,18 @@ impl Host {
     }
 }
 
+fn tell_witness(witness: &dyn Witness, core: &cluster::Core, outputs: &[RouterOutput], has_advanced: bool) {
+    if has_advanced && let Some(footprint) = core.footprint() {
+        witness.note_footprint(footprint);
+    }
+    let Some(cause) = core.stop_cause() else { return };
+    for output in outputs {
+        if let RouterOutput::Notice(Notice::Evicted(reason)) = output {
+            witness.note_loss(cause, reason);
+        }
+    }
+}
+
 /// Whether this host has its lease, and no failed host awaits recovery.
 fn is_steady(router: &Router) -> bool {
     matches!(router.cluster().lease_state(), cluster::LeaseState::Active { .. }) && router.view().is_some_and(|view| view.dead.is_empty())
@@ -467,7 +509,7 @@ impl dlm::Requester for Host {
     }
 
     fn failed(&self, reason: &str) {
-        self.queue(RouterInput::Cluster(cluster::Input::Withdraw { reason: reason.to_owned() }));
+        self.withdraw_after_io_error(reason.to_owned());
         self.wake();
     }
 }

@@ -103,10 +103,12 @@ pub(super) fn start_cluster(
         stop: AtomicBool::new(false),
         restarts: Restarts::default(),
         resumption: OnceLock::new(),
+        loss: OnceLock::new(),
         departure: Departure::default(),
         ending: Arc::default(),
         options,
     });
+    super::readiness::watch_membership(&mount);
     let (joined, left) = start_threads(&mount, disk_rx, notice_rx)?;
     host.post(RouterInput::Cluster(cluster::Input::TimeOfDay(crate::state::activity::unix_ms())));
     if mount.options.quick_evict {

@@ -1,10 +1,9 @@
 //! Answers the file system's questions about the cluster, and passes its withdrawal on to the membership core.
 
-use crate::cluster::host::{Host, RouterInput};
+use crate::cluster::host::Host;
 use crate::commands::{image_users, writer_reports};
 use crate::state::MountState;
 use crate::state::ending::{Ending, FirstEnding};
-use luna_cluster::Input;
 use luna_format::{Ino, Slot};
 use luna_fs::Cluster;
 use luna_fs::volume::WriterEpochs;
@@ -67,8 +66,8 @@ impl Cluster for Membership {
     }
 
     fn on_withdraw(&self, reason: &str) {
-        self.mount.upgrade().iter().for_each(|mount| mount.exit_if_resumable(reason));
-        self.host.queue(RouterInput::Cluster(Input::Withdraw { reason: reason.to_owned() }));
+        // The file system withdraws by itself only after an I/O error. Whoever else makes it withdraw has stated the cause before.
+        self.host.withdraw_after_io_error(reason.to_owned());
         self.host.wake();
         self.ending.set(Ending::Lost(reason.to_owned()));
     }

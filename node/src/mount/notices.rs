@@ -49,10 +49,6 @@ pub(super) fn manage(mount: &Arc<MountState>, notices: &Receiver<Notice>, joined
                 }
             }
             Notice::Evicted(reason) => {
-                if mount.host.inspect(|core, _, _| core.is_copied()) {
-                    mount.rule_out_resume("a copy of this host is running");
-                }
-                mount.exit_if_resumable(&reason);
                 tracing::error!(reason, "this host was evicted from the volume; unmount and mount again");
                 mount.peers.stop();
                 if let Some(r) = mount.running.get() {

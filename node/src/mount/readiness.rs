@@ -1,17 +1,17 @@
 //! Keeps a mount with the option `resume` ready for a crash: follows its LUNs and the volume's settings, and updates the note in the mirror.
 
 use super::threads::spawn;
-use crate::cluster::host::RouterInput;
+use crate::cluster::host::{RouterInput, Witness};
 use crate::error::NodeError;
 use crate::state::MountState;
 use crate::state::resumption::{NotedLun, REFUSED_FLUSH, Resumption};
-use luna_cluster::Input;
+use luna_cluster::{Footprint, Input, StopCause};
 use luna_control::paste;
 use luna_format::cluster::{FENCE_WATCHDOG, RESUME_KEY, RESUME_LEVEL};
 use luna_fs::fuse::{FuseMount, resend};
 use luna_lun::LunSpec;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -19,18 +19,40 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_SETTING_WAIT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
+impl Witness for Weak<MountState> {
+    fn note_footprint(&self, footprint: Footprint) {
+        if let Some(resumption) = self.upgrade().as_ref().and_then(|mount| mount.resumption.get()) {
+            resumption.update(|note| note.footprint = Some(footprint));
+        }
+    }
+
+    fn note_loss(&self, cause: StopCause, reason: &str) {
+        let Some(mount) = self.upgrade() else { return };
+        mount.loss.get_or_init(|| (cause, reason.to_owned()));
+        mount.exit_if_resumable();
+    }
+}
+
+/// Call it before this host joins.
+pub(super) fn watch_membership(mount: &Arc<MountState>) {
+    if mount.options.supervision.is_some() {
+        mount.host.set_witness(Box::new(Arc::downgrade(mount)));
+    }
+}
+
 /// From now on, this process exits rather than report the loss of the volume. Call it before the first request is served.
 pub(super) fn begin(mount: &Arc<MountState>) {
     let Some((supervision, fs)) = mount.options.supervision.as_ref().zip(mount.fs()) else { return };
     luna_lun::request_buffers::populate_in_advance();
-    fs.use_mirror(Arc::clone(&supervision.mirror));
     let _ = mount.disks.inherited_owner.set(supervision.device_owner);
     let _ = mount.resumption.set(Resumption::new(supervision.clone()));
-    let state = Arc::downgrade(mount);
-    resend::before_reporting_loss(Box::new(move |reason| state.upgrade().iter().for_each(|mount| mount.exit_if_resumable(reason))));
-    if let Err(error) = fs.volume.check_active() {
-        mount.exit_if_resumable(&error.to_string());
-    }
+    let witness = Arc::downgrade(mount);
+    // The note must name this daemon's journal before the ring counts its batches.
+    mount.host.inspect(|core, _, _| core.footprint().into_iter().for_each(|footprint| witness.note_footprint(footprint)));
+    mount.exit_if_resumable();
+    fs.use_mirror(Arc::clone(&supervision.mirror));
+    // Every other cause is stated before a request can fail for it.
+    resend::before_reporting_loss(Box::new(move |reason| witness.note_loss(StopCause::IoFailed, reason)));
 }
 
 /// Writes the note, and starts the thread that keeps it current.

@@ -3,8 +3,9 @@
 //!
 //! Invariant: until the commit, an error leaves the mirror and the connection as they were, so that another daemon can try again.
 
+use super::continuity::{self, refused};
 use super::file_system::{commands, start_background};
-use super::readiness::{self, present_luns};
+use super::readiness;
 use super::threads::spawn;
 use crate::cluster::host::now_ms;
 use crate::commands::control::Control;
@@ -16,10 +17,12 @@ use crate::state::activity::unix_ms;
 use crate::state::resumption::Note;
 use luna_control::resume::{self, Interruption};
 use luna_format::cluster::{EVENT_NOT_RESUMED, EVENT_RESUMED};
+use luna_format::superblock::Superblock;
 use luna_format::{Ino, VolumeId};
 use luna_fs::file::Mirror;
 use luna_fs::fuse::FuseMount;
-use luna_fs::mount::{Fs, LossCause, LostFile, Reclaimed};
+use luna_fs::mount::{Fs, LossCause, LostFile, ReclaimError, Reclaimed};
+use luna_lun::Disk;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixListener;
@@ -51,10 +54,6 @@ pub struct Interrupted<'a> {
     pub commit: &'a dyn Fn(&[Ino]) -> io::Result<()>,
 }
 
-fn refused(reason: &str) -> NodeError {
-    NodeError::NotResumable(reason.to_owned())
-}
-
 fn takeover_error(source: io::Error) -> NodeError {
     NodeError::System { what: "cannot take over the mount", source }
 }
@@ -75,21 +74,29 @@ impl Interrupted<'_> {
         Ok(())
     }
 
-    pub(super) fn require_volume(&self, found: VolumeId) -> Result<(), NodeError> {
-        if found == Note::read(&self.mirror).volume { Ok(()) } else { Err(refused("the LUN holds another volume now")) }
+    /// Fails unless the LUNs have the volume as the previous daemon has left it, or a later state. Call it before the first write.
+    pub(super) fn require_volume(&self, luns: &dyn Disk, found: VolumeId, sb: &Superblock) -> Result<(), NodeError> {
+        let note = Note::read(&self.mirror);
+        if found != note.volume {
+            return Err(refused("the LUN holds another volume now"));
+        }
+        continuity::require_footprint(luns, sb, &note).map(drop)
     }
 
     /// Reclaims the open files, and serves the requests that have been waiting.
     pub(super) fn take_over(&self, mount: &Arc<MountState>, fs: &Arc<Fs>) -> Result<(FuseMount, Control), NodeError> {
         let note = Note::read(&self.mirror);
-        require_continuity(mount, &note)?;
+        let journal_end = continuity::require(mount, &fs.volume, &note)?.end(&fs.volume)?;
         let saved = note.session.clone().ok_or_else(|| refused("the previous daemon has saved no session"))?;
         let session = self.connection.try_clone().and_then(|connection| saved.resume(fs, connection, mount.options.lanes));
         let session = session.map_err(takeover_error)?;
         let listener = self.listener.try_clone().map_err(takeover_error)?;
         start_background(mount)?;
-        let mut reclaimed = fs.reclaim(&self.mirror)?;
-        require_continuity(mount, &note)?;
+        let mut reclaimed = fs.reclaim(&self.mirror, journal_end).map_err(|error| match error {
+            ReclaimError::JournalTooShort => continuity::reverted("the journal lacks changes that were durable"),
+            ReclaimError::VolumeLost(error) => error.into(),
+        })?;
+        continuity::require(mount, &fs.volume, &note)?;
         reclaimed.lost.sort_by_key(|file| !file.is_disk);
         // A VM may depend on any file, such as an ISO image, but not on a log that was rotated away.
         let may_be_disk = |file: &&LostFile| file.is_disk || !matches!(file.cause, LossCause::Deleted);
@@ -139,19 +146,6 @@ impl Interrupted<'_> {
         tracing::warn!(pause_ms, resumed = reclaimed.resumed.len(), lost = reclaimed.lost.len(), "resumed the open files");
         tell(mount, EVENT_RESUMED, pause_ms, &self.cause, "a host has resumed its open files");
     }
-}
-
-/// Fails if acknowledged data may have been lost or changed without a writer epoch.
-fn require_continuity(mount: &MountState, note: &Note) -> Result<(), NodeError> {
-    if mount.host.inspect(|core, _, _| core.resumable_since()) != note.resumable_since {
-        return Err(refused("the volume was repaired in the meantime"));
-    }
-    let has_unknown_server = present_luns(mount).iter().any(|lun| lun.instance.is_some() && !note.luns.contains(lun));
-    let has_same_instance = note.luns.iter().all(|lun| luna_lun::server_instance(&lun.address) == lun.instance);
-    if !has_same_instance || has_unknown_server || luna_lun::has_refused_flush() {
-        return Err(refused("the storage may have lost its write cache"));
-    }
-    Ok(())
 }
 
 fn unnamed(file: &LostFile) -> String {

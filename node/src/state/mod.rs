@@ -32,7 +32,7 @@ use crate::state::known_label::KnownLabel;
 use crate::state::lun_migration::LunMigration;
 use crate::state::restarts::Restarts;
 use crate::takeover::Takeovers;
-use luna_cluster::{Input, KnownSize};
+use luna_cluster::{Input, KnownSize, StopCause};
 use luna_dlm::PosixClient;
 use luna_format::superblock::Superblock;
 use luna_format::{Incarnation, Slot, VolumeId};
@@ -93,15 +93,17 @@ pub(crate) struct MountState {
     pub(crate) restarts: Restarts,
     /// Set with the mount option `resume`, before the first request is served.
     pub(crate) resumption: OnceLock<resumption::Resumption>,
+    /// The first cause for which this host has lost the volume, and its description. Only a mount with the option `resume` has it.
+    pub(crate) loss: OnceLock<(StopCause, String)>,
     pub(crate) departure: Departure,
     pub(crate) ending: Arc<FirstEnding>,
 }
 
 impl MountState {
-    /// This host has lost the volume. Returns only if no other daemon can resume its files.
-    pub(crate) fn exit_if_resumable(&self, reason: &str) {
-        if let Some(resumption) = self.resumption.get() {
-            resumption.exit_if_possible(reason, self.host.last_heartbeat_ms());
+    /// Returns only if this host still has the volume, or if no other daemon can resume its files.
+    pub(crate) fn exit_if_resumable(&self) {
+        if let Some((resumption, (cause, reason))) = self.resumption.get().zip(self.loss.get()) {
+            resumption.exit_if_possible(*cause, reason, self.host.last_heartbeat_ms());
         }
     }
 

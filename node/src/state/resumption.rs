@@ -1,8 +1,11 @@
 //! Decides whether another daemon may resume this one's files, and leaves it a note in the mirror.
 //!
-//! Invariant: once an application has got an error because this host has lost the volume, nothing is resumed any more.
+//! Invariants:
+//! - Once an application has got an error because this host has lost the volume, nothing is resumed any more.
+//! - A daemon exits for another one only after a cause that [`is_harmless`] lists.
 
 use crate::options::Supervision;
+use luna_cluster::{Footprint, StopCause};
 use luna_control::resume::{Interruption, LostFile, Resume};
 use luna_format::VolumeId;
 use luna_fs::file::Mirror;
@@ -11,6 +14,12 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 pub(crate) const REFUSED_FLUSH: &str = "the LUN could not store all completed writes";
+
+/// Whether the cause itself gives no reason to doubt the content of the LUN or the identity of this host. The next daemon still has to prove
+/// that nothing was lost.
+pub(crate) fn is_harmless(cause: StopCause) -> bool {
+    matches!(cause, StopCause::Evicted | StopCause::IoFailed)
+}
 
 /// A LUN, and the instance of its server in whose cache unflushed writes may be.
 #[derive(Clone, PartialEq, Eq, Deserialize, Serialize)]
@@ -35,6 +44,8 @@ pub(crate) struct Note {
     pub(crate) luns: Vec<NotedLun>,
     /// As in the membership log, while this host was a member.
     pub(crate) resumable_since: u64,
+    /// It names the slot whose journal batches the ring counts.
+    pub(crate) footprint: Option<Footprint>,
     pub(crate) session: Option<SavedSession>,
     /// Why nothing can be resumed at present.
     pub(crate) obstacle: Option<String>,
@@ -84,14 +95,15 @@ impl Resumption {
     }
 
     /// Never blocks, and takes no lock of the cluster or the file system.
-    pub(super) fn exit_if_possible(&self, reason: &str, last_heartbeat_ms: u64) {
+    pub(super) fn exit_if_possible(&self, cause: StopCause, reason: &str, last_heartbeat_ms: u64) {
         if self.read(|note| note.end.is_some()) {
             return;
         }
         let refusal = self.update(|note| {
             note.eviction.get_or_insert_with(|| Eviction { reason: reason.to_owned(), last_heartbeat_ms });
             let refused_flush = || luna_lun::has_refused_flush().then(|| REFUSED_FLUSH.to_owned());
-            note.end = note.refusal(&self.supervision.mirror).or_else(refused_flush);
+            let harmful_cause = (!is_harmless(cause)).then(|| reason.to_owned());
+            note.end = harmful_cause.or_else(|| note.refusal(&self.supervision.mirror)).or_else(refused_flush);
             note.end.clone()
         });
         let Some(refusal) = refusal else { (self.supervision.exit)() };

@@ -85,7 +85,8 @@ fn main() -> anyhow::Result<ExitCode> {
     }
     if wants(ModelKind::Resume) {
         let model = if o.large { Resume::LARGE } else { Resume::SMALL };
-        is_good &= examine("resume", &o, &[(format!("requests {}, crashes {}", model.requests, model.crashes), model)])?;
+        let sizes = format!("requests {}, crashes {}", model.requests, model.crashes);
+        is_good &= examine("resume", &o, &[(sizes, model), ("with a reverted LUN".to_owned(), Resume::REVERTED)])?;
     }
     Ok(if is_good { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }

@@ -8,6 +8,9 @@
 //!
 //! The inode lock is exclusive here. Hosts that share it only overwrite in place, and have empty rings. Eviction, fencing and replay are
 //! one step, which the model `takeover` justifies. Until its reply, a write may appear and disappear.
+//!
+//! The array may revert the LUN while no host has a daemon that could notice it. The journal and the heartbeats are one proof here, which
+//! reveals every lost write; in reality they miss the overwrites of the last moment.
 
 mod mutants;
 mod state;
@@ -28,7 +31,7 @@ pub const EXCLUSIVE: &str = "at most one application holds the file lock";
 /// An append stands for all requests that cannot be repeated.
 pub const ONCE: &str = "no append takes effect twice";
 /// Without this, failing every handle would satisfy all other invariants.
-pub const USEFUL: &str = "a handle fails only because of a rival or a full volume";
+pub const USEFUL: &str = "a handle fails only because of a rival, a full volume or a reverted LUN";
 
 /// The size of the model, and its mutant.
 #[derive(Clone, Copy, Debug)]
@@ -39,6 +42,8 @@ pub struct Resume {
     pub crashes: u8,
     /// How many snapshots, rollbacks, replacements and defragmentation steps may happen.
     pub maintenance: u8,
+    /// Whether the array may take one snapshot of the LUN, and revert to it.
+    pub may_revert: bool,
     /// The rule that is left out.
     pub mutant: Option<Mutant>,
 }
@@ -68,6 +73,8 @@ pub enum Mutant {
     IgnoresFailedRedo,
     RepeatsAppends,
     LocksBeforeCheck,
+    TrustsJournal,
+    TrustsLog,
 }
 
 /// What one host does next.
@@ -99,6 +106,10 @@ pub enum Step {
     Replace,
     /// The daemon dies or is evicted, and the cluster recovers it.
     Crash,
+    /// The array takes a snapshot of the LUN.
+    SnapshotLun,
+    /// It reverts the LUN to that snapshot, and the cluster recovers the hosts that were members then.
+    RevertLun,
     /// A new daemon takes the inode lock, and reads the inode.
     Check,
     /// It retakes the mirrored file lock without waiting.
@@ -122,9 +133,11 @@ pub struct Action {
 
 impl Resume {
     /// Enough for a crash of both hosts, or a crash during the redo.
-    pub const SMALL: Self = Self { requests: 2, crashes: 2, maintenance: 1, mutant: None };
+    pub const SMALL: Self = Self { requests: 2, crashes: 2, maintenance: 1, may_revert: false, mutant: None };
+    /// Enough for a revert that undoes an eviction.
+    pub const REVERTED: Self = Self { maintenance: 0, may_revert: true, ..Self::SMALL };
     /// The size for `make model-large`.
-    pub const LARGE: Self = Self { requests: 3, crashes: 3, maintenance: 1, mutant: None };
+    pub const LARGE: Self = Self { requests: 3, crashes: 3, ..Self::SMALL };
 
     fn is(&self, mutant: Mutant) -> bool {
         self.mutant == Some(mutant)
@@ -143,6 +156,7 @@ impl Model for Resume {
         for host in 0..state.hosts.len() {
             out.extend(self.enabled_steps(state, host).into_iter().map(|step| Action { host, step }));
         }
+        out.extend(self.enabled_array_step(state).map(|step| Action { host: 0, step }));
     }
 
     fn next_state(&self, state: &State, action: Action) -> Option<State> {
@@ -160,7 +174,7 @@ impl Model for Resume {
             Property::always(ONCE, |_: &Self, state: &State| !state.has_repeated_append),
             Property::always(USEFUL, |_: &Self, state: &State| !state.has_failed_needlessly),
             Property::sometimes("a lost write is redone after the last crash", |model: &Self, state: &State| {
-                state.evictions == model.crashes && state.is_redoing_lost_write()
+                state.crashes == model.crashes && state.is_redoing_lost_write()
             }),
         ]
     }

@@ -10,6 +10,12 @@ fn open_files_survive_two_crashes_beside_a_rival() {
 }
 
 #[test]
+fn no_handle_continues_on_a_reverted_lun_that_lacks_its_writes() {
+    let found = run::explore(&Resume::REVERTED, 1);
+    assert!(found.is_good() && found.states > 1_000, "{found}");
+}
+
+#[test]
 fn every_rule_of_resuming_is_needed() {
     for row in Resume::mutants() {
         let missed = row.breaks.iter().find(|property| run::shortest(&(row.model)(), property).is_none());

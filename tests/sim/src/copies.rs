@@ -216,7 +216,7 @@ impl Visitor {
             }
             Output::Takeover(Takeover { slot, incarnation, step }) => match step {
                 TakeoverStep::Fence { .. } => self.fences.push((slot, incarnation)),
-                TakeoverStep::Replay { .. } => self.inputs.push_back(Input::ReplayDone { slot, incarnation, result: Ok(()) }),
+                TakeoverStep::Replay { .. } => self.inputs.push_back(Input::ReplayDone { slot, incarnation, result: Ok(1) }),
                 TakeoverStep::Release => {}
             },
             _ => {}

@@ -220,8 +220,9 @@ fn a_queued_command_of_luna_itself_does_not_count() -> Result {
 }
 
 #[test]
+#[ignore = "needs a build of the release with feature level 7: make test-release"]
 fn status_says_when_an_earlier_release_would_evict_this_host_sooner() -> Result {
-    let Some(previous) = crate::upgrade::previous_release() else { return Ok(()) };
+    let Some(previous) = crate::upgrade::level_7_release() else { return Ok(()) };
     let mut cluster = Cluster::without_volume("out-old", Setup::default())?;
     crate::upgrade::create_volume_with(&previous, &mut cluster, 2)?;
     for (host, program) in [luna_bin(), previous].into_iter().enumerate() {

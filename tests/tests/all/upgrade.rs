@@ -49,6 +49,11 @@ pub(crate) fn level_4_release() -> Option<PathBuf> {
     earlier_binary("target/earlier/level-4/luna", "the release with feature level 4", "run 'tests/earlier.sh level-4'")
 }
 
+/// The binary of the last release with feature level 7. `None`: it is missing, and the test may be skipped.
+pub(crate) fn level_7_release() -> Option<PathBuf> {
+    earlier_binary("target/earlier/level-7/luna", "the release with feature level 7", "run 'tests/earlier.sh level-7'")
+}
+
 /// The binary of the oldest supported release. `None`: it is missing, and the test may be skipped.
 pub(crate) fn oldest_release() -> Option<PathBuf> {
     earlier_binary("target/earlier/oldest/luna", "the oldest supported release", "run 'tests/earlier.sh oldest'")

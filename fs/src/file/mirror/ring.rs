@@ -16,6 +16,8 @@ use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 pub(super) const ENTRY_BYTES: usize = 4096;
 /// Stands for data in the word that otherwise has the mode of fallocate(2).
 const DATA: u64 = u64::MAX;
+/// The value of [`Ring::trimmed`] while the entries of a previous daemon are dropped.
+const CLEARING: Sequence = Sequence::MAX;
 
 /// What a range was changed to.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -63,6 +65,11 @@ impl Ring {
     /// A journal batch that is durable, and up to which there are no entries.
     pub(crate) fn trimmed(&self) -> Sequence {
         self.header.words()[0].load(SeqCst)
+    }
+
+    /// Whether a journal that ends before this batch has all the changes that the ring has dropped.
+    pub(crate) fn is_continuation_of(&self, journal_end: Sequence) -> bool {
+        matches!(self.trimmed(), 0 | CLEARING) || self.trimmed() < journal_end
     }
 
     pub(crate) fn trim(&self, durable: Sequence) {
@@ -129,7 +136,7 @@ impl Ring {
 
     /// Atomically drops those entries. The batches of another journal are numbered differently.
     pub(crate) fn clear_inherited(&self) {
-        self.header.words()[0].store(Sequence::MAX, SeqCst);
+        self.header.words()[0].store(CLEARING, SeqCst);
         self.records.lock().free.iter().for_each(|record| record.words()[0].store(0, SeqCst));
         self.header.words()[0].store(0, SeqCst);
     }

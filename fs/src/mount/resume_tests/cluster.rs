@@ -12,7 +12,7 @@ use luna_dlm::{ValueBlock, View};
 use luna_format::cluster::FEATURE_LEVEL;
 use luna_format::superblock::Superblock;
 use luna_fsck::mkfs::{self, MkfsOptions};
-use luna_journal::{InFlightWrites, Journal, ReplayProof};
+use luna_journal::{InFlightWrites, Journal, ReplayProof, Sequence};
 use luna_lun::memory::MemoryDisk;
 use luna_lun::{Disk, Durability, Geometry, InlineQueue, LunError};
 use parking_lot::Mutex;
@@ -176,6 +176,8 @@ pub(super) struct Cluster {
     membership: Arc<FakeCluster>,
     memories: [File; 2],
     mutant: Option<Rule>,
+    /// The end of the journal that each mirror belongs to, as the record of its recovery states it.
+    pub(super) journal_ends: [Option<Sequence>; 2],
     pub(super) daemons: [Option<Daemon>; 2],
 }
 
@@ -189,8 +191,17 @@ impl Cluster {
         std::thread::spawn(move || run_lock_managers(&receiver, &sender));
         let membership = FakeCluster { feature_level: FEATURE_LEVEL.into(), newest_failure: 0.into(), writer_epochs: Mutex::default() };
         let memories = [(); 2].map(|()| Mirror::create().expect("memory"));
-        let mut cluster =
-            Self { disk, sb, events, view_epoch: 0, membership: Arc::new(membership), memories, mutant, daemons: [None, None] };
+        let mut cluster = Self {
+            disk,
+            sb,
+            events,
+            view_epoch: 0,
+            membership: Arc::new(membership),
+            memories,
+            mutant,
+            journal_ends: [None; 2],
+            daemons: [None, None],
+        };
         for host in 0..2 {
             let daemon = cluster.join(host);
             daemon.fs.use_mirror(Arc::clone(&daemon.mirror));
@@ -258,11 +269,31 @@ impl Cluster {
     }
 
     /// Replays the journal and releases the locks. The other host may get them before it reads the record of the recovery.
-    pub(super) fn recover(&self, member: Member) {
-        let region = self.sb.journal_region(member.slot);
-        let plan = luna_journal::plan(&*self.disk, VOLUME, region, self.sb.homes(), member.slot, ReplayProof::FirstMount).expect("plan");
-        plan.replay(&*self.disk, &InFlightWrites::NONE).expect("replay");
+    pub(super) fn recover(&mut self, member: Member) {
+        self.replay(member.slot);
         let _ = self.events.send(Event::Broadcast(Input::Recovered(member)));
+    }
+
+    fn replay(&mut self, slot: u16) {
+        let region = self.sb.journal_region(slot);
+        let plan = luna_journal::plan(&*self.disk, VOLUME, region, self.sb.homes(), slot, ReplayProof::FirstMount).expect("plan");
+        let report = plan.replay(&*self.disk, &InFlightWrites::NONE).expect("replay");
+        let end_after_replay = luna_journal::end_sequence(&*self.disk, VOLUME, region, self.sb.homes(), slot).expect("read");
+        assert_eq!(report.end_sequence, end_after_replay);
+        self.journal_ends[usize::from(slot)].get_or_insert(report.end_sequence);
+    }
+
+    /// What a snapshot on the array would keep.
+    pub(super) fn snapshot_lun(&self) -> MemoryDisk {
+        self.disk.snapshot()
+    }
+
+    /// Reverts the LUN while no host has a daemon, and recovers the hosts again.
+    pub(super) fn revert_lun(&mut self, snapshot: MemoryDisk) {
+        assert!(self.members().is_empty());
+        self.disk = Arc::new(snapshot);
+        self.journal_ends = [None; 2];
+        (0..2).for_each(|slot| self.replay(slot));
     }
 
     pub(super) fn announce_recovery(&self) {

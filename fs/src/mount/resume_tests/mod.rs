@@ -24,8 +24,22 @@ fn resumed_handles_lose_nothing_and_disturb_nobody() {
         }
     }
     println!("{seeds} seeds: {coverage:?}");
-    let Coverage { redone, refused, both_down, crashed_in_redo, snapshot_in_gap, too_full } = coverage;
+    let Coverage { redone, refused, both_down, crashed_in_redo, snapshot_in_gap, too_full, .. } = coverage;
     assert!(![redone, refused, both_down, crashed_in_redo, snapshot_in_gap, too_full].contains(&0));
+}
+
+#[test]
+fn nothing_is_resumed_on_a_reverted_lun_unless_the_ring_has_all_that_was_lost() {
+    let mut coverage = Coverage::default();
+    for seed in 0..100 {
+        let mut world = World::new(seed, None, &mut coverage);
+        if let Err(violation) = world.run_with_revert() {
+            panic!("seed {seed}: {violation}\n{}", world.trace.join("\n"));
+        }
+    }
+    assert!(coverage.reverts_found > 0 && coverage.redone > 0, "{coverage:?}");
+    let run_mutant = |seed| World::new(seed, Some(Rule::RequireWholeJournal), &mut Coverage::default()).run_with_revert();
+    assert!((0..100).map(run_mutant).any(|verdict| verdict.is_err_and(|found| found.starts_with(WRONG_DATA))), "the mutant survives");
 }
 
 fn expect_violation(rule: Rule, violation: &str) {
@@ -44,9 +58,11 @@ fn each_mark_is_needed() {
 
 #[test]
 fn the_ring_and_the_file_locks_are_needed() {
-    for rule in [Rule::Redo, Rule::TrimOnlyDurable, Rule::TrimAtRelease, Rule::RecordOverwrites, Rule::JournalIfRingIsFull] {
+    for rule in [Rule::Redo, Rule::TrimAtRelease, Rule::RecordOverwrites, Rule::JournalIfRingIsFull] {
         expect_violation(rule, WRONG_DATA);
     }
+    // The journal then lacks a batch that the ring has dropped.
+    expect_violation(Rule::TrimOnlyDurable, "the LUN was taken for a reverted one");
     expect_violation(Rule::RetakeFileLocks, "both hosts hold");
 }
 

@@ -4,7 +4,7 @@ use super::cluster::{Cluster, NoTimers};
 use crate::error::FsError;
 use crate::file::{FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, FALLOC_ZERO_RANGE};
 use crate::metadata::rule::Rule;
-use crate::mount::{Fs, LossCause};
+use crate::mount::{Fs, LossCause, ReclaimError};
 use crate::op::{self, Cred};
 use luna_dlm::Threads;
 use luna_dlm::posix::{Op, PosixError, PosixLock, Space};
@@ -59,6 +59,7 @@ pub(super) struct Coverage {
     pub(super) crashed_in_redo: u32,
     pub(super) snapshot_in_gap: u32,
     pub(super) too_full: u32,
+    pub(super) reverts_found: u32,
 }
 
 pub(super) struct World<'a> {
@@ -69,6 +70,7 @@ pub(super) struct World<'a> {
     cells: Vec<Cell>,
     applications: [Application; 2],
     is_full: bool,
+    is_reverted: bool,
     last_value: u8,
     coverage: &'a mut Coverage,
     pub(super) trace: Vec<String>,
@@ -105,6 +107,7 @@ impl<'a> World<'a> {
             cells: vec![Cell::default(); CELLS],
             applications: Default::default(),
             is_full: false,
+            is_reverted: false,
             last_value: 0,
             coverage,
             trace: Vec::new(),
@@ -140,6 +143,29 @@ impl<'a> World<'a> {
             }
         }
         (0..2).try_for_each(|host| if self.is_down(host) { self.come_back(host, u64::MAX) } else { self.check_content(host) })
+    }
+
+    /// Host 0 works on after a snapshot of the LUN, to which the array reverts while both hosts are down.
+    ///
+    /// All blocks are shared at first, because only the heartbeats reveal the loss of mere overwrites, and there are none here.
+    pub(super) fn run_with_revert(&mut self) -> Verdict {
+        self.work_on_host_0()?;
+        self.take_snapshot(0);
+        let snapshot = self.cluster.snapshot_lun();
+        self.trace.push("snapshot of the LUN".into());
+        self.work_on_host_0()?;
+        [1, 0].into_iter().try_for_each(|host| self.crash(host))?;
+        self.trace.push("revert of the LUN".into());
+        self.cluster.revert_lun(snapshot);
+        self.is_reverted = true;
+        self.come_back(0, u64::MAX)
+    }
+
+    fn work_on_host_0(&mut self) -> Verdict {
+        (0..self.random.u8(1..8)).try_for_each(|_| {
+            let request = self.random_request(0);
+            self.request(0, request)
+        })
     }
 
     fn is_down(&self, host: usize) -> bool {
@@ -316,10 +342,15 @@ impl<'a> World<'a> {
 
     /// Starts a new daemon, which crashes if its redo needs more than `writes`.
     pub(super) fn come_back(&mut self, host: usize, writes: u64) -> Verdict {
+        let journal_end = self.cluster.journal_ends[host].expect("it was recovered");
         let daemon = self.cluster.join(host);
         *daemon.links.writes_left.lock() = writes;
-        let reclaimed = daemon.fs.reclaim(&daemon.mirror);
+        let reclaimed = daemon.fs.reclaim(&daemon.mirror, journal_end);
         self.trace.push(format!("{host}: back: {reclaimed:?}"));
+        if matches!(reclaimed, Err(ReclaimError::JournalTooShort)) {
+            self.coverage.reverts_found += 1;
+            return if self.is_reverted { Ok(()) } else { Err("the LUN was taken for a reverted one".into()) };
+        }
         if writes != u64::MAX {
             self.coverage.crashed_in_redo += u32::from(!daemon.mirror.ring.inherited().is_empty());
             return self.crash(host);
@@ -327,13 +358,15 @@ impl<'a> World<'a> {
         let reclaimed = reclaimed.expect("the host is a member");
         reclaimed.commit(&daemon.mirror);
         daemon.fs.use_mirror(Arc::clone(&daemon.mirror));
+        let fs = Arc::clone(&daemon.fs);
+        self.cluster.journal_ends[host] = None;
         let before = std::mem::take(&mut self.applications[host]);
         if let Some(lost) = reclaimed.lost.iter().find(|lost| lost.ino == self.image) {
             let is_too_full = self.is_full && matches!(lost.cause, LossCause::Failed(FsError::NoSpace));
             if !before.may_be_disturbed && !is_too_full {
                 return Err(format!("the image was given up needlessly: {}", lost.cause));
             }
-            assert!(before.handle.is_none_or(|handle| daemon.fs.files.get(handle).is_none()), "a lost handle works");
+            assert!(before.handle.is_none_or(|handle| fs.files.get(handle).is_none()), "a lost handle works");
             self.coverage.too_full += u32::from(is_too_full);
             self.coverage.refused += 1;
             self.cells.iter_mut().for_each(|cell| cell.is_doubtful |= cell.writer == host);

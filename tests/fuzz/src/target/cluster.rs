@@ -110,7 +110,7 @@ impl Shell {
                     Input::FenceDone { slot, incarnation, result: Ok(FenceMethod::Operator) }
                 }
                 Output::Takeover(Takeover { slot, incarnation, step: TakeoverStep::Replay { .. } }) => {
-                    Input::ReplayDone { slot, incarnation, result: Ok(()) }
+                    Input::ReplayDone { slot, incarnation, result: Ok(1) }
                 }
                 Output::View(v) => {
                     self.members = v.members.iter().fold(0, |bits, m| bits | 1 << (m.slot % 64));

@@ -140,4 +140,16 @@ const ROWS: &[Row<Resume>] = &[
         breaks: &[USEFUL],
         model: || without(Mutant::LocksBeforeCheck),
     },
+    Row {
+        name: "reverted-journal",
+        what: "a host resumes although the LUN has lost writes that it has dropped from the ring",
+        breaks: &[COMPLETE],
+        model: || Resume { mutant: Some(Mutant::TrustsJournal), ..Resume::REVERTED },
+    },
+    Row {
+        name: "reverted-log",
+        what: "a host resumes although the writer epoch has gone back with the log, which hides its rivals",
+        breaks: &[UNDISTURBED],
+        model: || Resume { mutant: Some(Mutant::TrustsLog), ..Resume::REVERTED },
+    },
 ];

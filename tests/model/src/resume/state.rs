@@ -76,11 +76,27 @@ pub(super) struct Host {
     pub(super) has_mirrored_lock: bool,
     /// The first eviction since this host last served.
     pub(super) lost_in: Option<u8>,
+    /// Since the snapshot of the LUN, this host has read a membership record, or has changed the file durably.
+    pub(super) has_newer_record: bool,
+    pub(super) has_newer_change: bool,
     /// What the application knows.
     pub(super) acknowledged: [u8; BLOCKS],
     pub(super) believes_locked: bool,
     /// The truth that the writer epoch must reveal.
     pub(super) is_disturbed: bool,
+}
+
+/// What the array has done with its snapshot of the LUN.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub(super) enum Array {
+    #[default]
+    Idle,
+    HasSnapshot {
+        blocks: [Block; BLOCKS],
+        evictions: u8,
+        writer_epoch: u8,
+    },
+    HasReverted,
 }
 
 /// The image, its locks and both hosts.
@@ -90,6 +106,8 @@ pub struct State {
     pub(super) blocks: [Block; BLOCKS],
     /// This serves as the epoch, because no other record of the log matters.
     pub(super) evictions: u8,
+    pub(super) crashes: u8,
+    pub(super) array: Array,
     pub(super) writer_epoch: u8,
     pub(super) durable_writer_epoch: u8,
     pub(super) has_new_generation: bool,
@@ -119,6 +137,11 @@ impl State {
 
     pub(super) fn is_redoing_lost_write(&self) -> bool {
         self.hosts.iter().any(|host| matches!(host.phase, Phase::Redoing(_)) && !self.sees_own_writes(host))
+    }
+
+    /// The writer epoch is part of it: a host that has lost its mark in a revert would be resumed beside the rival that it has replaced.
+    pub(super) fn durable_content(&self) -> ([u8; BLOCKS], u8) {
+        (self.blocks.map(|block| block.durable), self.durable_writer_epoch)
     }
 
     pub(super) fn journal_all(&mut self) {

@@ -1,6 +1,6 @@
 //! The steps of the resume model: when each is possible, and what it does.
 
-use super::state::{BLOCKS, Block, Operation, Phase, State, Write};
+use super::state::{Array, BLOCKS, Block, Operation, Phase, State, Write};
 use super::{Action, Mutant, Resume, Step};
 
 impl Resume {
@@ -34,8 +34,18 @@ impl Resume {
             let trimmable = candidates.filter(|(_, write)| is_durable(write.block) || self.is(Mutant::TrimsEarly));
             steps.extend(trimmable.map(|(index, _)| Step::Trim(index)));
         }
-        steps.extend((state.evictions < self.crashes).then_some(Step::Crash));
+        steps.extend((state.crashes < self.crashes).then_some(Step::Crash));
         steps
+    }
+
+    /// A daemon that runs would notice the revert, or be as blind to it as without the option.
+    pub(super) fn enabled_array_step(&self, state: &State) -> Option<Step> {
+        let has_no_daemon = state.hosts.iter().all(|host| matches!(host.phase, Phase::Recovered | Phase::Failed));
+        match state.array {
+            Array::Idle => self.may_revert.then_some(Step::SnapshotLun),
+            Array::HasSnapshot { .. } => has_no_daemon.then_some(Step::RevertLun),
+            Array::HasReverted => None,
+        }
     }
 
     fn add_idle_steps(&self, state: &State, number: usize, steps: &mut Vec<Step>) {
@@ -54,8 +64,11 @@ impl Resume {
     }
 
     pub(super) fn apply(&self, state: &mut State, Action { host: number, step }: Action) {
+        let durable_before = state.durable_content();
         let host = &mut state.hosts[number];
         match step {
+            Step::SnapshotLun => return snapshot_lun(state),
+            Step::RevertLun => return revert_lun(state),
             Step::Execute(operation) => {
                 state.requests += 1;
                 self.execute(state, number, operation);
@@ -90,6 +103,12 @@ impl Resume {
             Step::Check => self.check(state, number),
             Step::Redo | Step::RedoFails => self.redo(state, number, step == Step::Redo),
             Step::Serve => self.serve(state, number),
+        }
+        if let Array::HasSnapshot { evictions, .. } = state.array {
+            state.hosts[number].has_newer_change |= state.durable_content() != durable_before;
+            for host in state.hosts.iter_mut().filter(|host| host.phase == Phase::Serving) {
+                host.has_newer_record |= state.evictions > evictions;
+            }
         }
     }
 
@@ -158,6 +177,7 @@ impl Resume {
     }
 
     fn crash(&self, state: &mut State, number: usize) {
+        state.crashes += 1;
         state.evictions += 1;
         if state.inode_lock.take_if(|holder| *holder == number).is_some() {
             state.blocks.iter_mut().for_each(|block| block.unjournaled = None);
@@ -182,6 +202,12 @@ impl Resume {
     }
 
     fn check(&self, state: &mut State, number: usize) {
+        let host = &state.hosts[number];
+        let lacks_record = host.has_newer_record && !self.is(Mutant::TrustsLog);
+        let lacks_change = host.has_newer_change && !self.is(Mutant::TrustsJournal);
+        if state.array == Array::HasReverted && (lacks_record || lacks_change) {
+            return state.fail_handle(number);
+        }
         state.inode_lock = Some(number);
         let is_same_file = !state.has_new_generation || self.is(Mutant::IgnoresGeneration);
         if is_same_file && Some(state.writer_epoch) < state.hosts[number].lost_in {
@@ -224,6 +250,25 @@ impl Resume {
             Some(operation) => self.execute(state, number, operation),
             None => {}
         }
+    }
+}
+
+fn snapshot_lun(state: &mut State) {
+    let blocks = state.blocks.map(|block| Block { unjournaled: None, ..block });
+    state.array = Array::HasSnapshot { blocks, evictions: state.evictions, writer_epoch: state.durable_writer_epoch };
+}
+
+fn revert_lun(state: &mut State) {
+    let Array::HasSnapshot { blocks, evictions, writer_epoch } = state.array else { return };
+    state.array = Array::HasReverted;
+    state.blocks = blocks;
+    state.writer_epoch = writer_epoch;
+    state.durable_writer_epoch = writer_epoch;
+    // One record evicts all the members of the old log.
+    state.evictions = state.evictions.min(evictions + 1);
+    // A use that the revert has undone disturbs nobody.
+    for host in &mut state.hosts {
+        host.is_disturbed &= host.lost_in <= Some(writer_epoch);
     }
 }
 

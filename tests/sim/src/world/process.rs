@@ -143,7 +143,7 @@ impl World {
         {
             (*mode, *noqueue) = (dlm::Mode::Ex, false);
         }
-        if let RouterInput::Cluster(Input::ReplayDone { slot, incarnation, result: Ok(()) }) = &input {
+        if let RouterInput::Cluster(Input::ReplayDone { slot, incarnation, result: Ok(_) }) = &input {
             self.check.members.replayed((*slot, *incarnation));
         }
         let Some(p) = &mut self.hosts[i].process else { return Ok(()) };

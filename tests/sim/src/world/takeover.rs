@@ -46,7 +46,7 @@ impl Performer for OnHost<'_> {
         let fails = w.faults_enabled && w.rng.u8(0..100) < 5;
         let usual = if w.scale.is_some() { REPLAY_MS } else { w.rng.u64(5..200) };
         let late = usual + if fails { 1000 } else { 0 };
-        let result = if fails { Err(ReplayError::System(std::io::Error::other("unreadable"))) } else { Ok(()) };
+        let result = if fails { Err(ReplayError::System(std::io::Error::other("unreadable"))) } else { Ok(1) };
         w.later(late, i, HostEvent::Input(Box::new(RouterInput::Cluster(replay.answer(result)))));
         Ok(())
     }

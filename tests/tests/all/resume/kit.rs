@@ -2,8 +2,8 @@
 //!
 //! Starting a process closes copies of all descriptors, which waits for the daemon. So a test with open files starts none during a gap.
 
-use crate::restart::kit::{LIMIT, signal};
-use anyhow::Context;
+use crate::restart::kit::{LIMIT, log_of, signal};
+use anyhow::{Context, ensure};
 use luna_control::resume::Resume;
 use luna_tests::{Cluster, Result, Setup, wait_until};
 use rustix::process::Signal;
@@ -59,4 +59,11 @@ pub(super) fn hold_gap(cluster: &Cluster, meanwhile: impl FnOnce() -> Result) ->
 pub(super) fn wait_for_recovery(cluster: &Cluster) -> Result {
     wait_until("host 0 is recovered", LIMIT, || cluster.ask_status(1).is_ok_and(|status| status.members.len() == 1))?;
     Ok(())
+}
+
+/// Waits until host 0 has given up for this reason, and removes its mount.
+pub(super) fn expect_end(cluster: &Cluster, reason: &str) -> Result {
+    wait_until(reason, LIMIT, || log_of(cluster, 0).lines().any(|line| line.contains("cannot be resumed") && line.contains(reason)))?;
+    ensure!(std::fs::read_dir(&cluster.hosts[0].dir).is_err(), "the mount works");
+    cluster.remove_mount(0)
 }

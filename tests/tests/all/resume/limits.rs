@@ -1,32 +1,24 @@
 //! When in doubt, nothing is resumed, and the mount ends as it does without the option.
 
-use super::kit::{crash, hold_gap, mount_again, resuming, state, wait_for_recovery};
+use super::kit::{crash, expect_end, hold_gap, mount_again, resuming, state, wait_for_recovery};
 use crate::on_evict::Process;
-use crate::restart::kit::{LIMIT, log_of, two_hosts};
+use crate::restart::kit::{LIMIT, two_hosts};
 use anyhow::ensure;
 use luna_tests::{Cluster, Result, Setup, luna_bin, wait_until};
 use rustix::process::Signal;
+use std::path::Path;
 use std::time::Duration;
 
-fn expect_end(cluster: &Cluster, reason: &str) -> Result {
-    wait_until(reason, LIMIT, || log_of(cluster, 0).lines().any(|line| line.contains("cannot be resumed") && line.contains(reason)))?;
-    ensure!(std::fs::read_dir(&cluster.hosts[0].dir).is_err(), "the mount works");
-    cluster.remove_mount(0)
-}
-
-#[test]
-fn beside_an_earlier_release_nothing_is_resumed_until_the_level_is_raised() -> Result {
-    let Some(previous) = crate::upgrade::previous_release() else { return Ok(()) };
+/// Host 1 runs `other_program`.
+fn nothing_is_resumed_until_the_level_is_raised(other_program: &Path, obstacle: &str) -> Result {
     let cluster = resuming("re-level", Setup { is_compatible: true, ..two_hosts() }, &[])?;
     let dir = cluster.hosts[0].dir.display().to_string();
     cluster.umount(1)?;
-    cluster.mount_by(1, &previous)?;
-    wait_until("status says why", LIMIT, || {
-        cluster.luna(&["status", &dir]).is_ok_and(|status| status.out.contains("runs an earlier release"))
-    })?;
+    cluster.mount_by(1, other_program)?;
+    wait_until("status says why", LIMIT, || cluster.luna(&["status", &dir]).is_ok_and(|status| status.out.contains(obstacle)))?;
     ensure!(cluster.luna(&["doctor", &dir])?.out.contains("the mount option resume has no effect"));
     cluster.signal(0, Signal::KILL)?;
-    expect_end(&cluster, "runs an earlier release")?;
+    expect_end(&cluster, obstacle)?;
     cluster.mount(0)?;
     cluster.umount(1)?;
     cluster.mount(1)?;
@@ -35,6 +27,18 @@ fn beside_an_earlier_release_nothing_is_resumed_until_the_level_is_raised() -> R
     wait_until("the host is ready", LIMIT, || state(&cluster).is_ok_and(|state| state.obstacle.is_none()))?;
     crash(&cluster)?;
     cluster.finish()
+}
+
+#[test]
+fn nothing_is_resumed_at_a_low_feature_level() -> Result {
+    nothing_is_resumed_until_the_level_is_raised(&luna_bin(), "the volume has feature level 1")
+}
+
+#[test]
+#[ignore = "needs a build of the release with feature level 7: make test-release"]
+fn nothing_is_resumed_beside_an_earlier_release() -> Result {
+    let Some(earlier) = crate::upgrade::level_7_release() else { return Ok(()) };
+    nothing_is_resumed_until_the_level_is_raised(&earlier, "runs an earlier release")
 }
 
 #[test]

@@ -4,4 +4,5 @@ mod evictions;
 mod guests;
 mod kit;
 mod limits;
+mod reverts;
 mod state;

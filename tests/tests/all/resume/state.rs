@@ -1,11 +1,11 @@
 //! What applications and administrators find after a new daemon has taken over.
 
 use super::kit::{UNLIMITED, crash, hold_gap, resuming, survive, wait_for_recovery};
-use crate::restart::kit::{HeldRestart, Image, LIMIT, expect_failure, restart, two_hosts};
+use crate::restart::kit::{HeldRestart, Image, LIMIT, expect_failure, restart, restart_with, two_hosts};
 use anyhow::ensure;
 use luna_tests::io::direct;
 use luna_tests::posix::{Mode, file_lock};
-use luna_tests::{Result, Setup, wait_until};
+use luna_tests::{Result, Setup, luna_bin, wait_until};
 use rustix::process::Signal;
 use std::fs::{self, File, Permissions};
 use std::io::Write;
@@ -83,6 +83,25 @@ fn restarts_and_crashes_follow_each_other_and_an_evicted_restart_resumes() -> Re
     })?;
     ensure!(state.last.is_some_and(|last| last.cause == "a failed restart"));
     image.check(&cluster)?;
+    drop(image);
+    cluster.finish()
+}
+
+/// Each daemon resumes from a mirror that the other release has filled, and each release recovers the other one.
+#[test]
+fn open_files_survive_crashes_between_upgrades_and_downgrades() -> Result {
+    let Some(previous) = crate::upgrade::previous_release() else { return Ok(()) };
+    let cluster = resuming("re-releases", two_hosts(), &[UNLIMITED])?;
+    cluster.umount(1)?;
+    cluster.mount_by(1, &previous)?;
+    let mut image = Image::create(&cluster)?;
+    for program in [&previous, &luna_bin(), &previous, &luna_bin()] {
+        restart_with(&cluster, program)?.ok("restart")?;
+        cluster.record_serving_pid(0)?;
+        image.check(&cluster)?;
+        ensure!(crash(&cluster)?.lost_files.is_empty());
+        image.check(&cluster)?;
+    }
     drop(image);
     cluster.finish()
 }
