@@ -118,3 +118,6 @@ impl Resumption {
         Resume { obstacle: note.refusal(mirror), crash_is_fatal_for_seconds, last: note.last.clone(), lost_files: lost_files.collect() }
     }
 }
+
+#[cfg(test)]
+mod golden_tests;

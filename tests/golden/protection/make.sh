@@ -7,7 +7,7 @@
 #
 #   primary.lun      a volume with the VMs, their policies and job records, and the bases of the next backups
 #   secondary.lun    a volume with their replicas
-#   share/           the repository, with backups from noon on June 1, 2 and 3, 2026
+#   share/           the repository, with backups from noon on June 1, 2 and 3, 2026; the first one of win is held
 #   expected/DATE/   the files of each day
 #   list.json        the output of `luna backup list`; report.json is that of `luna protect`
 #
@@ -59,7 +59,7 @@ create_sites() {
     mkdir -p $work
     mount -t tmpfs -o mode=755 none $work
     cd $work
-    mkdir -p primary secondary share etc/{upper/pve,work} output
+    mkdir -p primary secondary share etc/{upper/{pve,libvirt/qemu},work} output host
     ln -s "$binary" luna
     mount -t tmpfs -o mode=755,size=64M none share
     mount -t overlay -o lowerdir=/etc,upperdir=etc/upper,workdir=etc/work none /etc
@@ -83,7 +83,7 @@ create_vms() {
     chmod 640 primary/images/100/disk.raw
     mkdir /etc/pve/qemu-server
     printf 'luna: vms\n\tpath %s\n' $work/primary >/etc/pve/storage.cfg
-    printf '%s\n' 'memory: 2048' 'scsi0: vms:100/disk.raw' 'scsi1: vms:100/data.raw' >/etc/pve/qemu-server/100.conf
+    printf '%s\n' 'memory: 2048' 'scsi0: vms:100/disk.raw' 'scsi1: vms:100/data.raw' 'scsi2: lvm:scratch,backup=0' >/etc/pve/qemu-server/100.conf
     qemu-img create -q -f qcow2 -F raw -b ../../templates/base.raw primary/images/101/clone.qcow2
     ln -s ../103/disk.raw primary/images/101/link.raw
     luna protect primary/images --snapshots daily=3 --backup share --backup-at 02:30 --backup-keep 30 --compress \
@@ -92,16 +92,62 @@ create_vms() {
     luna protect primary/images/103 --exclude
 }
 
-run_jobs() {
-    exits_with 1 luna protect primary/images --run
-    luna backup run primary/manual/rotated --to share --keep 2 --chain 2 --expect-every 2d
-    mkdir -p "expected/$today"
-    cp -a primary/{images,manual,templates} "expected/$today"
+libvirt_disk() {
+    echo "<disk type='file' device='disk'><driver type='raw'/><source file='$work/$2'/><target dev='$1'/></disk>"
 }
 
-# Leaves the mark of a damaged export on the share, one that is pending on the volume, and the note that the share was full.
+# The libvirt guests win and dos share the directory pool/. win has UEFI variables on its host, and a disk behind a symbolic link. The TPM
+# state of dos cannot be read. linux has a directory of its own, firmware on the volume, and a disk on the other volume.
+create_guests() {
+    local image
+    for image in pool/{dos,win,win-data,linux/disk,linux/log}; do
+        write_blocks "$image.raw" 0 8
+    done
+    ln -s win-data.raw primary/pool/link.raw
+    echo firmware >primary/pool/linux/code.fd
+    echo variables >host/win_VARS.fd
+    truncate -s 1G host/linux.tpm
+    mkdir secondary/pool
+    truncate -s 1M secondary/pool/linux.raw
+    chattr +i primary/pool/win-data.raw
+    chattr +a primary/pool/linux/log.raw
+    ./luna limit primary/pool/win.raw --iops 5000
+    ./luna quota primary/pool/linux --size 20M --files 100
+    cat >/etc/libvirt/qemu/win.xml <<END
+<domain><name>win</name><uuid>6f3c2a1e-0000-4000-8000-000000000001</uuid><os><nvram>$work/host/win_VARS.fd</nvram></os>
+<devices>$(libvirt_disk vda primary/pool/win.raw)$(libvirt_disk vdb primary/pool/link.raw)</devices></domain>
+END
+    cat >/etc/libvirt/qemu/linux.xml <<END
+<domain><name>linux</name><uuid>6f3c2a1e-0000-4000-8000-000000000002</uuid><os><loader>$work/primary/pool/linux/code.fd</loader></os>
+<devices>$(libvirt_disk vda primary/pool/linux/disk.raw)$(libvirt_disk vdb secondary/pool/linux.raw)
+<tpm><backend type='emulator'><source type='file' path='$work/host/linux.tpm'/><encryption secret='1'/></backend></tpm></devices></domain>
+END
+    cat >/etc/libvirt/qemu/dos.xml <<END
+<domain><name>dos</name><uuid>6f3c2a1e-0000-4000-8000-000000000003</uuid><devices>$(libvirt_disk vda primary/pool/dos.raw)
+<tpm><backend type='emulator'><source type='file' path='$work/host'/></backend></tpm></devices></domain>
+END
+    # None of them runs.
+    printf '%s\n' '#!/bin/sh' 'case "$*" in list*--all*) echo dos; echo linux; echo win ;; esac' >host/virsh
+    chmod +x host/virsh
+    PATH=$work/host:$PATH
+    luna protect secondary/pool --backup share
+    luna protect primary/pool --backup share --backup-at 02:30 --backup-keep 30 --backup-chain 14 --backup-verify 1h --freeze-backups
+}
+
+run_jobs() {
+    exits_with 1 luna protect primary/images --run
+    exits_with 1 luna protect primary/pool --run
+    luna backup run primary/manual/rotated --to share --keep 2 --chain 2 --expect-every 2d
+    mkdir -p "expected/$today"
+    cp -a primary/{images,manual,pool,templates} "expected/$today"
+}
+
+# Leaves the record of a lost backup, the mark of a damaged export on the share, one that is pending on the volume, and the note that the
+# share was full.
 cause_trouble() {
     local file
+    rm share/pool-linux.*/00003-*
+    exits_with 1 luna protect primary/pool/linux --now
     luna backup run primary/manual/{damaged,unmarked} --to share
     for file in share/manual-{damaged,unmarked}.*/*.qcow2; do
         LC_ALL=C sed -i 's/disk.raw 2026/disk.raw XXXX/' "$file"
@@ -121,6 +167,7 @@ store_documents() {
     for file in share/*/*.json; do
         sed 's/^ *//' "$file" | paste -sd '\0'
     done >output/manifests.jsonl
+    find primary/{images,pool} -name '*.luna-vm' -exec jq --compact-output . {} + >output/descriptions.jsonl
     for file in primary/images/100/disk.raw@protect.*; do
         getfattr --only-values -n user.luna.schedule-terms "$file" | awk 1
     done >output/terms.jsonl
@@ -131,7 +178,9 @@ store_documents() {
 create_sites
 begin_day 1
 create_vms
+create_guests
 run_jobs
+luna backup hold share win
 
 begin_day 2
 write_blocks images/100/disk.raw 17 3

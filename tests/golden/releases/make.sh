@@ -1,7 +1,9 @@
 #!/bin/bash
 # Makes the golden volumes of one release, with the binary of that release. Run it once per release, as root. It needs jq and Python.
 #
-#   tests/golden/releases/make.sh COMMIT "$(tests/earlier.sh COMMIT)"
+#   tests/golden/releases/make.sh COMMIT "$(tests/earlier.sh COMMIT)" [LEVEL]
+#
+# A release that adds several feature levels needs one more run for each but the newest, with that LEVEL and the name COMMIT-level-LEVEL.
 #
 # It writes two volumes with two LUNs each, and their manifests, to the directory COMMIT beside this script:
 #
@@ -10,11 +12,12 @@
 #
 # tests/tests/all/golden_releases.rs opens them. When a release has a new on-disk feature, use that feature in `populate`.
 set -euo pipefail
-if [ $# != 2 ]; then
-    echo "usage: tests/golden/releases/make.sh COMMIT LUNA" >&2
+if [ $# != 2 ] && [ $# != 3 ]; then
+    echo "usage: tests/golden/releases/make.sh COMMIT LUNA [LEVEL]" >&2
     exit 2
 fi
 release=$1
+wanted_level=${3:-}
 luna=$(realpath "$2")
 scripts=$(dirname "$(realpath "$0")")
 output=$scripts/$release
@@ -58,7 +61,7 @@ certify_luns() {
 }
 
 can_resume() {
-    "$luna" mount --help | grep '^  resume ' >/dev/null
+    [ "${wanted_level:-9}" -ge 9 ] && "$luna" mount --help | grep '^  resume ' >/dev/null
 }
 
 # The addresses of killed hosts stay on the volume, and later hosts try them. No other process should ever listen there.
@@ -73,6 +76,7 @@ mount_host() {
         kill -0 "${daemons[-1]}"
         sleep 0.1
     done
+    [ -z "$wanted_level" ] || "$luna" tune "$work/$name" "level=$wanted_level" >/dev/null
 }
 
 # write_blocks FILE TAG FIRST COUNT: every 4 KiB block names its tag and its position, so it compresses well but is unique.
@@ -230,7 +234,7 @@ make_clean_volume() {
     local free_bytes
     create_luns clean
     certify_luns "${luns[0]}"
-    "$luna" mkfs --yes --slots 4 --label clean "${luns[0]}" >/dev/null
+    "$luna" mkfs --yes ${wanted_level:+--compatible} --slots 4 --label clean "${luns[0]}" >/dev/null
     mount_host a 61001
     mount_host b 61002
     write_blocks "$a/before-extension.raw" before-extension 0 256
@@ -290,7 +294,7 @@ make_dirty_volume() {
     local open_file
     create_luns dirty
     certify_luns "${luns[@]}"
-    "$luna" mkfs --yes --slots 4 --label dirty --stripe "${luns[@]}" >/dev/null
+    "$luna" mkfs --yes ${wanted_level:+--compatible} --slots 4 --label dirty --stripe "${luns[@]}" >/dev/null
     mount_host a 61001
     mount_host b 61002
     mkdir "$b/busy"

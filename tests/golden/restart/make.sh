@@ -6,6 +6,8 @@
 # It writes the directory COMMIT beside this script:
 #
 #   state.json         the saved state of a mount in the iSCSI guest, with every optional part (state.sh)
+#   state-loop.json    the saved state of a mount with an image on a plain loop device
+#   mirror.xz, lun.xz  the shared memory of a mount with the option resume, and its LUN, at a crash (crash_with_open_files.py)
 #   check.jsonl        the argument of `luna restart-check`
 #   supervisor.jsonl   one of each message between the supervisor and its daemons
 #   on_evict.jsonl     one of each message to the on_evict runner
@@ -49,6 +51,32 @@ until grep -q '"Lost' trace; do sleep 1; done
 "$1" umount b || true
 "$1" umount a
 END
+
+# After a crash, it finds an empty state.
+cat >saving <<END
+#!/bin/sh
+[ "\$1" = restart-check ] || cat "\$(find /proc/\$PPID/fd -lname '*luna-state*')" >>$work/result/state-loop.json
+exec '$luna' "\$@"
+END
+chmod +x saving
+truncate -s 64M small
+"$luna" mkfs --yes --slots 4 small
+strace --follow-forks --seccomp-bpf --trace=sendmsg --string-limit=9999 --output=trace --output-append-mode bash -eu -s "$luna" "$here" <<'END'
+# Without device-mapper, images get a plain loop device.
+mount -t tmpfs none /dev/mapper
+mount -t tmpfs none /sys/class/misc
+"$1" mount small a --name a --listen 127.76.85.1:0 -o resume
+"$1" mount small b --name b --listen 127.76.85.1:0
+truncate -s 1M a/attached.raw
+"$1" attach --lock exclusive --holder web a/attached.raw
+"$1" restart a --program saving
+"$1" detach a/attached.raw
+"$2/crash_with_open_files.py" "$1"
+umount --lazy a
+END
+grep -q '"bare"' result/state-loop.json
+xz --stdout small >result/lun.xz
+xz --stdout mirror >result/mirror.xz
 
 one_of_each() { sed 's/\\"/"/g' | LC_ALL=C sort | awk -F '"' '!seen[$2]++'; }
 sed -n 's/.*sendmsg(.*iov_base="\(\[.*\]\)", iov_len.*/\1/p' trace | one_of_each >result/supervisor.jsonl

@@ -4,7 +4,7 @@
 . check
 lunas -o lun=/dev/san/h1
 truncate -s 8M /mnt/h1/attached.raw
-is "an attached image" "\[0\]" luna attach --lock exclusive --bypass-writes /mnt/h1/attached.raw
+is "an attached image" "\[0\]" luna attach --lock exclusive --holder web --bypass-writes /mnt/h1/attached.raw
 (exec 3>>/mnt/h1/locked 4<>/mnt/h1/unlinked; flock 3; echo text >&3; rm /mnt/h1/unlinked; exec sleep 600) &
 # The periodic check of the paths must have run.
 sleep 7

@@ -163,7 +163,22 @@ impl Day<'_> {
         Ok(())
     }
 
-    /// This comes last, because it would renew the marks that the other steps must find.
+    /// The volume's descriptions tell the guests of a shared directory apart, and a hold outlasts the retention.
+    fn check_guests_and_holds(&self) -> Result {
+        self.json("backup prune share pool/win --keep 1", 0)?;
+        scribble(&path("primary/pool/win.raw"), 0, 4096, 1)?;
+        self.json("backup run primary/pool --to share --full", 1)?;
+        self.json("backup prune share pool/win --keep 1", 0)?;
+        let backups = self.json("backup list share pool/win", 0)?;
+        let days: Vec<_> = items(&backups).filter_map(|backup| backup["backup"].as_str()?.split(['-', 'T']).nth(1)).collect();
+        ensure!(days == ["20260601", "20260701"], "only the held backup and the new one should be left: {backups}");
+        self.json("backup restore share pool/win --into restored/win", 0)?;
+        compare("expected/20260603", "restored/win", "pool/win.xml.nvram")?;
+        ensure!(!path("restored/win/pool/dos.raw").exists(), "the disk of another guest was restored");
+        Ok(())
+    }
+
+    /// This comes after the steps that must find the marks which it would renew.
     fn verify(&self) -> Result {
         let verified = self.json("backup verify share", 1)?;
         let damaged: Value = items(&verified).filter(|backup| !backup["error"].is_null()).map(|backup| backup["vm"].clone()).collect();
@@ -188,6 +203,10 @@ fn check_release(release: &Path) -> Result {
     next_day.keep_backing_file()?;
     next_day.continue_manual_backups()?;
     next_day.verify()?;
+    // Releases before 0.4.0 have neither.
+    if release.join("descriptions.jsonl").exists() {
+        Day { time_seconds: LAST_DAY_SECONDS + 28 * DAY_SECONDS, ..next_day }.check_guests_and_holds()?;
+    }
     sites.into_iter().try_for_each(Cluster::finish)?;
     tool("umount", &["--lazy", WORK]).map(drop)
 }

@@ -1,4 +1,4 @@
-//! No value is lost when the policies, job records and backup manifests of earlier releases are decoded.
+//! No value is lost when the policies, job records, backup manifests and guest descriptions of earlier releases are decoded.
 //!
 //! Serde ignores an unknown key, and gives a missing optional field its default, so a renamed field would cause no error by itself.
 //! `tests/golden/protection/make.sh` has copied the files.
@@ -33,6 +33,10 @@ fn check<T: Serialize + DeserializeOwned>(file: &str) -> Result<()> {
     let mut in_use = BTreeMap::new();
     for release in fs::read_dir("../tests/golden/protection")?.flatten().filter(|entry| entry.path().is_dir()) {
         let path = release.path().join(file);
+        // Earlier releases have stored fewer kinds of documents.
+        if !path.exists() {
+            continue;
+        }
         let context = || path.display().to_string();
         for line in fs::read_to_string(&path).with_context(context)?.lines() {
             let decoded: T = serde_json::from_str(line).with_context(context)?;
@@ -58,4 +62,9 @@ fn job_records_lose_no_value_in_decoding() -> Result<()> {
 #[test]
 fn backup_manifests_lose_no_value_in_decoding() -> Result<()> {
     check::<luna_backup::manifest::Manifest>("manifests.jsonl")
+}
+
+#[test]
+fn descriptions_of_guests_lose_no_value_in_decoding() -> Result<()> {
+    check::<luna_client::vms::Description>("descriptions.jsonl")
 }

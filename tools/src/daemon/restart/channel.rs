@@ -190,8 +190,8 @@ mod tests {
     fn golden_messages_keep_their_bytes() {
         let messages: Vec<(Message, Vec<String>)> = unchanged_messages("supervisor.jsonl");
         let kinds: std::collections::HashSet<_> = messages.iter().map(|(message, _)| std::mem::discriminant(message)).collect();
-        assert!(kinds.len() >= 7, "{messages:?}");
-        for name in [CLIENT, OLD_PROGRAM, NEW_PROGRAM, STATE, METRICS, ON_EVICT] {
+        assert!(kinds.len() >= 12, "{messages:?}");
+        for name in [CLIENT, OLD_PROGRAM, NEW_PROGRAM, STATE, METRICS, ON_EVICT, MIRROR] {
             assert!(messages.iter().flat_map(|(_, names)| names).any(|golden| golden == name), "the descriptor '{name}' was renamed");
         }
     }

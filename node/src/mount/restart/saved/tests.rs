@@ -4,10 +4,10 @@ use super::*;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
-fn golden_states() -> Vec<Value> {
+fn golden_states(file: &str) -> Vec<Value> {
     let releases = std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/golden/restart")).unwrap();
-    let dirs = releases.map(|entry| entry.unwrap().path()).filter(|path| path.is_dir());
-    let states: Vec<Value> = dirs.map(|dir| serde_json::from_slice(&std::fs::read(dir.join("state.json")).unwrap()).unwrap()).collect();
+    let paths = releases.map(|entry| entry.unwrap().path().join(file)).filter(|path| path.is_file());
+    let states: Vec<Value> = paths.map(|path| serde_json::from_slice(&std::fs::read(path).unwrap()).unwrap()).collect();
     assert!(!states.is_empty());
     states
 }
@@ -35,7 +35,7 @@ fn leaves(value: &Value, pointer: &str) -> BTreeMap<String, Value> {
 
 #[test]
 fn golden_states_lose_no_value() {
-    for state in golden_states() {
+    for state in ["state.json", "state-loop.json"].into_iter().flat_map(golden_states) {
         let decoded = round_trip(&state).unwrap();
         for (pointer, value) in leaves(&state, "") {
             assert_eq!(decoded.pointer(&pointer), Some(&value), "{pointer}");
@@ -47,7 +47,7 @@ fn golden_states_lose_no_value() {
 fn the_golden_and_trial_states_have_every_optional_part() {
     assert_eq!(round_trip(&trial_state()).unwrap(), trial_state(), "trial_state.json is not what this release writes");
     let without_numbers = |pointer: &String| pointer.replace(|c: char| c.is_ascii_digit(), "") + "/";
-    for state in golden_states().into_iter().chain([trial_state()]) {
+    for state in golden_states("state.json").into_iter().chain([trial_state()]) {
         let is_empty = |(_, value): &(String, Value)| value.is_null() || value.is_array() || value.is_object();
         let (empty, filled): (BTreeMap<_, _>, BTreeMap<_, _>) = leaves(&state, "").into_iter().partition(is_empty);
         for field in empty.keys().map(without_numbers) {
@@ -90,14 +90,4 @@ fn hints_of_a_later_release_are_dropped() {
     let mut state = trial_state();
     state["hints"] = json!({ "cached_blocks": [1, 2] });
     assert_eq!(round_trip(&state).unwrap(), trial_state());
-}
-
-#[test]
-fn the_fields_of_version_2_keep_their_names() {
-    let mut state = trial_state();
-    let disk = &mut state["disks"][0];
-    disk.as_object_mut().unwrap().remove("base");
-    disk["bare"] = json!({ "number": [7, 3], "sequence": 41, "owner": [4096, 77] });
-    disk["lock_holder"] = json!({ "name": "web", "may_write": true });
-    assert_eq!(round_trip(&state).unwrap(), state);
 }
