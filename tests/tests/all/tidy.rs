@@ -111,7 +111,7 @@ const ROOMS: &[(&str, &[&str])] = &[
     ("fuser", &["fs/src/fuse", "tests/bench/", "tools/backup/src/view.rs"]),
     ("raft", &["cluster/src", "tests/sim/src"]),
     ("tokio", &["node/src", "tools/web/src/http.rs", "tools/csi/src/server.rs", "tools/csi/src/workers.rs"]),
-    ("clap", &["tools/src", "tools/csi/src/config.rs", "tools/csi/src/main.rs", "tests/"]),
+    ("clap", &["tools/src", "tools/csi/src/config.rs", "tools/csi/src/interface_tests.rs", "tools/csi/src/main.rs", "tests/"]),
     ("indicatif", &["tools/src"]),
     ("hyper", &["tools/src", "tools/web/src", "tools/csi/src/server.rs"]),
     ("maud", &["tools/web/src/pages"]),

@@ -22,6 +22,8 @@ mod controller;
 mod error;
 mod ext4;
 mod id;
+#[cfg(test)]
+mod interface_tests;
 mod node;
 mod parameters;
 mod protocol;

@@ -2,6 +2,7 @@
 //! against the real binary.
 
 mod command_line;
+mod definitions;
 #[path = "../../../tests/tests/all/interface/list.rs"]
 mod list;
 mod mount_options;

@@ -1,6 +1,6 @@
 //! Reads `tests/interface.txt`, and compares one part of it with the facts that a test has observed.
 //!
-//! The unit tests of the `luna` crate include this file too.
+//! The unit tests of the `luna` and `luna-csi` crates include this file too.
 //!
 //! Invariant: every line belongs to exactly one [`Part`], and one test checks each part. An update adds lines and never removes any.
 
@@ -21,7 +21,10 @@ pub(crate) type Facts = BTreeSet<String>;
 pub(crate) enum Part {
     Attributes,
     Certify,
+    Chart,
+    Claims,
     CommandLine,
+    CsiCommandLine,
     DeadDaemon,
     Fsck,
     FullLun,
@@ -40,10 +43,13 @@ pub(crate) enum Part {
     Web,
 }
 
-/// How the lines of each part begin.
+/// How the lines of each part begin. The first match counts.
 const PREFIXES: &[(Part, &[&str])] = &[
     (Part::Attributes, &["attribute "]),
     (Part::Certify, &["exit certify:", "json certify:", "value certify check:"]),
+    (Part::Chart, &["chart "]),
+    (Part::Claims, &["json claim in "]),
+    (Part::CsiCommandLine, &["arguments luna-csi:", "command luna-csi", "flag luna-csi:"]),
     (Part::CommandLine, &["alias ", "arguments ", "command ", "flag luna", "flag mkfs.luna:"]),
     (
         Part::DeadDaemon,
@@ -111,7 +117,8 @@ impl Part {
 
 /// The root of the repository.
 pub(crate) fn root() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
+    let package = Path::new(env!("CARGO_MANIFEST_DIR"));
+    package.ancestors().find(|dir| dir.join(PATH).exists()).unwrap_or(package).to_owned()
 }
 
 /// The lines of a version of the list, without comments.

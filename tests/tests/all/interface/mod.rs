@@ -15,6 +15,7 @@ mod helpers;
 mod history;
 mod images;
 mod import;
+mod kubernetes;
 mod list;
 mod make;
 mod metrics;

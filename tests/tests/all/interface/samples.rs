@@ -5,6 +5,7 @@
 
 use luna_control::Status;
 use luna_control::counters::{Latency, Times};
+use luna_control::resume::{Interruption, LostFile, Resume};
 use luna_control::status::{AttachedDisk, Conflict, Fencing, Freeze, Journal, Lease, LockCounts, LostHost, Member, SilentLun, Space};
 use luna_control::volume::{Lun, Luns, MapState, Progress, Role};
 use serde_json::{Value, json};
@@ -81,6 +82,13 @@ pub(super) fn status() -> Value {
         ..Status::default()
     };
     status.json_of_daemon()
+}
+
+/// The part of the status that only a mount with the option `resume` has.
+pub(super) fn resume() -> Value {
+    let last = Some(Interruption::default());
+    let resume = Resume { obstacle: Some(String::new()), last, lost_files: vec![LostFile::default()], ..Resume::default() };
+    json!({ "resume": json!(Status { resume: Some(resume), ..Status::default() })["resume"] })
 }
 
 /// The output of the `luna volume` commands while no data moves.

@@ -60,7 +60,7 @@ fn observe_status(observer: &mut Observer) -> Result {
     let after_failures = json!({ "reason": sample["reason"], "members": sample["members"] });
     let standalone = Standalone { replayed_hosts: vec![String::new()], replayed_blocks: 0 };
     let standalone = json!(Status { standalone: Some(standalone), ..Status::default() });
-    observer.record_keys("status DIR", &[status, after_failures, json!({ "standalone": standalone["standalone"] })]);
+    observer.record_keys("status DIR", &[status, after_failures, json!({ "standalone": standalone["standalone"] }), samples::resume()]);
 
     let mut status = observer.json("luna status LUN")?;
     status["problems"].as_array_mut().into_iter().for_each(Vec::clear);
