@@ -2,6 +2,7 @@
 //!
 //! Invariants:
 //! - A VM is identified by its volume and its path, because several clusters may use one repository.
+//! - Pruning takes only paths, although a path is refused if it is also the name of another VM.
 //! - A selection for pruning has the sets of at most one volume, and a copy of a set only if its directory is named.
 
 use super::catalog::Catalog;
@@ -12,7 +13,10 @@ use luna_client::escape::escaped;
 use luna_client::failure::one_line;
 use luna_client::images::vm::Role;
 use luna_client::jobs::JobStore;
+use luna_client::lun_check::require_lun;
 use luna_client::snapshots::attribute::volume_of;
+use luna_client::vms::selection::{Candidate, Reach, Reading, VmSelector, is_plain_word};
+use luna_client::vms::{self, Description};
 use luna_client::{daemon, mounts, paste, progress};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -56,13 +60,6 @@ pub fn is_mounted(volume: &str) -> bool {
     mounted_volumes().is_ok_and(|mounted| mounted.contains_key(volume))
 }
 
-fn require_single<'a>(candidates: impl Iterator<Item = &'a String>, what: &str, name: &Path) -> Result<Option<String>> {
-    let candidates: BTreeSet<_> = candidates.collect();
-    let shown: Vec<_> = candidates.iter().map(escaped).collect();
-    ensure!(candidates.len() <= 1, "several {what} are called {}; specify one of these: {}", escaped(name), shown.join(", "));
-    Ok(candidates.into_iter().next().cloned())
-}
-
 /// Reduces the sets to one file. For a restore, each volume keeps only the set that had it last, preferably as its own.
 fn keep_file(sets: &mut Vec<BackupSet>, path: &str, purpose: Purpose) {
     *sets = sets.iter().filter_map(|set| set.narrowed(path, &[path].into())).collect();
@@ -77,28 +74,15 @@ fn keep_file(sets: &mut Vec<BackupSet>, path: &str, purpose: Purpose) {
     }
 }
 
-/// Except for pruning, a VM can also be called by its name or the end of its path, such as its ID. The same holds for one of its files.
-fn keep_relative_path(catalog: &Catalog, sets: &mut Vec<BackupSet>, vm: &Path, purpose: Purpose) -> Result<()> {
-    let is_below = |set: &BackupSet| Path::new(&set.source).starts_with(vm);
-    if purpose == Purpose::Prune || sets.iter().any(is_below) {
-        sets.retain(is_below);
-        return Ok(());
-    }
-    let has_name = |set: &BackupSet| set.backups.last().is_some_and(|newest| newest.names.iter().any(|name| Path::new(name) == vm));
-    let mut called: Vec<_> = sets.iter().filter(|set| Path::new(&set.source).ends_with(vm) || has_name(set)).collect();
-    let is_scheduled = |set: &&BackupSet| matches!(catalog.presence(set), Presence::Current | Presence::Removed);
-    if called.iter().any(is_scheduled) {
-        called.retain(is_scheduled);
-    }
-    if let Some(source) = require_single(called.into_iter().map(|set| &set.source), "VMs", vm)? {
-        sets.retain(|set| set.source == source);
-        return Ok(());
-    }
-    let paths = || sets.iter().flat_map(|set| &set.backups).flat_map(|backup| &backup.files).map(|file| &file.path);
-    let path = match paths().find(|path| Path::new(path) == vm) {
-        Some(exact) => exact.clone(),
-        None => require_single(paths().filter(|path| Path::new(path).ends_with(vm)), "files", vm)?.unwrap_or_default(),
-    };
+/// A file can be called by its path, or by the end of that.
+fn keep_named_file(sets: &mut Vec<BackupSet>, name: &Path, purpose: Purpose) -> Result<()> {
+    let paths: BTreeSet<&String> =
+        sets.iter().flat_map(|set| &set.backups).flat_map(|backup| &backup.files).map(|file| &file.path).collect();
+    let exact = paths.iter().find(|path| Path::new(path) == name);
+    let matches: Vec<_> = exact.map_or_else(|| paths.iter().filter(|path| Path::new(path).ends_with(name)).collect(), |path| vec![path]);
+    let shown: Vec<_> = matches.iter().map(escaped).collect();
+    ensure!(matches.len() <= 1, "several files are called {}; specify one of these: {}", escaped(name), shown.join(", "));
+    let path = matches.first().map(|path| path.as_str()).unwrap_or_default().to_owned();
     keep_file(sets, &path, purpose);
     Ok(())
 }
@@ -119,6 +103,17 @@ fn identify(store: &JobStore) -> Result<String> {
 impl Selector<'_> {
     /// The selected sets, sorted by the paths of their VMs. Says what it has left out, where the user may not expect that.
     pub fn select(&self, purpose: Purpose) -> Result<Vec<BackupSet>> {
+        let sets = self.find(purpose)?;
+        if let Some(vm) = self.vm
+            && let [set] = &sets[..]
+        {
+            let candidates = self.candidates(&self.catalog.sets);
+            self.among(&candidates).point_out_guest(vm, &self.candidate(set, false), &self.present_guests(&sets));
+        }
+        Ok(sets)
+    }
+
+    fn find(&self, purpose: Purpose) -> Result<Vec<BackupSet>> {
         let mut sets = self.catalog.sets.clone();
         let known_volumes = volumes_of(&sets);
         if let Some(name) = self.volume {
@@ -126,13 +121,8 @@ impl Selector<'_> {
             sets.retain(|set| !set.is_from_script);
         }
         if let Some(vm) = self.vm {
-            if let Some(index) = sets.iter().position(|set| set.directory == self.catalog.repository.path.join(vm)) {
-                return Ok(vec![sets.swap_remove(index)]);
-            }
-            if vm.is_absolute() {
-                self.keep_absolute_path(&mut sets, vm, purpose)?;
-            } else {
-                keep_relative_path(self.catalog, &mut sets, vm, purpose)?;
+            if self.keep_vm(&mut sets, vm, purpose)? == Reading::Directory {
+                return Ok(sets);
             }
             ensure!(!sets.is_empty(), "there is no backup of {}; {} shows the VMs", escaped(vm), self.list_command());
         }
@@ -148,6 +138,68 @@ impl Selector<'_> {
         Ok(sets)
     }
 
+    fn candidate(&self, set: &BackupSet, shows_volume: bool) -> Candidate {
+        let describe =
+            |volume: &str| format!("the volume {volume:.8} {}", self.catalog.label(volume).unwrap_or_default()).trim_end().to_owned();
+        Candidate {
+            source: set.source.clone().into(),
+            names: set.backups.last().map(|newest| newest.names.clone()).unwrap_or_default(),
+            directory: Some(set.directory.clone()),
+            volume: set.volume().filter(|_| shows_volume).map(describe),
+            is_discontinued: !matches!(self.catalog.presence(set), Presence::Current | Presence::Removed),
+        }
+    }
+
+    fn candidates(&self, sets: &[BackupSet]) -> Vec<Candidate> {
+        let has_several_volumes = volumes_of(sets).len() > 1;
+        sets.iter().map(|set| self.candidate(set, has_several_volumes)).collect()
+    }
+
+    fn among<'c>(&'c self, candidates: &'c [Candidate]) -> VmSelector<'c> {
+        VmSelector { candidates, reach: Reach::Tree { base: &self.catalog.repository.path } }
+    }
+
+    /// The guests that the volumes of these sets have now. Backups are needed most when a volume has failed, so such a one has none.
+    fn present_guests(&self, sets: &[BackupSet]) -> Vec<Description> {
+        if !self.vm.is_some_and(is_plain_word) {
+            return Vec::new();
+        }
+        let volumes = volumes_of(sets);
+        let read = |mount: &mounts::Mount| {
+            let uuid = daemon::prompt_status(&mount.dir).ok()?.fields.volume.id;
+            self.catalog.lineage(&uuid).into_iter().find(|volume| volumes.contains(*volume))?;
+            let _lun = require_lun(mount, None).ok()?;
+            vms::Catalog::stored(&JobStore { root: mount.dir.clone() }).ok()
+        };
+        mounts::all_members().unwrap_or_default().iter().filter(|mount| mount.is_whole()).filter_map(read).flatten().collect()
+    }
+
+    /// Reduces the sets to those that the word means, or to a single file if it means no VM.
+    fn keep_vm(&self, sets: &mut Vec<BackupSet>, word: &Path, purpose: Purpose) -> Result<Reading> {
+        let candidates = self.candidates(sets);
+        let selector = self.among(&candidates);
+        let selected = selector.select(word)?;
+        let chosen: Vec<BackupSet> = selected.indexes.iter().map(|index| sets[*index].clone()).collect();
+        selector.require_agreement(word, &selected, &self.present_guests(&chosen))?;
+        match (selected.reading, chosen.first()) {
+            (Reading::Directory | Reading::Path, _) => *sets = chosen,
+            (Reading::Name, _) if word.is_absolute() => self.keep_absolute_path(sets, word, purpose)?,
+            (Reading::Name, None) if purpose == Purpose::Prune => sets.clear(),
+            (Reading::Name, None) => keep_named_file(sets, word, purpose)?,
+            (Reading::Name, Some(set)) if purpose == Purpose::Prune => {
+                bail!("'luna backup prune' takes a VM only by its path; specify {}", paste::path(&Path::new(".").join(&set.source)))
+            }
+            (Reading::Name, Some(_)) => sets.retain(|set| chosen.iter().any(|own| self.is_same_vm(own, set))),
+        }
+        Ok(selected.reading)
+    }
+
+    /// A VM may have had another name in an archive copy, or on a volume that has been replaced since.
+    fn is_same_vm(&self, one: &BackupSet, other: &BackupSet) -> bool {
+        let is_related = |(one, other): (&str, &str)| self.catalog.succeeds(one, other) || self.catalog.succeeds(other, one);
+        one.source == other.source && (one.volume() == other.volume() || one.volume().zip(other.volume()).is_some_and(is_related))
+    }
+
     /// A volume that has replaced a lost one may not have backed up all VMs yet.
     fn with_predecessors<'v>(&'v self, volume: &'v str, purpose: Purpose) -> Vec<&'v str> {
         if purpose == Purpose::Restore { self.catalog.lineage(volume) } else { vec![volume] }
@@ -158,7 +210,7 @@ impl Selector<'_> {
         if let Some(vm) = self.vm.filter(|vm| vm.is_absolute() && !vm.starts_with(&self.catalog.repository.path)) {
             return Ok(JobStore::holding(vm)?.0.root);
         }
-        let volumes = volumes_of(&self.select(Purpose::Restore)?);
+        let volumes = volumes_of(&self.find(Purpose::Restore)?);
         let mut homes = mounted_volumes()?;
         homes.retain(|uuid, _| self.catalog.lineage(uuid).into_iter().any(|volume| volumes.contains(volume)));
         let (_, mount_point) =

@@ -16,6 +16,7 @@ use luna_client::local_time::now_ms;
 use luna_client::progress::{self, Progress};
 use luna_client::snapshots::attribute::volume_of;
 use luna_client::snapshots::users::require_unused;
+use luna_client::vms::selection::{Candidate, Reach, VmSelector};
 use luna_replication::send::{Event, SendOptions, send_for_policy};
 use serde::Serialize;
 use std::cell::Cell;
@@ -41,7 +42,7 @@ struct Replicated<'a> {
 }
 
 /// `directory` may hold the VMs, or their replica directories.
-fn select<'a>(survey: &'a Survey<'_>, directory: &Path, name: Option<&str>) -> Result<Vec<Replicated<'a>>> {
+fn select<'a>(survey: &'a Survey<'_>, directory: &Path, word: Option<&Path>) -> Result<Vec<Replicated<'a>>> {
     let store = survey.store;
     let mut selected = Vec::new();
     for (source, files) in &survey.vms {
@@ -49,22 +50,42 @@ fn select<'a>(survey: &'a Survey<'_>, directory: &Path, name: Option<&str>) -> R
         let Scope::Covered(policy) = survey.policies.scope(&vm) else { continue };
         let is_inside =
             source.starts_with(directory) || policy.own_replica(&vm).is_some_and(|own| store.absolute(&own).starts_with(directory));
-        let is_called = |name: &str| source.ends_with(name) || files.as_ref().is_ok_and(|files| files.names.iter().any(|own| own == name));
-        if !is_inside || !name.is_none_or(is_called) {
+        if !is_inside {
             continue;
         }
         match policy.job(&vm, JobKind::Replication).filter(|_| !files.as_ref().is_ok_and(|files| files.is_all_excluded())) {
             Some(job) => selected.push(Replicated { source, policy, job }),
-            None => progress::warn(format!("{vm} is not replicated, so it stays at this site")),
+            None if word.is_none() => progress::warn(format!("{vm} is not replicated, so it stays at this site")),
+            None => {}
         }
+    }
+    if let Some(word) = word {
+        selected = Vec::from_iter(position_of(survey, &selected, word)?.map(|index| selected.swap_remove(index)));
     }
     ensure!(
         !selected.is_empty(),
         "no policy replicates such a VM in {}; at the site where the VMs are, set one with 'luna protect --replicate' first",
         escaped(directory)
     );
-    ensure!(name.is_none() || selected.len() == 1, "several VMs have that name; specify the path of one");
     Ok(selected)
+}
+
+fn position_of(survey: &Survey<'_>, vms: &[Replicated<'_>], word: &Path) -> Result<Option<usize>> {
+    let descriptions = survey.inventory.catalog.descriptions();
+    let candidate = |vm: &Replicated<'_>| Candidate {
+        source: vm.job.source.clone().into(),
+        names: descriptions.get(vm.source).map(|description| description.names.clone()).unwrap_or_default(),
+        directory: vm.policy.own_replica(&vm.job.source).map(|replica| survey.store.absolute(&replica)),
+        ..Candidate::default()
+    };
+    let candidates: Vec<Candidate> = vms.iter().map(candidate).collect();
+    let guests = Vec::from_iter(descriptions.values().cloned());
+    let selector = VmSelector { candidates: &candidates, reach: Reach::Single };
+    let mut selected = selector.select(word)?;
+    selector.require_agreement(word, &selected, &guests)?;
+    // The path of a VM may also be given with the mount point.
+    let index = selected.indexes.pop().or_else(|| vms.iter().position(|vm| vm.source == word));
+    Ok(index.inspect(|index| selector.point_out_guest(word, &candidates[*index], &guests)))
 }
 
 impl Replicated<'_> {
@@ -89,11 +110,11 @@ impl Replicated<'_> {
     }
 }
 
-/// Hands over the VMs in and below a directory, or the one with this ID or name. It can be repeated.
-pub fn hand_over(store: &JobStore, directory: &Path, name: Option<&str>) -> Result<Vec<HandedOver>> {
+/// Hands over the VMs in and below a directory, or the one with this ID, name or path. It can be repeated.
+pub fn hand_over(store: &JobStore, directory: &Path, word: Option<&Path>) -> Result<Vec<HandedOver>> {
     Saving::of_policies(store, &Survey::of_policies(store, &store.root)?.inventory.catalog).finish();
     let survey = Survey::of_policies(store, &store.root)?;
-    let vms = select(&survey, directory, name)?;
+    let vms = select(&survey, directory, word)?;
     let check = |vm: &Replicated<'_>| vm.require_ready(&survey).with_context(|| escaped(&vm.job.source)).err();
     let obstacles: Vec<_> = concurrent::map(vms.iter().filter(|vm| !survey.is_standby(vm.source)), check).into_iter().flatten().collect();
     obstacles.iter().for_each(|obstacle| progress::warn(one_line(obstacle)));

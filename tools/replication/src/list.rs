@@ -13,6 +13,7 @@ use luna_client::images::Policy;
 use luna_client::local_time::{from_unix_ms, is_in_future, now_ms, parse_local};
 use luna_client::progress;
 use luna_client::vms::description::{Description, is_description};
+use luna_client::vms::selection::{Candidate, Reach, VmSelector};
 use luna_format::image::MIN_IMAGE_BYTES;
 use std::io::BufReader;
 use std::path::{Path, PathBuf};
@@ -169,28 +170,26 @@ pub fn sets_below(root: &Path) -> Result<Vec<PathBuf>> {
     Ok(sets)
 }
 
-/// The replica directory in or below `root` of the VM with this ID or name.
-pub fn set_of_vm(root: &Path, vm: &str) -> Result<PathBuf> {
+/// The replica directory in or below `root` of the VM with this ID, name or path.
+pub fn set_of_vm(root: &Path, vm: &Path) -> Result<PathBuf> {
     let mut sets = sets_below(root)?;
-    // A policy joins the parts of a VM's path with plus signs.
-    let has_path = |set: &PathBuf| Path::new(&set.to_string_lossy().replace('+', "/")).ends_with(vm.replace('+', "/"));
-    if sets.iter().any(has_path) {
-        sets.retain(has_path);
-    } else {
-        sets.retain(|set| guest_names(set).is_some_and(|names| names.iter().any(|name| name == vm)));
-    }
-    let shown: Vec<String> = sets.iter().map(escaped).collect();
-    ensure!(sets.len() <= 1, "several VMs are called {}; specify one of these as the directory: {}", escaped(vm), shown.join(", "));
-    sets.pop().with_context(|| {
+    let candidate = |set: &PathBuf| {
+        let Description { source, names, .. } = newest_description(set).unwrap_or_default();
+        Candidate { source, names, directory: Some(set.clone()), ..Candidate::default() }
+    };
+    let candidates: Vec<Candidate> = sets.iter().map(candidate).collect();
+    let selector = VmSelector { candidates: &candidates, reach: Reach::Single };
+    let index = selector.select(vm)?.indexes.pop().with_context(|| {
         format!("there is no replica of {}; 'luna replica list {}' shows the VMs", escaped(vm), luna_client::paste::path(root))
-    })
+    })?;
+    selector.point_out_guest(vm, &candidates[index], &[]);
+    Ok(sets.swap_remove(index))
 }
 
-/// What the platform calls the VM in the newest recovery point, and its path.
-fn guest_names(set: &Path) -> Option<Vec<String>> {
+/// That of the guest in the newest recovery point.
+fn newest_description(set: &Path) -> Option<Description> {
     let store = Store::open(set).ok()?;
     let newest = Catalog::default().points(&store).ok()?.into_iter().rfind(|point| point.is_complete)?;
     let saved = newest.manifest.images.iter().find(|image| is_description(image.path.as_ref()) && image.size < MIN_IMAGE_BYTES)?;
-    let description: Description = serde_json::from_reader(BufReader::new(newest.open(&store, &saved.name).ok()??)).ok()?;
-    Some(description.names.into_iter().chain([description.source.display().to_string()]).collect())
+    serde_json::from_reader(BufReader::new(newest.open(&store, &saved.name).ok()??)).ok()
 }

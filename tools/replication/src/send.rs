@@ -135,6 +135,7 @@ struct Sender<'a> {
 pub fn send(settings: &SendOptions, on_event: &dyn Fn(Event<'_>)) -> Result<()> {
     let mut sender = Sender::new(settings, on_event)?;
     require_lun_of(&settings.images[0], None)?;
+    settings.images.iter().try_for_each(|path| luna_client::vms::selection::require_unambiguous_path(path))?;
     sender.subject = Subject::of_arguments(&settings.images);
     match settings.interval {
         Some(interval) => sender.serve(interval),

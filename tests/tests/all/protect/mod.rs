@@ -4,6 +4,7 @@ mod backups;
 mod definitions;
 pub(crate) mod lab;
 mod layouts;
+mod names;
 mod ninety_days;
 mod platform;
 mod policies;

@@ -13,6 +13,7 @@ mod catalog;
 pub mod description;
 mod inventory;
 mod resolver;
+pub mod selection;
 
 pub use catalog::{Catalog, POLICIES_FILE};
 pub use description::Description;

@@ -18,6 +18,8 @@ pub const MAX_KEEP_DAYS: u32 = 36_500;
     after_help = "A repository is a directory on other storage, such as an NFS share. It holds plain qcow2 files, which qemu-img can \
 restore without Luna. To back up all VMs every night, use 'luna protect --backup'.
 
+A word that is the name of one VM and the path of another is refused. ./PATH is always a path from the root of the volume.
+
 Examples:
   luna backup run /srv/vms/images --to /mnt/backup
   luna backup list /mnt/backup

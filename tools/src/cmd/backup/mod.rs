@@ -22,6 +22,7 @@ use luna_client::escape::escaped;
 use luna_client::lun_check::require_lun_of;
 use luna_client::progress;
 use luna_client::size::human;
+use luna_client::vms::selection::require_unambiguous_path;
 use outcome::{Outcome, report};
 use serde::Serialize;
 
@@ -75,6 +76,7 @@ fn back_up(args: &RunArgs) -> Result<()> {
     ensure!(rustix::process::geteuid().is_root(), "only root can run backups; other users can use 'luna export'");
     let _lun = require_lun_of(&args.paths[0], None)?;
     luna_protect::definitions::save_for_backup(&args.paths)?;
+    args.paths.iter().try_for_each(|path| require_unambiguous_path(path))?;
     let (store, vms) = luna_backup::sources::vms(&args.paths)?;
     let repository = Repository::at(&args.to)?;
     repository.init_if_new(&store)?;

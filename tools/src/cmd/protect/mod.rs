@@ -15,6 +15,7 @@ use luna_client::local_time::now_ms;
 use luna_client::lun_check::require_lun_of;
 use luna_client::snapshots::names::dir_of;
 use luna_client::vms::Catalog;
+use luna_client::vms::selection::require_unambiguous_path;
 use luna_client::{mounts, progress};
 use luna_protect::change::{self, Settings};
 use luna_protect::report::Report;
@@ -49,6 +50,7 @@ pub fn run(args: &ProtectArgs) -> Result<()> {
     let given = args.dir.clone().map_or_else(|| mounts::chosen(None).map(|mount| mount.dir), Ok)?;
     let _lun = require_lun_of(&given, None)?;
     let (store, directory) = JobStore::holding(&given)?;
+    require_unambiguous_path(&given)?;
     let settings = args.policy.settings()?;
     let is_change = args.exclude || args.remove || args.forget || settings != Settings::default();
     if is_change {

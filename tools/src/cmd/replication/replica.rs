@@ -72,8 +72,8 @@ enum Action {
 struct Selection {
     /// The directory to which the VMs are replicated, or the replica directory of one VM; 'handover' also takes that of the VMs
     dir: PathBuf,
-    /// The ID or name of one VM in it [default: all]
-    vm: Option<String>,
+    /// The ID, name or path of one VM in it; ./PATH is never taken for a name [default: all]
+    vm: Option<PathBuf>,
     /// Print JSON
     #[arg(long)]
     json: bool,

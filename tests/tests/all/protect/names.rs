@@ -1,0 +1,141 @@
+//! No command takes the name of one VM for the path of another, and each refusal offers arguments that work.
+
+use super::lab::{Lab, scribble};
+use super::layouts::ALL_JOBS;
+use super::platform::{Platform, create_images, disk};
+use anyhow::ensure;
+use luna_tests::{Result, luna_bin};
+use std::fs;
+use std::process::Command;
+
+/// Defines a domain whose UUID follows from its disk, so that it survives a rename.
+fn define(host: &Platform<'_>, name: &str, image: &str) -> Result {
+    let uuid = image.replace('/', "-");
+    let devices = disk("vda", "raw", &format!("VOLUME/{image}"));
+    host.write(
+        &format!("etc/libvirt/qemu/{name}.xml"),
+        &format!("<domain><name>{name}</name><uuid>{uuid}</uuid><devices>{devices}</devices></domain>"),
+    )
+}
+
+fn rename(host: &Platform<'_>, old: &str, new: &str, image: &str) -> Result {
+    fs::remove_file(host.root.join(format!("etc/libvirt/qemu/{old}.xml")))?;
+    define(host, new, image)
+}
+
+/// Returns the arguments that the refusal offers.
+fn expect_refusal(lab: &Lab, line: &str) -> Result<Vec<String>> {
+    let output = lab.run(line)?;
+    ensure!(output.code == 1 && output.err.contains("several VMs are called"), "'{line}' was not refused: {output:?}");
+    let offers = output.err.rsplit("specify ").next().unwrap_or_default().split(" or ");
+    Ok(offers.filter_map(|offer| offer.split(' ').next()).map(String::from).collect())
+}
+
+/// The disks in the newest backups that the arguments select.
+fn backed_up_disks(lab: &Lab, arguments: &[String]) -> Result<Vec<String>> {
+    let mut disks = Vec::new();
+    for argument in arguments {
+        let vms = lab.json(&format!("backup restore SHARE {argument} --replace --dry-run"))?;
+        let files = vms.as_array().into_iter().flatten().filter_map(|vm| vm["files"].as_array()).flatten();
+        disks.extend(files.filter_map(|file| file["path"].as_str()?.rsplit('/').next()?.strip_suffix(".raw")).map(String::from));
+    }
+    disks.sort();
+    Ok(disks)
+}
+
+fn expect_refusals_after_a_rename(name: &str, old_image: &str, new_image: &str) -> Result {
+    let lab = Lab::new(name, 1)?.with_second_site()?;
+    let host = Platform::new(&lab, "host")?;
+    create_images(&lab, &[old_image, new_image])?;
+    define(&host, "web", old_image)?;
+    host.run(&format!("protect VOLUME {ALL_JOBS}"))?.ok("the policy")?;
+    rename(&host, "web", "web-old", old_image)?;
+    host.run("protect VOLUME --run")?;
+    define(&host, "web", new_image)?;
+    host.run("protect VOLUME --now")?.ok("the jobs")?;
+    scribble(&lab.path(old_image), 0, 4096, 1)?;
+    let content = fs::read(lab.path(old_image))?;
+
+    for line in ["list SHARE web", "verify SHARE web", "hold SHARE web", "release SHARE web", "prune SHARE web --keep 1"] {
+        for offer in expect_refusal(&lab, &format!("backup {line}"))? {
+            lab.ok(&format!("backup {}", line.replace("web", &offer)))?;
+        }
+    }
+    expect_refusal(&lab, "backup mount SHARE web VOLUME/view")?;
+    let offers = expect_refusal(&lab, "backup restore SHARE web --replace")?;
+    ensure!(backed_up_disks(&lab, &offers)? == ["new", "old"], "{offers:?}");
+    ensure!(backed_up_disks(&lab, &["web-old".into()])? == ["old"] && fs::read(lab.path(old_image))? == content);
+
+    expect_refusal(&lab, "replica list REMOTE/replica web")?;
+    expect_refusal(&lab, "replica test REMOTE/replica web --into REMOTE/test")?;
+    expect_refusal(&lab, "replica prune REMOTE/replica web --before now")?;
+    let offers = expect_refusal(&lab, "replica handover VOLUME web")?;
+    ensure!(offers.len() == 2 && offers == expect_refusal(&lab, "replica failover REMOTE/replica web")?, "{offers:?}");
+    for (count, offer) in (1..).zip(offers) {
+        lab.ok(&format!("replica handover VOLUME {offer}"))?;
+        lab.ok(&format!("replica failover REMOTE/replica {offer}"))?;
+        let present =
+            [old_image, new_image].into_iter().filter(|image| fs::exists(lab.expand(&format!("REMOTE/{image}"))).unwrap_or(false));
+        ensure!(present.count() == count, "{offer} has not selected one further VM");
+    }
+    lab.finish()
+}
+
+#[test]
+fn a_reused_name_in_a_flat_pool_selects_no_other_vm() -> Result {
+    expect_refusals_after_a_rename("names-flat", "old.raw", "new.raw")
+}
+
+#[test]
+fn a_reused_name_with_a_directory_for_each_vm_selects_no_other_vm() -> Result {
+    expect_refusals_after_a_rename("names-directories", "images/web/old.raw", "images/web-new/new.raw")
+}
+
+#[test]
+fn a_name_that_has_changed_hands_since_the_last_backup_selects_no_other_vm() -> Result {
+    let lab = Lab::new("names-recent", 1)?;
+    let host = Platform::new(&lab, "host")?;
+    create_images(&lab, &["images/old.raw", "images/db.raw"])?;
+    define(&host, "web", "images/old.raw")?;
+    define(&host, "db", "images/db.raw")?;
+    host.run("protect VOLUME/images --backup SHARE --run")?.ok("the policy")?;
+    rename(&host, "web", "web-old", "images/old.raw")?;
+    host.run("protect VOLUME/images --backup-keep 30")?.ok("saving the definitions")?;
+    ensure!(lab.ok("backup list SHARE web")?.err.contains("stands for the guest web-old"));
+
+    create_images(&lab, &["images/new.raw"])?;
+    define(&host, "web", "images/new.raw")?;
+    host.run("protect VOLUME/images --backup-keep 30")?.ok("saving the definitions")?;
+    let offers = expect_refusal(&lab, "backup restore SHARE web --replace")?;
+    ensure!(backed_up_disks(&lab, &offers)? == ["old"], "{offers:?}");
+
+    // These commands take paths in the file system.
+    for line in ["protect web --exclude", "backup run web --to SHARE", "send web --to VOLUME/replica --via false"] {
+        let mut command = Command::new(luna_bin());
+        let output = lab.cluster.command(command.current_dir(lab.path("images")).args(line.split(' ').map(|word| lab.expand(word))))?;
+        ensure!(
+            output.code == 1 && output.err.contains("./web (guest web-old") && output.err.contains("./web.vm (guest web,"),
+            "{output:?}"
+        );
+    }
+    ensure!(lab.ok("protect VOLUME/images/web --exclude")?.err.contains("stands for the guest web-old"));
+    lab.finish()
+}
+
+#[test]
+fn the_name_of_a_proxmox_guest_does_not_select_its_id_on_another_volume() -> Result {
+    let lab = Lab::new("names-volumes", 1)?.with_second_site()?;
+    let host = Platform::new(&lab, "host")?;
+    for (site, storage, name) in [("VOLUME", "vms", "db"), ("REMOTE", "slow", "web")] {
+        fs::create_dir_all(lab.expand(&format!("{site}/images/100")))?;
+        scribble(lab.expand(&format!("{site}/images/100/{name}.raw")).as_ref(), 0, 4096, 1)?;
+        host.write("etc/pve/qemu-server/100.conf", &format!("name: {name}\nscsi0: {storage}:100/{name}.raw\n"))?;
+        host.run(&format!("backup run {site}/images --to SHARE"))?.ok("the backup")?;
+    }
+    ensure!(lab.json("backup list SHARE 100")?.as_array().map(Vec::len) == Some(2));
+    ensure!(backed_up_disks(&lab, &["web".into()])? == ["web"]);
+    lab.remote.as_ref().map(|remote| remote.umount_all()).transpose()?;
+    lab.ok("backup restore SHARE web --into VOLUME/test")?;
+    ensure!(lab.path("test/images/100/web.raw").exists() && !lab.path("test/images/100/db.raw").exists());
+    lab.finish()
+}
