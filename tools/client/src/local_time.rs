@@ -17,13 +17,22 @@ pub fn is_in_future(time_ms: i64, now_ms: i64) -> bool {
     time_ms.saturating_sub(now_ms) > MAX_CLOCK_SKEW_MS
 }
 
-/// Parses the latest time that `--at` admits, such as `2026-12-22 10:15`. Without an offset, it is in the time zone of this host. A date
-/// alone, `today` and `yesterday` stand for the end of that day.
-pub fn parse_local(text: &str) -> Option<Timestamp> {
-    text.trim().parse().ok().or_else(|| parse_at(&text.trim().to_ascii_lowercase(), Timestamp::now(), TimeZone::system()))
+/// Which time a day stands for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DayBound {
+    /// Its first second. What is deleted before that time does not include the day.
+    Start,
+    /// Its last second. What is chosen up to that time includes the day.
+    End,
 }
 
-fn parse_at(text: &str, now: Timestamp, zone: TimeZone) -> Option<Timestamp> {
+/// Parses a time such as `2026-12-22 10:15`, or a day: a date alone, `today` or `yesterday`. Without an offset, it is in the time zone of
+/// this host.
+pub fn parse_local(text: &str, bound: DayBound) -> Option<Timestamp> {
+    text.trim().parse().ok().or_else(|| parse_at(&text.trim().to_ascii_lowercase(), bound, Timestamp::now(), TimeZone::system()))
+}
+
+fn parse_at(text: &str, bound: DayBound, now: Timestamp, zone: TimeZone) -> Option<Timestamp> {
     if text == "now" {
         return Some(now);
     }
@@ -32,7 +41,11 @@ fn parse_at(text: &str, now: Timestamp, zone: TimeZone) -> Option<Timestamp> {
     }
     let (text, zone) = text.strip_suffix("utc").or(text.strip_suffix('z')).map_or((text, zone), |rest| (rest.trim_end(), TimeZone::UTC));
     let today = zone.to_datetime(now).date();
-    let day_alone = || Some(parse_day(text, today)?.at(23, 59, 59, 0));
+    let time_of_bound = match bound {
+        DayBound::Start => Time::midnight(),
+        DayBound::End => Time::constant(23, 59, 59, 0),
+    };
+    let day_alone = || Some(parse_day(text, today)?.to_datetime(time_of_bound));
     let day_and_time = || {
         let (day, time) = text.split_once(' ').or(text.split_once(['t', '_']))?;
         Some(parse_day(day, today)?.to_datetime(parse_time_of_day(time)?))
@@ -85,12 +98,15 @@ mod tests {
     #[test]
     fn times_are_read_as_people_type_them() {
         let now = "2026-03-05T12:00:00Z".parse().expect("a time");
-        let parsed = |text| parse_at(text, now, TimeZone::fixed(jiff::tz::offset(1))).map(|time| time.to_string());
+        let bounded = |text, bound| parse_at(text, bound, now, TimeZone::fixed(jiff::tz::offset(1))).map(|time| time.to_string());
+        let parsed = |text| bounded(text, DayBound::End);
         for text in ["2026-03-05t09:30", "2026/3/5  9:30", "today 9:30 am", "9:30", "2026-03-05 8:30 utc", "3h 30min ago"] {
             assert_eq!(parsed(text).as_deref(), Some("2026-03-05T08:30:00Z"), "{text}");
+            assert_eq!(bounded(text, DayBound::Start), parsed(text), "{text}");
         }
         for text in ["2026-03-04", "20260304", "yesterday"] {
             assert_eq!(parsed(text).as_deref(), Some("2026-03-04T22:59:59Z"), "{text}");
+            assert_eq!(bounded(text, DayBound::Start).as_deref(), Some("2026-03-03T23:00:00Z"), "{text}");
         }
         for text in ["", "7", "00001", "04/03/2026", "2026-02-30", "13pm", "25:00", "2 ago"] {
             assert_eq!(parsed(text), None, "{text}");

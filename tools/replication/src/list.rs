@@ -10,7 +10,7 @@ use jiff::Timestamp;
 use luna_client::escape::escaped;
 use luna_client::failure::one_line;
 use luna_client::images::Policy;
-use luna_client::local_time::{from_unix_ms, is_in_future, now_ms, parse_local};
+use luna_client::local_time::{DayBound, from_unix_ms, is_in_future, now_ms, parse_local};
 use luna_client::progress;
 use luna_client::vms::description::{Description, is_description};
 use luna_client::vms::selection::{Candidate, Reach, VmSelector};
@@ -66,12 +66,16 @@ pub enum At {
 }
 
 impl At {
-    /// Reads a name or a time. A time without an offset is in the time zone of this host.
+    /// Reads a name or a time. A time without an offset is in the time zone of this host, and a day stands for its end.
     pub fn parse(text: &str) -> Result<Self> {
+        Self::parse_with(text, DayBound::End)
+    }
+
+    pub(crate) fn parse_with(text: &str, bound: DayBound) -> Result<Self> {
         if is_point_name(text) {
             return Ok(Self::Name(text.to_owned()));
         }
-        parse_local(text)
+        parse_local(text, bound)
             .map(Self::Time)
             .ok_or_else(|| anyhow!("expected the name of a recovery point, or a time such as '2026-12-22 10:15'"))
     }

@@ -9,7 +9,7 @@ use super::status::Status;
 use super::store::{StateLock, Store};
 use crate::rules::retention::{self, Arrival, DAY_MS};
 use anyhow::Result;
-use luna_client::local_time::now_ms;
+use luna_client::local_time::{DayBound, is_in_future, now_ms};
 use std::collections::HashSet;
 use std::path::Path;
 
@@ -70,6 +70,23 @@ fn is_overdue(point: &Point, keep_days: u32, now_ms: i64) -> bool {
     now_ms.saturating_sub(point.time_ms.max(point.manifest.time_ms)) > (i64::from(keep_days) + 1) * DAY_MS
 }
 
+/// The limit of a deletion. It differs from [`At`] in that a day stands for its start, so that the day itself is kept.
+#[derive(Clone, Debug)]
+pub struct Before(At);
+
+impl Before {
+    /// Reads the name of a recovery point, a time or a day.
+    pub fn parse(text: &str) -> Result<Self> {
+        At::parse_with(text, DayBound::Start).map(Self)
+    }
+
+    /// Its time, if that has not come yet. Such a limit selects the whole history.
+    pub fn future_ms(&self) -> Option<i64> {
+        let At::Time(time) = &self.0 else { return None };
+        Some(time.as_millisecond()).filter(|time_ms| is_in_future(*time_ms, now_ms()))
+    }
+}
+
 /// The result of [`prune`].
 pub struct Pruned {
     /// Oldest first.
@@ -79,7 +96,7 @@ pub struct Pruned {
 }
 
 /// Deletes the recovery points before the one that `oldest_kept` selects, so that a restore to that time remains possible.
-pub fn prune(directory: &Path, oldest_kept: &At, is_dry_run: bool) -> Result<Pruned> {
+pub fn prune(directory: &Path, Before(oldest_kept): &Before, is_dry_run: bool) -> Result<Pruned> {
     let store = Store::open(directory)?;
     let mut catalog = Catalog::default();
     list::require_replica_directory(&store, &catalog.points(&store)?)?;

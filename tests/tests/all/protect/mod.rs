@@ -2,6 +2,7 @@
 
 mod backups;
 mod definitions;
+mod deletions;
 pub(crate) mod lab;
 mod layouts;
 mod names;

@@ -11,7 +11,7 @@ use crate::set::{BackupSet, Placement};
 use anyhow::{Context, Result, bail, ensure};
 use luna_client::escape::escaped;
 use luna_client::images::vm::Role;
-use luna_client::local_time::{from_unix_ms, parse_local};
+use luna_client::local_time::{DayBound, from_unix_ms, parse_local};
 use luna_client::progress;
 use luna_guests::{Host, Registration, RestoredFiles};
 use std::cmp::Reverse;
@@ -38,7 +38,8 @@ pub fn choose<'a>(set: &'a BackupSet, at: Option<&str>) -> Result<&'a Manifest> 
     if let Some(named) = set.backups.iter().find(|backup| backup.name == at) {
         return Ok(named);
     }
-    let limit = parse_local(at).with_context(|| format!("'{}' is neither a backup nor a time such as '2026-12-27 11:30'", escaped(at)))?;
+    let limit = parse_local(at, DayBound::End)
+        .with_context(|| format!("'{}' is neither a backup nor a time such as '2026-12-27 11:30'", escaped(at)))?;
     let is_earlier = |backup: &&Manifest| backup.time_ms / 1000 <= limit.as_second();
     let count = set.backups.iter().take_while(is_earlier).count();
     if let Some(other) = set.backups[count..].iter().rfind(is_earlier) {
@@ -76,7 +77,7 @@ impl Choice {
     fn find(catalog: &Catalog, set: &BackupSet, at: Option<&str>) -> Result<Self> {
         let is_covered = |set: &BackupSet| {
             let Some(at) = at else { return true };
-            let limit = parse_local(at).map(|time| time.as_second());
+            let limit = parse_local(at, DayBound::End).map(|time| time.as_second());
             set.backups.iter().any(|backup| backup.name == at || Some(backup.time_ms / 1000) <= limit)
         };
         let earlier = if is_covered(set) { None } else { history_of(catalog, set).into_iter().find(is_covered) };

@@ -10,7 +10,7 @@ use crate::selector::{Selector, is_mounted, mounted_volumes};
 use crate::set::BackupSet;
 use anyhow::{Result, bail, ensure};
 use luna_client::escape::escaped;
-use luna_client::local_time::parse_local;
+use luna_client::local_time::{DayBound, parse_local};
 use luna_client::{daemon, paste, progress};
 use std::collections::BTreeSet;
 
@@ -97,7 +97,7 @@ pub(super) fn require_unambiguous(set: &BackupSet, selected: &[BackupSet]) -> Re
 
 /// Leaves out the VMs that no longer existed, unless nothing else is selected.
 pub(super) fn drop_removed_vms(catalog: &Catalog, sets: &mut Vec<BackupSet>, destination: &Destination, at: Option<&str>) {
-    let at_ms = at.and_then(parse_local).map(|time| time.as_millisecond());
+    let at_ms = at.and_then(|at| parse_local(at, DayBound::End)).map(|time| time.as_millisecond());
     let volumes: Vec<String> = volumes_of(sets).into_iter().map(String::from).collect();
     let is_removed = |set: &BackupSet| {
         let Some(newest) = set.backups.last().filter(|newest| at_ms.is_none_or(|at_ms| at_ms > newest.time_ms.saturating_add(DAY_MS)))

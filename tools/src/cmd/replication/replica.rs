@@ -8,6 +8,7 @@ use luna_client::escape::escaped;
 use luna_client::jobs::JobStore;
 use luna_client::lun_check::require_lun_of;
 use luna_replication::list::{self, At};
+use luna_replication::prune::Before;
 use std::path::PathBuf;
 
 /// Arguments of `luna replica`.
@@ -59,9 +60,12 @@ enum Action {
     Prune {
         #[command(flatten)]
         selection: Selection,
-        /// Delete what a failover to this time or recovery point, or to a later one, does not need
-        #[arg(long, value_name = "TIME", value_parser = At::parse)]
-        before: At,
+        /// Delete what a failover to this time or recovery point, or to a later one, does not need. A day stands for its start
+        #[arg(long, value_name = "TIME", value_parser = Before::parse)]
+        before: Before,
+        /// Do not ask on a terminal if the time is in the future
+        #[arg(long)]
+        yes: bool,
         /// Show what would be deleted, and change nothing
         #[arg(long)]
         dry_run: bool,
@@ -102,6 +106,7 @@ impl Selection {
             all: list::sets_below(&dir)? != [dir.canonicalize()?],
             dir,
             prune: None,
+            yes: false,
             dry_run: false,
             list: false,
             at: None,
@@ -154,8 +159,8 @@ pub fn run(args: &ReplicaArgs) -> Result<()> {
         }
         Action::Failover { selection, point, register } => RestoreArgs { register: *register, ..selection.resolve_at(point)? },
         Action::Handover(selection) => return hand_over(selection),
-        Action::Prune { selection, before, dry_run } => {
-            RestoreArgs { prune: Some(before.clone()), dry_run: *dry_run, ..selection.resolve()? }
+        Action::Prune { selection, before, yes, dry_run } => {
+            RestoreArgs { prune: Some(before.clone()), yes: *yes, dry_run: *dry_run, ..selection.resolve()? }
         }
     })
 }

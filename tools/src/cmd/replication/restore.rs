@@ -11,10 +11,11 @@ use luna_client::progress;
 use luna_client::{duration, local_time::from_unix_ms, size::human};
 use luna_replication::decision::NeedsDecision;
 use luna_replication::list::{self, At, History, RecoveryPoint};
-use luna_replication::prune::{Pruned, prune};
+use luna_replication::prune::{Before, Pruned, prune};
 use luna_replication::report::{Report, Role};
 use luna_replication::restore::{Action, RestoreOptions, Restored, RestoredImage, restore, restore_all};
 use serde::Serialize;
+use std::io::{IsTerminal, stderr, stdin};
 use std::path::{Path, PathBuf};
 
 /// Arguments of `luna restore`.
@@ -38,9 +39,12 @@ pub struct RestoreArgs {
     /// Work on all replica directories in and below DIR, and continue after a failure
     #[arg(long)]
     pub all: bool,
-    /// Only free space: delete the recovery points before the one that --at would select, except for last good copies
-    #[arg(long, value_name = "TIME", value_parser = At::parse, conflicts_with_all = ["list", "at", "into", "replace", "force"])]
-    pub prune: Option<At>,
+    /// Only free space: delete what a failover to this time or a later one does not need, except for last good copies. A day stands for its start
+    #[arg(long, value_name = "TIME", value_parser = Before::parse, conflicts_with_all = ["list", "at", "into", "replace", "force"])]
+    pub prune: Option<Before>,
+    /// With --prune: do not ask on a terminal if the time is in the future
+    #[arg(long, requires = "prune")]
+    pub yes: bool,
     /// With --prune: show what would be deleted, and change nothing
     #[arg(long, requires = "prune")]
     pub dry_run: bool,
@@ -89,6 +93,27 @@ struct HistoryJson<'a> {
 }
 
 #[derive(Serialize)]
+struct PrunedJson<'a> {
+    deleted: Vec<&'a str>,
+    first_deleted: Option<DeletedJson<'a>>,
+    last_deleted: Option<DeletedJson<'a>>,
+    spared: Vec<&'a str>,
+    dry_run: bool,
+}
+
+#[derive(Serialize)]
+struct DeletedJson<'a> {
+    name: &'a str,
+    time: Option<String>,
+}
+
+impl<'a> DeletedJson<'a> {
+    fn new(point: &'a RecoveryPoint) -> Self {
+        Self { name: &point.name, time: rfc3339(point) }
+    }
+}
+
+#[derive(Serialize)]
 struct PointJson<'a> {
     name: &'a str,
     time: Option<String>,
@@ -121,7 +146,7 @@ enum Outcome {
 #[serde(untagged)]
 enum OutcomeJson<'a> {
     Listed(HistoryJson<'a>),
-    Pruned { deleted: Vec<&'a str>, spared: Vec<&'a str>, dry_run: bool },
+    Pruned(PrunedJson<'a>),
     Restored(RestoredJson<'a>),
 }
 
@@ -141,9 +166,13 @@ impl Outcome {
                 let recovery_points = points.iter().map(PointJson::new).collect();
                 OutcomeJson::Listed(HistoryJson { role: *role, lag_seconds: *lag_seconds, recovery_points, defects, departed })
             }
-            Self::Pruned { pruned: Pruned { deleted, spared }, dry_run } => {
-                OutcomeJson::Pruned { deleted: names(deleted), spared: names(spared), dry_run: *dry_run }
-            }
+            Self::Pruned { pruned: Pruned { deleted, spared }, dry_run } => OutcomeJson::Pruned(PrunedJson {
+                deleted: names(deleted),
+                first_deleted: deleted.first().map(DeletedJson::new),
+                last_deleted: deleted.last().map(DeletedJson::new),
+                spared: names(spared),
+                dry_run: *dry_run,
+            }),
             Self::Restored(Restored { point, images, guests, defects, departed }) => {
                 OutcomeJson::Restored(RestoredJson { recovery_point: &point.name, time: rfc3339(point), images, guests, defects, departed })
             }
@@ -154,7 +183,7 @@ impl Outcome {
         match self {
             Self::Listed { history, .. } => print_history(history),
             Self::Pruned { pruned: Pruned { deleted, spared }, dry_run } => {
-                println!("Recovery points {}: {}.", if *dry_run { "that would be deleted" } else { "deleted" }, deleted.len());
+                println!("{}", describe_deleted(deleted, *dry_run));
                 spared
                     .iter()
                     .for_each(|point| println!("Kept {}, because it is a last good copy, still needed, or immutable.", point.name));
@@ -179,6 +208,37 @@ fn names(points: &[RecoveryPoint]) -> Vec<&str> {
     points.iter().map(|point| point.name.as_str()).collect()
 }
 
+fn describe_deleted(points: &[RecoveryPoint], is_dry_run: bool) -> String {
+    let line = |(label, point): (&str, Option<&RecoveryPoint>)| {
+        let point = point?;
+        let (time, age) = time_and_age(point);
+        Some(format!("\n  {label} {}, taken at {time} ({age} ago)", point.name))
+    };
+    let range: String = [("first:", points.first()), ("last: ", points.last())].into_iter().filter_map(line).collect();
+    format!("Recovery points {}: {}.{range}", if is_dry_run { "that would be deleted" } else { "deleted" }, points.len())
+}
+
+/// A time in the future is usually a typing error. Scripts may rely on it, so only a person is asked.
+fn confirm_future_limit(args: &RestoreArgs, before: &Before) -> Result<()> {
+    let Some(time_ms) = before.future_ms() else { return Ok(()) };
+    let time = from_unix_ms(time_ms).unwrap_or_default();
+    progress::warn(format!("{time} is in the future, so all recovery points are selected, except for last good copies"));
+    // A script that was started on a terminal, and has redirected its messages, would wait for an answer to an invisible question.
+    let is_interactive = stdin().is_terminal() && stderr().is_terminal();
+    if args.yes || args.dry_run || !is_interactive {
+        return Ok(());
+    }
+    for dir in if args.all { list::sets_below(&args.dir)? } else { vec![args.dir.clone()] } {
+        let preview = prune(&dir, before, true).map_or_else(|error| one_line(&error), |pruned| describe_deleted(&pruned.deleted, true));
+        eprintln!("{}:\n{preview}", escaped(&dir));
+    }
+    eprint!("Delete these recovery points? [y/N] ");
+    let mut answer = String::new();
+    stdin().read_line(&mut answer)?;
+    ensure!(crate::cmd::is_yes(answer.trim()), "nothing was deleted");
+    Ok(())
+}
+
 impl RestoreArgs {
     fn restores(&self) -> bool {
         !self.list && self.prune.is_none()
@@ -199,6 +259,9 @@ impl RestoreArgs {
 /// Runs the command.
 pub fn run(args: &RestoreArgs) -> Result<()> {
     let _lun = require_lun_of(&args.dir, Some(args.patience.into()))?;
+    if let Some(before) = &args.prune {
+        confirm_future_limit(args, before)?;
+    }
     if args.all {
         return run_all(args);
     }
