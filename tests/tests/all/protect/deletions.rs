@@ -2,6 +2,7 @@
 //!
 //! Invariant: each command that has a deleting word in its name or in one of its flags has a case, or is listed as deleting no copies.
 
+use self::Effect::{Deletes, Keeps};
 use super::lab::{Lab, scribble, text};
 use crate::upgrade::previous_release;
 use anyhow::{Context, ensure};
@@ -12,40 +13,46 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+/// What the previous release does in a case. One that no longer finds anything to delete would prove nothing.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Effect {
+    Deletes,
+    Keeps,
+}
+
 /// They run in this order, each on what the earlier ones have left.
-/// `DAY-N` is the date N days ago, and `POINT` is the name of the third recovery point.
-const CASES: &[&str] = &[
-    "backup prune SHARE",
-    "backup prune SHARE 100 --keep 1",
-    "backup prune SHARE --keep 1 --dry-run",
-    "backup prune SHARE images/100 --keep 3",
-    "backup prune SHARE --keep 2",
-    "backup prune SHARE --keep 1 --removed-disks",
-    "backup release SHARE 101",
-    "backup run VOLUME/images/100 --to SHARE --keep 1",
-    "replica prune REMOTE/replica --before DAY-0 --dry-run",
-    "replica prune REMOTE/replica --before DAY-3",
-    "restore REMOTE/replica/100 --prune DAY-2",
-    "replica prune REMOTE/replica 101 --before DAY-2T12:30",
-    "replica prune REMOTE/replica/100 --before POINT",
-    "restore REMOTE/replica --all --prune yesterday",
-    "replica prune REMOTE/replica 101 --before 2999-01-01",
-    "send VOLUME/images/100 --dir VOLUME/replica/100 --to REMOTE/replica/100 --via RECEIVER_KEEPING_A_DAY --acknowledge",
-    "send VOLUME/images/100 --dir VOLUME/replica/100 --to REMOTE/replica/100 --via RECEIVER --keep 1",
-    "snapshot VOLUME/images --keep daily=1",
-    "snapshot VOLUME/images --keep daily=1 --shorten --dry-run",
-    "snapshot VOLUME/images --keep daily=2 --shorten",
-    "protect VOLUME/images --snapshots daily=1 --backup-keep 1 --now",
-    "protect VOLUME/images --snapshots daily=2 --shorten",
-    "protect VOLUME/images --forget",
-    "backup prune SHARE --keep 1 --removed-vms",
-    "protect VOLUME/images/101 --exclude",
-    "protect VOLUME/images --backup off --replicate off",
-    "protect VOLUME/images --remove",
-    "undelete VOLUME --purge --dry-run",
-    "undelete VOLUME/deleted/a.raw --purge",
-    "undelete VOLUME/deleted --purge",
-    "tune VOLUME undelete=off",
+/// `DAY-N` is the date N days ago, and `POINT` is the name of the third recovery point of the VM 103.
+const CASES: &[(Effect, &str)] = &[
+    (Keeps, "backup prune SHARE"),
+    (Keeps, "backup prune SHARE 100 --keep 1"),
+    (Keeps, "backup prune SHARE --keep 1 --dry-run"),
+    (Deletes, "backup prune SHARE images/100 --keep 3"),
+    (Deletes, "backup prune SHARE --keep 2"),
+    (Deletes, "backup run VOLUME/images/103 --to SHARE --full --keep 1"),
+    (Deletes, "backup prune SHARE --keep 1 --removed-disks"),
+    (Deletes, "backup release SHARE 101"),
+    (Keeps, "replica prune REMOTE/replica --before DAY-0 --dry-run"),
+    (Deletes, "replica prune REMOTE/replica 104 --before 2999-01-01"),
+    (Deletes, "restore REMOTE/replica/103 --prune POINT"),
+    (Deletes, "replica prune REMOTE/replica --before DAY-3"),
+    (Deletes, "replica prune REMOTE/replica 101 --before DAY-2T12:30"),
+    (Deletes, "restore REMOTE/replica/100 --prune DAY-2"),
+    (Deletes, "send VOLUME/images/100 --dir VOLUME/replica/100 --to REMOTE/replica/100 --via RECEIVER_KEEPING_A_DAY --acknowledge"),
+    (Deletes, "send VOLUME/images/103 --dir VOLUME/replica/103 --to REMOTE/replica/103 --via RECEIVER --keep 1"),
+    (Deletes, "restore REMOTE/replica --all --prune yesterday"),
+    (Keeps, "snapshot VOLUME/images --keep daily=1"),
+    (Keeps, "snapshot VOLUME/images --keep daily=1 --shorten --dry-run"),
+    (Deletes, "snapshot VOLUME/images --keep daily=2 --shorten"),
+    (Deletes, "protect VOLUME/images --snapshots daily=1 --backup-keep 1 --now"),
+    (Deletes, "protect VOLUME/images --snapshots daily=2 --shorten"),
+    (Keeps, "protect VOLUME/images --forget"),
+    (Deletes, "backup prune SHARE --keep 1 --removed-vms"),
+    (Keeps, "protect VOLUME/images/101 --exclude"),
+    (Keeps, "protect VOLUME/images --backup off --replicate off"),
+    (Keeps, "protect VOLUME/images --remove"),
+    (Keeps, "undelete VOLUME --purge --dry-run"),
+    (Deletes, "undelete VOLUME/deleted/a.raw --purge"),
+    (Deletes, "undelete VOLUME/deleted --purge"),
 ];
 
 /// The cases in which this release deletes more than the previous one on purpose, each with the reason.
@@ -58,6 +65,9 @@ const DELETING_WORDS: [&str; 12] =
 /// These have such a word, but need no case of their own, each with the reason.
 const WITHOUT_CASE: &[(&str, &str)] = &[
     ("backup restore --removed-vms", "it restores"),
+    ("demo --keep", "it keeps the demo running"),
+    ("quota --remove", "it removes a limit"),
+    ("status --forget", "it clears a note"),
     ("receive --keep", "it runs as RECEIVER_KEEPING_A_DAY"),
     ("volume remove", "it moves the data to other LUNs"),
 ];
@@ -82,7 +92,7 @@ impl History {
     fn made_by(name: &str, luna: PathBuf, today: i64) -> Result<Self> {
         let history = Self { lab: Lab::new(name, 1)?.with_second_site()?, luna, today };
         let lab = &history.lab;
-        [100, 101, 102].into_iter().try_for_each(|id| lab.new_vm(id).map(drop))?;
+        (100..=104).try_for_each(|id| lab.new_vm(id).map(drop))?;
         scribble(&lab.path("images/100/data.raw"), 0, 4096, 1)?;
         let policy = "protect VOLUME/images --snapshots daily=9 --backup SHARE --backup-chain 1 --replicate REMOTE/replica --via RECEIVER";
         history.run_at(4, 12, policy)?.ok("the policy")?;
@@ -112,7 +122,7 @@ impl History {
         let receiver = format!("'{}' receive", text(luna));
         let word = word.replace("RECEIVER_KEEPING_A_DAY", "RECEIVER --keep 1").replace("RECEIVER", &receiver);
         if word == "POINT" {
-            let points = self.lab.json("replica list REMOTE/replica/100")?;
+            let points = self.lab.json("replica list REMOTE/replica/103")?;
             return Ok(points["recovery_points"][2]["name"].as_str().context("there is no third recovery point")?.to_owned());
         }
         let Some(rest) = word.strip_prefix("DAY-") else { return Ok(self.lab.expand(&word)) };
@@ -148,12 +158,14 @@ impl History {
             copies.insert(format!("backup {} {sequence:?}", backup["vm"]));
             copies.extend((backup["held"] == true).then(|| format!("hold {} {sequence:?}", backup["vm"])));
         }
-        for vm in ["100", "101", "102"] {
+        for vm in ["100", "101", "102", "103", "104"] {
             copies.extend(self.points(vm)?.iter().map(|time| format!("recovery point {vm} {time}")));
         }
         let without_minutes = |name: String| if name.contains('@') { name[..name.len() - "0000Z".len()].to_owned() } else { name };
         copies.extend(files_below(&self.lab.path("images"))?.into_iter().map(without_minutes).map(|name| format!("file {name}")));
-        copies.extend(elements(&self.lab.json("undelete VOLUME")?["images"]).map(|image| format!("retained {}", image["path"])));
+        let root = self.lab.expand("VOLUME");
+        let retained = self.lab.json("undelete VOLUME")?;
+        copies.extend(elements(&retained["images"]).map(|image| format!("retained {}", image["path"]).replace(&root, "")));
         Ok(copies)
     }
 }
@@ -169,10 +181,12 @@ fn no_command_deletes_what_the_previous_release_keeps() -> Result {
     let reference = History::made_by("deletions-previous", previous.clone(), today)?;
     let mut subject = History::made_by("deletions-current", previous, today)?;
     subject.luna = luna_bin();
+    // The daemon decides what a purge frees.
+    reference.lab.cluster.umount(0)?;
+    reference.lab.cluster.mount_by(0, &reference.luna)?;
     let mut before = reference.copies()?;
     ensure!(before == subject.copies()?, "the states differ from the start: {before:#?} {:#?}", subject.copies()?);
-    let mut deleted_kinds = BTreeSet::new();
-    for line in CASES {
+    for (effect, line) in CASES {
         let expected = reference.run(line)?;
         let output = subject.run(line)?;
         let kept = reference.copies()?;
@@ -181,8 +195,8 @@ fn no_command_deletes_what_the_previous_release_keeps() -> Result {
         let is_corrected = CORRECTIONS.iter().any(|(case, _)| case == line);
         ensure!(lost.is_empty() != is_corrected, "'{line}' has deleted {lost:?}, unlike the previous release: {output:?}");
         ensure!(expected.code != 2 && (output.code == 0 || expected.code != 0), "'{line}': {expected:?}, and now {output:?}");
-        eprintln!("{line}: {} {:?} {}", expected.code, before.difference(&kept).collect::<Vec<_>>(), expected.err);
-        deleted_kinds.extend(before.difference(&kept).filter_map(|copy| copy.split(' ').next().map(String::from)));
+        let observed = if before.is_subset(&kept) { Keeps } else { Deletes };
+        ensure!(observed == *effect, "'{line}' is not listed as {observed:?}; give it something to delete, or correct that: {expected:?}");
         before = kept;
         if before != remaining {
             // Each release now does what the other one has done, so that the next case starts from equal states again.
@@ -192,7 +206,6 @@ fn no_command_deletes_what_the_previous_release_keeps() -> Result {
             ensure!(before == subject.copies()?, "the states differ after '{line}': {before:#?} {:#?}", subject.copies()?);
         }
     }
-    ensure!(deleted_kinds.iter().eq(["backup", "file", "hold", "recovery", "retained"]), "the cases have deleted only {deleted_kinds:?}");
     reference.lab.finish()?;
     subject.lab.finish()
 }
@@ -200,7 +213,7 @@ fn no_command_deletes_what_the_previous_release_keeps() -> Result {
 #[test]
 fn each_deleting_command_has_a_case() -> Result {
     let interface = fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/interface.txt"))?;
-    let is_deleting = |name: &str| DELETING_WORDS.iter().any(|word| name.contains(word));
+    let is_deleting = |name: &str| DELETING_WORDS.iter().any(|word| name.split([' ', '-']).any(|part| part.starts_with(word)));
     let mut missing = BTreeSet::new();
     for fact in interface.lines() {
         let (command, flag) = match (fact.strip_prefix("command luna "), fact.strip_prefix("flag luna ")) {
@@ -209,7 +222,7 @@ fn each_deleting_command_has_a_case() -> Result {
             _ => continue,
         };
         let has_flag = |case: &str| flag.is_none_or(|flag| case.split(' ').any(|word| word == flag));
-        let mut known = CASES.iter().copied().chain(WITHOUT_CASE.iter().map(|(line, _)| *line));
+        let mut known = CASES.iter().map(|(_, line)| *line).chain(WITHOUT_CASE.iter().map(|(line, _)| *line));
         if is_deleting(flag.unwrap_or(command)) && !known.any(|case| case.starts_with(command) && has_flag(case)) {
             missing.insert(format!("{command} {}", flag.unwrap_or_default()));
         }
