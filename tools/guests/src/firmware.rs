@@ -7,6 +7,7 @@ use anyhow::Result;
 use luna_client::escape::escaped;
 use luna_client::failure::one_line;
 use luna_client::vms::Place;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
@@ -21,6 +22,20 @@ pub(crate) struct HostFile {
     pub(crate) suffix: String,
     pub(crate) content: Vec<u8>,
     pub(crate) changed: Option<SystemTime>,
+    /// Stays the same until the state is created anew.
+    pub(crate) instance: String,
+}
+
+/// What the copy with this suffix holds.
+pub(crate) fn kind_of(suffix: &str) -> &'static str {
+    if suffix == NVRAM_SUFFIX { "UEFI variables" } else { "TPM state" }
+}
+
+/// QEMU writes the variables in place, but swtpm replaces the files in its directory. So this takes the path in the definition.
+fn instance_of(state: &Path) -> Result<String> {
+    let metadata = state.metadata()?;
+    let birth = metadata.created().ok().and_then(|time| time.duration_since(SystemTime::UNIX_EPOCH).ok()).unwrap_or_default();
+    Ok(format!("{}-{}", metadata.ino(), birth.as_nanos()))
 }
 
 /// The file of the host whose copy has this suffix, if it is part of this state.
@@ -82,7 +97,7 @@ impl Firmware {
             } else if file.symlink_metadata()?.len() > MAX_FILE_BYTES {
                 self.notes.push(format!("{} is too large to be saved; move it to the volume", escaped(file)));
             } else if let Some(content) = read_file(file)? {
-                self.on_host.push(HostFile { suffix: suffix.clone(), content, changed: modified(file) });
+                self.on_host.push(HostFile { suffix: suffix.clone(), content, changed: modified(file), instance: instance_of(path)? });
             }
         }
         Ok(files.len())

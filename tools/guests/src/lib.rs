@@ -8,6 +8,7 @@ mod agent;
 mod configurations;
 mod drafts;
 mod firmware;
+mod firmware_history;
 mod freezing;
 mod guest;
 mod host;
@@ -20,6 +21,7 @@ mod saving;
 pub mod watchdog;
 
 pub use drafts::Request;
+pub use firmware_history::firmware_notes;
 pub use freezing::Frozen;
 pub use host::Host;
 use luna_client::images::vm::{Role, VmFiles};

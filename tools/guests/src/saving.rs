@@ -3,11 +3,13 @@
 //! Invariants:
 //! - Only an earlier file of the same guest is replaced, atomically, and never while a restore writes that guest.
 //! - A libvirt domain can be defined on many hosts. The one that runs it decides; while none does, the newest definition wins.
+//! - The state of the firmware is in its [`History`] before its copy is replaced. If it cannot be kept there, the copy stays.
 //! - A description outlives its definition, because a transient domain has none while it is stopped.
 //! - The hosts take turns under a lock, and read all that is outside the volume before they take it.
 
 use crate::drafts::{Draft, Drafter, Request};
-use crate::firmware::NVRAM_SUFFIX;
+use crate::firmware::{HostFile, NVRAM_SUFFIX};
+use crate::firmware_history::{History, Origin};
 use crate::guest::{Guest, GuestId};
 use crate::host::{Host, modified, read_file};
 use crate::libvirt::{View, definition_file};
@@ -15,13 +17,14 @@ use crate::placement;
 use crate::platforms::{self, Volume};
 use crate::proxmox::{self, Storages};
 use anyhow::{Context, Error, Result, ensure};
-use luna_client::concurrent;
 use luna_client::escape::escaped;
 use luna_client::jobs::{JobStore, StoreLock};
 use luna_client::snapshots::attribute::hosts_that_write;
 use luna_client::temporary::{Unfinished, hidden_name};
 use luna_client::vms::description::DescribedDisk;
 use luna_client::vms::{Catalog, Description, Inventory};
+use luna_client::{concurrent, daemon, progress};
+use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io::Write;
@@ -37,6 +40,7 @@ struct Saver<'a> {
     volume: Volume,
     /// The guests that this host knows.
     known: BTreeSet<GuestId>,
+    host_name: OnceCell<String>,
 }
 
 impl Host {
@@ -49,8 +53,8 @@ impl Host {
             return errors;
         }
         let known = guests.iter().map(|guest| guest.id.clone()).collect();
-        let saved =
-            Volume::new(&request.store.root).and_then(|volume| Saver { host: self, request, volume, known }.run(guests, &mut errors));
+        let saved = Volume::new(&request.store.root)
+            .and_then(|volume| Saver { host: self, request, volume, known, host_name: OnceCell::new() }.run(guests, &mut errors));
         errors.extend(saved.context("cannot save the definitions of the guests").err());
         errors
     }
@@ -207,24 +211,76 @@ impl Saver<'_> {
         for copy in previous.iter().flat_map(|previous| &previous.copies) {
             earlier.extend(copy.to_str().and_then(|name| name.rsplit_once(".xml.")).map(|(_, suffix)| (suffix, copy.clone())));
         }
+        let store = self.request.store;
+        if let Some(previous) = previous.filter(|previous| previous.definition != draft.description.definition) {
+            History::rename(store, &previous.definition, &draft.description.definition)?;
+        }
+        let exists = |copy: &Path| self.path(copy).symlink_metadata().is_ok();
+        // An interrupted run may have renamed some of them already.
+        earlier.retain(|suffix, old| exists(old) || exists(&copy_of(suffix)));
+        if earlier.is_empty() && draft.firmware.on_host.is_empty() {
+            return Ok(BTreeSet::new());
+        }
+        let mut history = History::of(store, &draft.description.definition)?;
         let mut copies = BTreeSet::new();
-        for (suffix, old) in earlier.into_iter().filter(|(_, old)| self.path(old).symlink_metadata().is_ok()) {
+        for (suffix, old) in earlier {
             let copy = copy_of(suffix);
-            if copy != old {
+            if copy != old && exists(&old) {
+                if let Some(leftover) = self.read_copy(&copy)? {
+                    history.keep(suffix, &leftover)?;
+                }
                 fs::rename(self.path(&old), self.path(&copy))?;
             }
             copies.insert(copy);
         }
         for file in &draft.firmware.on_host {
             let copy = copy_of(&file.suffix);
-            let path = self.path(&copy);
-            let old = read_file(&path).with_context(|| format!("cannot read {}", escaped(&path)))?;
-            if old.is_none_or(|old| old != file.content && may_replace(file.changed > modified(&path))) {
-                replace(&path, &file.content, date_of_copy(&draft.guest, file.changed))?;
-            }
+            self.save_state(&draft.guest, file, &copy, &mut history, may_replace)?;
             copies.insert(copy);
         }
         Ok(copies)
+    }
+
+    fn read_copy(&self, copy: &Path) -> Result<Option<Vec<u8>>> {
+        let path = self.path(copy);
+        read_file(&path).with_context(|| format!("cannot read {}", escaped(&path)))
+    }
+
+    fn save_state(
+        &self,
+        guest: &Guest,
+        file: &HostFile,
+        copy: &Path,
+        history: &mut History,
+        may_replace: &dyn Fn(bool) -> bool,
+    ) -> Result<()> {
+        let path = self.path(copy);
+        let saved = self.read_copy(copy)?;
+        if let Some(other) = saved.as_ref().filter(|saved| **saved != file.content) {
+            history.keep(&file.suffix, other)?;
+            if !may_replace(file.changed > modified(&path)) {
+                return Ok(());
+            }
+        }
+        if saved.as_ref() != Some(&file.content) {
+            replace(&path, &file.content, date_of_copy(guest, file.changed))?;
+        }
+        let origin = Origin { host: self.host_name()?.to_owned(), instance: file.instance.clone() };
+        if let Some(sentence) = history.record(&file.suffix, &file.content, origin, guest.is_running)? {
+            progress::warn(format!("{}: {sentence}", guest.id));
+        }
+        Ok(())
+    }
+
+    /// As the cluster knows it.
+    fn host_name(&self) -> Result<&str> {
+        if let Some(name) = self.host_name.get() {
+            return Ok(name);
+        }
+        let status = daemon::status(&self.volume.root)?;
+        let own =
+            status.members.iter().find(|member| Some(member.slot) == status.slot).context("this host is not a member of the cluster")?;
+        Ok(self.host_name.get_or_init(|| own.name.clone()))
     }
 
     fn publish(&self, description: &Description, previous: Option<&Description>) -> Result<()> {

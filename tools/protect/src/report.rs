@@ -205,7 +205,8 @@ impl Report {
         let volume = if report.policies.is_empty() { String::new() } else { volume_of(&store.root)? };
         for (path, files) in &survey.vms {
             let mut vm = VmReport::new(store.relative(path), State::Protected);
-            if let Some(description) = survey.inventory.catalog.descriptions().get(path) {
+            let description = survey.inventory.catalog.descriptions().get(path);
+            if let Some(description) = description {
                 vm.names.clone_from(&description.names);
                 vm.definition = Some(store.relative(&description.definition));
             }
@@ -223,6 +224,7 @@ impl Report {
                 }
                 (Scope::Covered(policy), Ok(files)) => vm.judge(survey, policy, files, now_ms),
             }
+            vm.notes.extend(description.into_iter().flat_map(|guest| luna_guests::firmware_notes(store, guest)));
             if vm.state == State::Pending && report.hosts.is_empty() {
                 vm.add_reason(State::Unprotected, NO_SERVICE.into());
             }

@@ -3,6 +3,7 @@
 mod backups;
 mod definitions;
 mod deletions;
+mod firmware;
 pub(crate) mod lab;
 mod layouts;
 mod names;

@@ -108,8 +108,13 @@ impl<'a> Platform<'a> {
     }
 
     pub(super) fn run(&self, line: &str) -> Result<Output> {
+        self.run_by(&[&luna_bin().to_string_lossy()], line)
+    }
+
+    /// `luna` is another binary, or a command line that ends with one.
+    pub(super) fn run_by(&self, luna: &[&str], line: &str) -> Result<Output> {
         let mut command = Command::new("unshare");
-        command.args(["--mount", "--propagation", "private", SCRIPT]).arg(&self.root).arg(luna_bin());
+        command.args(["--mount", "--propagation", "private", SCRIPT]).arg(&self.root).args(luna);
         self.lab.cluster.command(command.args(line.split(' ').map(|word| self.expand(word))))
     }
 

@@ -1,0 +1,271 @@
+//! Keeps the UEFI variables and TPM states that a guest has had, because the copy beside its disks may be the only one of its keys.
+//!
+//! A host that starts a guest without its state creates a blank one, which cannot be told from a legitimate change with certainty. So the
+//! copy always follows the guest, and every version goes into a directory of the [`JobStore`], where no job and no platform looks for files.
+//!
+//! Invariants:
+//! - A version is durable here before its copy is replaced. The current one is here too, because earlier releases replace it unasked.
+//! - Routine updates never displace a version that was replaced from elsewhere. Within each of the two groups, the newest versions stay,
+//!   and those of which their successors retained the least.
+//! - Only files that the index lists are deleted, and only after the new version has been written.
+
+use crate::firmware::kind_of;
+use crate::host::read_file;
+use crate::saving::replace;
+use anyhow::{Context, Result};
+use luna_client::escape::escaped;
+use luna_client::jobs::{JobStore, short_hash};
+use luna_client::local_time::{from_unix_ms, now_ms};
+use luna_client::snapshots::new_file::remove_left;
+use luna_client::vms::Description;
+use serde::{Deserialize, Serialize};
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, HashSet};
+use std::fs::{self, DirBuilder, File};
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+
+const DIRECTORY: &str = "firmware";
+const INDEX_FILE: &str = "index.json";
+/// Leaves room within `NAME_MAX` for the hash.
+const MAX_LABEL_CHARS: usize = 50;
+/// How many of the last versions of a file stay in each group.
+const NEWEST_VERSIONS: usize = 3;
+/// How many older ones stay in each group, for what was lost with them.
+const DISTINCT_VERSIONS: usize = 4;
+const DAY_MS: i64 = 86_400_000;
+/// An old loss gradually yields to newer ones, or a guest's early life would fill its history for good.
+const LOSS_HALF_LIFE_MS: i64 = 90 * DAY_MS;
+/// Beyond this, a loss counts as total. Otherwise, chance would decide between the real state and the blank ones that follow it.
+const MAX_LOSS_PERCENT: usize = 50;
+const MAX_NOTE_AGE_MS: i64 = 30 * DAY_MS;
+/// Short enough for the smallest key, and too long to recur by chance.
+const CHUNK_BYTES: usize = 8;
+
+/// Where a version was read.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Origin {
+    pub(crate) host: String,
+    /// Changes when the state is created anew on that host.
+    pub(crate) instance: String,
+}
+
+/// How a version has ceased to be the current one.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+struct Replacement {
+    time_ms: i64,
+    /// That of its successor.
+    origin: Option<Origin>,
+    /// How much of it the successor lacks.
+    lost_percent: u8,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+struct Version {
+    /// Its name in the directory, which follows from its content.
+    file: String,
+    /// `None` if an earlier release or a restore has written the copy.
+    origin: Option<Origin>,
+    /// `None` for the current version.
+    replacement: Option<Replacement>,
+}
+
+impl Version {
+    /// Its replacement, unless that was a routine update.
+    fn displacement(&self) -> Option<&Replacement> {
+        self.replacement.as_ref().filter(|replacement| replacement.origin != self.origin)
+    }
+}
+
+/// The versions of each file by its suffix, oldest first.
+type Index = BTreeMap<String, Vec<Version>>;
+
+/// The history of one guest. Whoever changes it has the lock of the saved definitions.
+pub(crate) struct History {
+    directory: PathBuf,
+    index: Index,
+}
+
+fn file_name(suffix: &str, content: &[u8]) -> String {
+    format!("{suffix}.{:.16}", blake3::hash(content).to_hex().as_str())
+}
+
+/// The share of the distinct chunks of `old` that are nowhere in `new`, up to [`MAX_LOSS_PERCENT`].
+fn lost_percent(old: &[u8], new: &[u8]) -> u8 {
+    let mut lost: HashSet<&[u8]> = old.chunks_exact(CHUNK_BYTES).collect();
+    let total = lost.len().max(1);
+    let mut previous: &[u8] = &[];
+    for window in new.windows(CHUNK_BYTES) {
+        // Most of a variable store is erased flash memory.
+        if window != previous {
+            lost.remove(window);
+        }
+        previous = window;
+    }
+    (lost.len() * 100).div_ceil(total).min(MAX_LOSS_PERCENT) as u8
+}
+
+/// The names of the files that exceed the limits.
+fn surplus(versions: &[Version], now_ms: i64) -> Vec<String> {
+    let weight = |replacement: &Replacement| {
+        let half_lives = now_ms.saturating_sub(replacement.time_ms).max(0) / LOSS_HALF_LIFE_MS;
+        u32::from(replacement.lost_percent) >> half_lives.min(u8::BITS.into())
+    };
+    let earlier = versions.iter().filter(|version| version.replacement.is_some());
+    let (displaced, updated): (Vec<_>, Vec<_>) = earlier.partition(|version| version.displacement().is_some());
+    let mut files = Vec::new();
+    for mut group in [displaced, updated] {
+        group.truncate(group.len().saturating_sub(NEWEST_VERSIONS));
+        // The sort is stable, so the older of two equals stays. A blank state always follows the real one.
+        group.sort_by_key(|version| Reverse(version.replacement.as_ref().map(weight)));
+        files.extend(group.iter().skip(DISTINCT_VERSIONS).map(|version| version.file.clone()));
+    }
+    files
+}
+
+impl History {
+    /// That of the guest with this saved definition. After damage to its index, the files stay, but are no longer listed.
+    pub(crate) fn of(store: &JobStore, definition: &Path) -> Result<Self> {
+        let label: String = definition.file_stem().unwrap_or_default().to_string_lossy().chars().take(MAX_LABEL_CHARS).collect();
+        let directory = store.path(DIRECTORY).join(format!("{label}.{}", short_hash(&[&definition.to_string_lossy()])));
+        let path = directory.join(INDEX_FILE);
+        let bytes = read_file(&path).with_context(|| format!("cannot read {}", escaped(&path)))?;
+        let index = bytes.and_then(|bytes| serde_json::from_slice(&bytes).ok()).unwrap_or_default();
+        Ok(Self { directory, index })
+    }
+
+    /// Hands the history to the new name of a guest. If that name has a history of its own, both stay where they are.
+    pub(crate) fn rename(store: &JobStore, old_definition: &Path, new_definition: &Path) -> Result<()> {
+        let old = Self::of(store, old_definition)?.directory;
+        let new = Self::of(store, new_definition)?.directory;
+        if old.try_exists()? && !new.try_exists()? {
+            fs::rename(&old, new).with_context(|| format!("cannot rename {}", escaped(&old)))?;
+        }
+        Ok(())
+    }
+
+    /// Makes sure that a copy which was found on the volume is the current version of the file with this suffix.
+    pub(crate) fn keep(&mut self, suffix: &str, content: &[u8]) -> Result<()> {
+        if !self.is_current(suffix, content) {
+            self.add(suffix, content, None).with_context(|| self.failure(suffix))?;
+        }
+        Ok(())
+    }
+
+    /// Makes the state of this host the current version. Returns a sentence if that has displaced one from elsewhere.
+    pub(crate) fn record(&mut self, suffix: &str, content: &[u8], origin: Origin, is_in_use: bool) -> Result<Option<String>> {
+        if !self.is_current(suffix, content) {
+            return self.add(suffix, content, Some(&origin)).with_context(|| self.failure(suffix));
+        }
+        // Several hosts may have the same state. The next update will come from the one that runs the guest.
+        let has_moved = |current: &&mut Version| current.origin.as_ref().is_none_or(|known| is_in_use && *known != origin);
+        let mut versions = self.index.get(suffix).cloned().unwrap_or_default();
+        if let Some(current) = versions.last_mut().filter(has_moved) {
+            current.origin = Some(origin);
+            self.store(suffix, versions).with_context(|| self.failure(suffix))?;
+        }
+        Ok(None)
+    }
+
+    fn failure(&self, suffix: &str) -> String {
+        format!("cannot keep its {} in {}", kind_of(suffix), escaped(&self.directory))
+    }
+
+    fn is_current(&self, suffix: &str, content: &[u8]) -> bool {
+        let current = self.index.get(suffix).and_then(|versions| versions.last());
+        current.is_some_and(|current| current.file == file_name(suffix, content) && self.directory.join(&current.file).exists())
+    }
+
+    fn add(&mut self, suffix: &str, content: &[u8], origin: Option<&Origin>) -> Result<Option<String>> {
+        let file = file_name(suffix, content);
+        let mut versions = self.index.get(suffix).cloned().unwrap_or_default();
+        DirBuilder::new().recursive(true).mode(0o700).create(&self.directory)?;
+        remove_left([self.directory.as_path()].into_iter());
+        replace(&self.directory.join(&file), content, None)?;
+        // An administrator may have deleted some.
+        versions.retain(|version| version.file != file && self.directory.join(&version.file).try_exists().unwrap_or(true));
+        let mut sentence = None;
+        if let Some(current) = versions.last_mut().filter(|last| last.replacement.is_none()) {
+            let old = read_file(&self.directory.join(&current.file))?.unwrap_or_default();
+            current.replacement =
+                Some(Replacement { time_ms: now_ms(), origin: origin.cloned(), lost_percent: lost_percent(&old, content) });
+            sentence = self.describe(suffix, current);
+        }
+        versions.push(Version { file, origin: origin.cloned(), replacement: None });
+        for file in surplus(&versions, now_ms()) {
+            fs::remove_file(self.directory.join(&file))?;
+            versions.retain(|version| version.file != file);
+        }
+        self.store(suffix, versions)?;
+        Ok(sentence)
+    }
+
+    fn store(&mut self, suffix: &str, versions: Vec<Version>) -> Result<()> {
+        self.index.insert(suffix.to_owned(), versions);
+        replace(&self.directory.join(INDEX_FILE), &serde_json::to_vec_pretty(&self.index)?, None)?;
+        // The directory and its parent may be new.
+        self.directory.ancestors().take(3).try_for_each(|directory| Ok(File::open(directory)?.sync_all()?))
+    }
+
+    /// `None` for a routine update.
+    fn describe(&self, suffix: &str, version: &Version) -> Option<String> {
+        let replacement = version.displacement()?;
+        let cause = match (&version.origin, &replacement.origin) {
+            (Some(old), Some(new)) if old.host == new.host => format!("with one that was created anew on {}", new.host),
+            (Some(old), Some(new)) => format!("from another host ({} instead of {})", new.host, old.host),
+            (None, Some(new)) => format!("from {}, and may have come from another host", new.host),
+            (_, None) => "by a restore or by an earlier release".to_owned(),
+        };
+        let time = from_unix_ms(replacement.time_ms).unwrap_or_default();
+        let path = self.directory.join(&version.file);
+        Some(format!("the copy of its {} was replaced at {time} {cause}, and the earlier one is {}", kind_of(suffix), path.display()))
+    }
+
+    /// For each file, the last displacement, and the one that has lost the most if that was another.
+    fn notes(&self, now_ms: i64) -> Vec<String> {
+        let mut notes = Vec::new();
+        for (suffix, versions) in &self.index {
+            let is_recent = |replacement: &Replacement| now_ms.saturating_sub(replacement.time_ms) <= MAX_NOTE_AGE_MS;
+            let is_noted =
+                |version: &&Version| version.displacement().is_some_and(is_recent) && self.directory.join(&version.file).exists();
+            let recent: Vec<&Version> = versions.iter().filter(is_noted).collect();
+            let gravest = recent.iter().min_by_key(|version| Reverse(version.displacement().map(|replacement| replacement.lost_percent)));
+            notes.extend(gravest.into_iter().chain(recent.last()).filter_map(|version| self.describe(suffix, version)));
+        }
+        notes.dedup();
+        notes
+    }
+}
+
+/// Sentences about the UEFI variables and the TPM state of a guest that were recently replaced from elsewhere.
+pub fn firmware_notes(store: &JobStore, guest: &Description) -> Vec<String> {
+    if guest.copies.is_empty() {
+        return Vec::new();
+    }
+    History::of(store, &guest.definition)
+        .map_or_else(|error| vec![luna_client::failure::one_line(&error)], |history| history.notes(now_ms()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn content_that_has_only_moved_is_not_lost() {
+        let state: Vec<u8> = std::iter::repeat_with(|| fastrand::u8(..)).take(800).collect();
+        assert_eq!(lost_percent(&state, &[b"new", &state[..]].concat()), 0);
+        assert_eq!(lost_percent(&state, &state[..600]), 25);
+        assert_eq!(lost_percent(&state, &[0xff; 800]), 50);
+    }
+
+    #[test]
+    fn an_old_loss_yields_to_a_smaller_recent_one() {
+        let version = |day: i64, lost_percent| Version {
+            file: day.to_string(),
+            origin: None,
+            replacement: Some(Replacement { time_ms: day * DAY_MS, origin: None, lost_percent }),
+        };
+        let losses = [(0, 50), (1, 50), (2, 50), (3, 50), (400, 20), (401, 1), (402, 1), (403, 1), (404, 1)];
+        assert_eq!(surplus(&losses.map(|(day, lost_percent)| version(day, lost_percent)), 404 * DAY_MS), ["3", "401"]);
+    }
+}
