@@ -13,7 +13,7 @@ use luna_client::images::Policy;
 use luna_client::local_time::{DayBound, from_unix_ms, is_in_future, now_ms, parse_local};
 use luna_client::progress;
 use luna_client::vms::description::{Description, is_description};
-use luna_client::vms::selection::{Candidate, Reach, VmSelector};
+use luna_client::vms::selection::{Candidate, Reach, VmSelector, require_unambiguous_among};
 use luna_format::image::MIN_IMAGE_BYTES;
 use std::io::BufReader;
 use std::path::{Path, PathBuf};
@@ -188,6 +188,17 @@ pub fn set_of_vm(root: &Path, vm: &Path) -> Result<PathBuf> {
     })?;
     selector.point_out_guest(vm, &candidates[index], &[]);
     Ok(sets.swap_remove(index))
+}
+
+/// Fails if the replica directory of one VM is given as a plain word, and that is the name of the guest in a directory beside it.
+pub fn require_unambiguous_directory(given: &Path) -> Result<()> {
+    // The command itself reports a directory that cannot be read.
+    let Ok(path) = given.canonicalize() else { return Ok(()) };
+    let has_other_name = |guest: Description| !guest.names.iter().any(|name| path.ends_with(name));
+    let Some(parent) = path.parent().filter(|_| newest_description(&path).is_some_and(has_other_name)) else { return Ok(()) };
+    let candidate = |set: PathBuf| Some(Candidate { names: newest_description(&set)?.names, source: set, ..Candidate::default() });
+    let neighbors = Policy::Schedule.list(parent).unwrap_or_default().directories;
+    require_unambiguous_among(given, &path, neighbors.into_iter().filter_map(candidate).collect())
 }
 
 /// That of the guest in the newest recovery point.

@@ -31,6 +31,15 @@ fn expect_refusal(lab: &Lab, line: &str) -> Result<Vec<String>> {
     Ok(offers.filter_map(|offer| offer.split(' ').next()).map(String::from).collect())
 }
 
+/// For the commands that take paths in the file system.
+fn expect_refusal_in(lab: &Lab, directory: &str, line: &str) -> Result {
+    let mut command = Command::new(luna_bin());
+    let output = lab.cluster.command(command.current_dir(lab.expand(directory)).args(line.split(' ').map(|word| lab.expand(word))))?;
+    let has_offers = output.err.contains("./web (guest web-old,") && output.err.contains("./web.vm (guest web,");
+    ensure!(output.code == 1 && has_offers, "'{line}' was not refused: {output:?}");
+    Ok(())
+}
+
 /// The disks in the newest backups that the arguments select.
 fn backed_up_disks(lab: &Lab, arguments: &[String]) -> Result<Vec<String>> {
     let mut disks = Vec::new();
@@ -69,6 +78,11 @@ fn expect_refusals_after_a_rename(name: &str, old_image: &str, new_image: &str) 
     expect_refusal(&lab, "replica list REMOTE/replica web")?;
     expect_refusal(&lab, "replica test REMOTE/replica web --into REMOTE/test")?;
     expect_refusal(&lab, "replica prune REMOTE/replica web --before now")?;
+    if !old_image.contains('/') {
+        ensure!(lab.ok("restore REMOTE/replica/web --list")?.err.contains("stands for the guest web-old"));
+        expect_refusal_in(&lab, "REMOTE/replica", "restore web")?;
+        expect_refusal_in(&lab, "VOLUME", "replica handover web")?;
+    }
     let offers = expect_refusal(&lab, "replica handover VOLUME web")?;
     ensure!(offers.len() == 2 && offers == expect_refusal(&lab, "replica failover REMOTE/replica web")?, "{offers:?}");
     for (count, offer) in (1..).zip(offers) {
@@ -109,14 +123,8 @@ fn a_name_that_has_changed_hands_since_the_last_backup_selects_no_other_vm() -> 
     let offers = expect_refusal(&lab, "backup restore SHARE web --replace")?;
     ensure!(backed_up_disks(&lab, &offers)? == ["old"], "{offers:?}");
 
-    // These commands take paths in the file system.
     for line in ["protect web --exclude", "backup run web --to SHARE", "send web --to VOLUME/replica --via false"] {
-        let mut command = Command::new(luna_bin());
-        let output = lab.cluster.command(command.current_dir(lab.path("images")).args(line.split(' ').map(|word| lab.expand(word))))?;
-        ensure!(
-            output.code == 1 && output.err.contains("./web (guest web-old") && output.err.contains("./web.vm (guest web,"),
-            "{output:?}"
-        );
+        expect_refusal_in(&lab, "VOLUME/images", line)?;
     }
     ensure!(lab.ok("protect VOLUME/images/web --exclude")?.err.contains("stands for the guest web-old"));
     lab.finish()

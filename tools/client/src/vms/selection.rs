@@ -225,25 +225,27 @@ pub fn require_unambiguous_path(given: &Path) -> Result<()> {
     // The command itself reports a path that leads nowhere, and a catalog that cannot be read.
     let Ok((store, path)) = JobStore::holding(given) else { return Ok(()) };
     let Ok(guests) = Catalog::stored(&store) else { return Ok(()) };
-    let Some(parent) = path.parent().filter(|_| !path.is_file() && path != store.root) else { return Ok(()) };
+    let candidate = |guest: Description| Candidate { source: store.root.join(guest.source), names: guest.names, ..Candidate::default() };
+    require_unambiguous_among(given, &path, guests.into_iter().map(candidate).collect())
+}
+
+/// Like [`require_unambiguous_path`]. `path` is the canonical form of `given`, and the sources of the candidates are canonical too.
+pub fn require_unambiguous_among(given: &Path, path: &Path, mut candidates: Vec<Candidate>) -> Result<()> {
+    let position = |candidates: &[Candidate]| candidates.iter().position(|vm| vm.source == path);
+    if position(&candidates).is_none() && path.is_dir() {
+        candidates.push(Candidate { source: path.to_owned(), ..Candidate::default() });
+    }
+    let Some(own) = position(&candidates) else { return Ok(()) };
     let is_in_working_directory = is_plain_word(given) && mounts::absolute(given).is_ok_and(|absolute| absolute == path);
-    let base = if is_in_working_directory { parent } else { Path::new("") };
-    let candidate = |source: &Path, names: &[String]| {
-        let absolute = store.root.join(source);
-        Candidate { source: absolute.strip_prefix(base).unwrap_or(&absolute).to_owned(), names: names.to_vec(), ..Candidate::default() }
-    };
-    let mut candidates: Vec<Candidate> = guests.iter().map(|guest| candidate(&guest.source, &guest.names)).collect();
-    let own = guests.iter().position(|guest| store.root.join(&guest.source) == path);
-    if own.is_none() && path.is_dir() {
-        candidates.push(candidate(&path, &[]));
+    let base = path.parent().filter(|_| is_in_working_directory).unwrap_or(Path::new(""));
+    for vm in &mut candidates {
+        vm.source = vm.source.strip_prefix(base).unwrap_or(&vm.source).to_owned();
     }
     let selector = VmSelector { candidates: &candidates, reach: Reach::Tree { base } };
-    if is_in_working_directory && (own.is_some() || path.is_dir()) {
+    if is_in_working_directory {
         selector.select(given)?;
     }
-    if let Some(index) = own {
-        selector.point_out_guest(given, &candidates[index], &[]);
-    }
+    selector.point_out_guest(given, &candidates[own], &[]);
     Ok(())
 }
 

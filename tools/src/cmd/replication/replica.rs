@@ -7,6 +7,7 @@ use anyhow::{Result, ensure};
 use luna_client::escape::escaped;
 use luna_client::jobs::JobStore;
 use luna_client::lun_check::require_lun_of;
+use luna_client::vms::selection::require_unambiguous_path;
 use luna_replication::list::{self, At};
 use luna_replication::prune::Before;
 use std::path::PathBuf;
@@ -114,6 +115,7 @@ impl Selection {
             replace: false,
             force: false,
             register: false,
+            is_selected_by_vm: self.vm.is_some(),
             json: self.json,
             patience: self.patience,
         })
@@ -128,6 +130,8 @@ fn hand_over(selection: &Selection) -> Result<()> {
     ensure!(rustix::process::geteuid().is_root(), "only root can hand over the VMs of a policy");
     let _lun = require_lun_of(&selection.dir, Some(selection.patience.into()))?;
     let (store, directory) = JobStore::holding(&selection.dir)?;
+    require_unambiguous_path(&selection.dir)?;
+    list::require_unambiguous_directory(&selection.dir)?;
     let vms = luna_protect::handover::hand_over(&store, &directory, selection.vm.as_deref())?;
     let failed = vms.iter().filter(|vm| vm.error.is_some()).count();
     if selection.json {

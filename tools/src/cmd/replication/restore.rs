@@ -66,6 +66,9 @@ pub struct RestoreArgs {
     /// Only `luna replica failover` has this option.
     #[arg(skip)]
     pub register: bool,
+    /// `luna replica` has derived the directory from its argument VM.
+    #[arg(skip)]
+    pub is_selected_by_vm: bool,
     /// Print JSON
     #[arg(long)]
     pub json: bool,
@@ -259,6 +262,9 @@ impl RestoreArgs {
 /// Runs the command.
 pub fn run(args: &RestoreArgs) -> Result<()> {
     let _lun = require_lun_of(&args.dir, Some(args.patience.into()))?;
+    if !args.is_selected_by_vm {
+        list::require_unambiguous_directory(&args.dir)?;
+    }
     if let Some(before) = &args.prune {
         confirm_future_limit(args, before)?;
     }
