@@ -10,9 +10,10 @@ use jiff::Timestamp;
 use luna_client::escape::escaped;
 use luna_client::failure::one_line;
 use luna_client::images::Policy;
-use luna_client::local_time::{from_unix_ms, is_in_future, now_ms, parse_local};
+use luna_client::local_time::{DayBound, from_unix_ms, is_in_future, now_ms, parse_local};
 use luna_client::progress;
 use luna_client::vms::description::{Description, is_description};
+use luna_client::vms::selection::{Candidate, Reach, VmSelector, require_unambiguous_among};
 use luna_format::image::MIN_IMAGE_BYTES;
 use std::io::BufReader;
 use std::path::{Path, PathBuf};
@@ -65,12 +66,16 @@ pub enum At {
 }
 
 impl At {
-    /// Reads a name or a time. A time without an offset is in the time zone of this host.
+    /// Reads a name or a time. A time without an offset is in the time zone of this host, and a day stands for its end.
     pub fn parse(text: &str) -> Result<Self> {
+        Self::parse_with(text, DayBound::End)
+    }
+
+    pub(crate) fn parse_with(text: &str, bound: DayBound) -> Result<Self> {
         if is_point_name(text) {
             return Ok(Self::Name(text.to_owned()));
         }
-        parse_local(text)
+        parse_local(text, bound)
             .map(Self::Time)
             .ok_or_else(|| anyhow!("expected the name of a recovery point, or a time such as '2026-12-22 10:15'"))
     }
@@ -169,28 +174,37 @@ pub fn sets_below(root: &Path) -> Result<Vec<PathBuf>> {
     Ok(sets)
 }
 
-/// The replica directory in or below `root` of the VM with this ID or name.
-pub fn set_of_vm(root: &Path, vm: &str) -> Result<PathBuf> {
+/// The replica directory in or below `root` of the VM with this ID, name or path.
+pub fn set_of_vm(root: &Path, vm: &Path) -> Result<PathBuf> {
     let mut sets = sets_below(root)?;
-    // A policy joins the parts of a VM's path with plus signs.
-    let has_path = |set: &PathBuf| Path::new(&set.to_string_lossy().replace('+', "/")).ends_with(vm.replace('+', "/"));
-    if sets.iter().any(has_path) {
-        sets.retain(has_path);
-    } else {
-        sets.retain(|set| guest_names(set).is_some_and(|names| names.iter().any(|name| name == vm)));
-    }
-    let shown: Vec<String> = sets.iter().map(escaped).collect();
-    ensure!(sets.len() <= 1, "several VMs are called {}; specify one of these as the directory: {}", escaped(vm), shown.join(", "));
-    sets.pop().with_context(|| {
+    let candidate = |set: &PathBuf| {
+        let Description { source, names, .. } = newest_description(set).unwrap_or_default();
+        Candidate { source, names, directory: Some(set.clone()), ..Candidate::default() }
+    };
+    let candidates: Vec<Candidate> = sets.iter().map(candidate).collect();
+    let selector = VmSelector { candidates: &candidates, reach: Reach::Single };
+    let index = selector.select(vm)?.indexes.pop().with_context(|| {
         format!("there is no replica of {}; 'luna replica list {}' shows the VMs", escaped(vm), luna_client::paste::path(root))
-    })
+    })?;
+    selector.point_out_guest(vm, &candidates[index], &[]);
+    Ok(sets.swap_remove(index))
 }
 
-/// What the platform calls the VM in the newest recovery point, and its path.
-fn guest_names(set: &Path) -> Option<Vec<String>> {
+/// Fails if the replica directory of one VM is given as a plain word, and that is the name of the guest in a directory beside it.
+pub fn require_unambiguous_directory(given: &Path) -> Result<()> {
+    // The command itself reports a directory that cannot be read.
+    let Ok(path) = given.canonicalize() else { return Ok(()) };
+    let has_other_name = |guest: Description| !guest.names.iter().any(|name| path.ends_with(name));
+    let Some(parent) = path.parent().filter(|_| newest_description(&path).is_some_and(has_other_name)) else { return Ok(()) };
+    let candidate = |set: PathBuf| Some(Candidate { names: newest_description(&set)?.names, source: set, ..Candidate::default() });
+    let neighbors = Policy::Schedule.list(parent).unwrap_or_default().directories;
+    require_unambiguous_among(given, &path, neighbors.into_iter().filter_map(candidate).collect())
+}
+
+/// That of the guest in the newest recovery point.
+fn newest_description(set: &Path) -> Option<Description> {
     let store = Store::open(set).ok()?;
     let newest = Catalog::default().points(&store).ok()?.into_iter().rfind(|point| point.is_complete)?;
     let saved = newest.manifest.images.iter().find(|image| is_description(image.path.as_ref()) && image.size < MIN_IMAGE_BYTES)?;
-    let description: Description = serde_json::from_reader(BufReader::new(newest.open(&store, &saved.name).ok()??)).ok()?;
-    Some(description.names.into_iter().chain([description.source.display().to_string()]).collect())
+    serde_json::from_reader(BufReader::new(newest.open(&store, &saved.name).ok()??)).ok()
 }

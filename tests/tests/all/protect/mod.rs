@@ -2,8 +2,11 @@
 
 mod backups;
 mod definitions;
+mod deletions;
+mod firmware;
 pub(crate) mod lab;
 mod layouts;
+mod names;
 mod ninety_days;
 mod platform;
 mod policies;

@@ -7,7 +7,9 @@ use anyhow::{Result, ensure};
 use luna_client::escape::escaped;
 use luna_client::jobs::JobStore;
 use luna_client::lun_check::require_lun_of;
+use luna_client::vms::selection::require_unambiguous_path;
 use luna_replication::list::{self, At};
+use luna_replication::prune::Before;
 use std::path::PathBuf;
 
 /// Arguments of `luna replica`.
@@ -59,9 +61,12 @@ enum Action {
     Prune {
         #[command(flatten)]
         selection: Selection,
-        /// Delete what a failover to this time or recovery point, or to a later one, does not need
-        #[arg(long, value_name = "TIME", value_parser = At::parse)]
-        before: At,
+        /// Delete what a failover to this time or recovery point, or to a later one, does not need. A day stands for its start
+        #[arg(long, value_name = "TIME", value_parser = Before::parse)]
+        before: Before,
+        /// Do not ask on a terminal if the time is in the future
+        #[arg(long)]
+        yes: bool,
         /// Show what would be deleted, and change nothing
         #[arg(long)]
         dry_run: bool,
@@ -72,8 +77,8 @@ enum Action {
 struct Selection {
     /// The directory to which the VMs are replicated, or the replica directory of one VM; 'handover' also takes that of the VMs
     dir: PathBuf,
-    /// The ID or name of one VM in it [default: all]
-    vm: Option<String>,
+    /// The ID, name or path of one VM in it; ./PATH is never taken for a name [default: all]
+    vm: Option<PathBuf>,
     /// Print JSON
     #[arg(long)]
     json: bool,
@@ -102,6 +107,7 @@ impl Selection {
             all: list::sets_below(&dir)? != [dir.canonicalize()?],
             dir,
             prune: None,
+            yes: false,
             dry_run: false,
             list: false,
             at: None,
@@ -109,6 +115,7 @@ impl Selection {
             replace: false,
             force: false,
             register: false,
+            is_selected_by_vm: self.vm.is_some(),
             json: self.json,
             patience: self.patience,
         })
@@ -123,6 +130,8 @@ fn hand_over(selection: &Selection) -> Result<()> {
     ensure!(rustix::process::geteuid().is_root(), "only root can hand over the VMs of a policy");
     let _lun = require_lun_of(&selection.dir, Some(selection.patience.into()))?;
     let (store, directory) = JobStore::holding(&selection.dir)?;
+    require_unambiguous_path(&selection.dir)?;
+    list::require_unambiguous_directory(&selection.dir)?;
     let vms = luna_protect::handover::hand_over(&store, &directory, selection.vm.as_deref())?;
     let failed = vms.iter().filter(|vm| vm.error.is_some()).count();
     if selection.json {
@@ -154,8 +163,8 @@ pub fn run(args: &ReplicaArgs) -> Result<()> {
         }
         Action::Failover { selection, point, register } => RestoreArgs { register: *register, ..selection.resolve_at(point)? },
         Action::Handover(selection) => return hand_over(selection),
-        Action::Prune { selection, before, dry_run } => {
-            RestoreArgs { prune: Some(before.clone()), dry_run: *dry_run, ..selection.resolve()? }
+        Action::Prune { selection, before, yes, dry_run } => {
+            RestoreArgs { prune: Some(before.clone()), yes: *yes, dry_run: *dry_run, ..selection.resolve()? }
         }
     })
 }
