@@ -1,6 +1,6 @@
 # Luna's commands. On a fresh Debian host, run them as root: they install what they need. CONTRIBUTING.md and docs/internals/testing.md have details.
 #
-#   make demo          shows Luna on this host: three mounts of one LUN, and a VM that migrates, gets a snapshot and fails over to a second site
+#   make demo          shows Luna on this host: three mounts of one LUN, and a VM that migrates, survives a daemon crash and fails over to a second site
 #   make install       builds Luna and installs the same files as the package
 #   make deb           builds the Debian packages luna and luna-proxmox in target/packages; make repo makes a signed apt repository of them
 #   make csi-image     builds the container image of the Kubernetes CSI driver in target/packages

@@ -20,8 +20,21 @@ fn demo(args: &[&str]) -> Result<String> {
         "device-mapper can be used: {has_mapper}, but the demo says: {}",
         out.out
     );
+    check_crash(&out.out).with_context(|| format!("the demo says: {}", out.out))?;
     check_failover(&out.out).with_context(|| format!("the demo says: {}", out.out))?;
     Ok(out.out)
+}
+
+/// No step may be skipped on a kernel that can resume.
+fn check_crash(told: &str) -> Result {
+    let release = std::fs::read_to_string("/proc/sys/kernel/osrelease")?;
+    if release.split(['.', '-']).map_while(|number| number.parse::<u32>().ok()).lt([6, 9]) {
+        luna_prerequisite::missing("Linux 6.9 or later", "boot such a kernel");
+        return Ok(());
+    }
+    ensure!(!told.contains("skipped"), "a step was skipped");
+    ensure!(told.contains("was recovered and has resumed"), "the VM has not survived a crash of its daemon");
+    Ok(())
 }
 
 /// The number after the last occurrence of `words`.

@@ -6,8 +6,8 @@ use std::path::PathBuf;
 #[derive(Clone, Debug, clap::Args)]
 #[command(
     after_help = "Runs a whole cluster on this host, with a sparse file as the LUN: creates disk images, migrates a VM between the mounts, \
-takes a snapshot, clones it and replaces the LUN online. It then replicates the VM to a second site, and starts it there after \
-the loss of the first site. Everything is removed afterward unless you specify --keep.
+restarts and kills the daemon under it, takes a snapshot, clones it and replaces the LUN online. It then replicates the VM to a \
+second site, and starts it there after the loss of the first site. Everything is removed afterward unless you specify --keep.
 
 Examples:
   luna demo

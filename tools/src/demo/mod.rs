@@ -2,6 +2,7 @@
 //!
 //! One LUN (a sparse file served by `luna serve`), three hosts (three times `luna mount`) and twelve disk images. A VM
 //! migrates from host to host while the other images are in use. It runs from an attached image where the kernel allows that ([`attach`]).
+//! It survives a restart of its daemon, and then, running from the image file, a crash.
 //! At the end, it is replicated to a second site with its own LUN, and starts there after the loss of the first site.
 //! This file runs the steps in [`steps::STEPS`] and prints their times. [`world::World`] cleans up.
 //!

@@ -8,6 +8,7 @@ use super::{
     counter,
     machine::{Machine, MachineKind},
     progress::{bar, spin},
+    stop,
     traffic::{self, Aligned, Traffic},
     world::{NEW_LUN, World},
 };
@@ -34,6 +35,7 @@ const THICK_BYTES: u64 = 16 << 20;
 const FEW_RECORDS: u64 = 20;
 
 const MAX_REFUSED_RESTARTS: usize = 3;
+const RESUMABLE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(60);
 
 /// Time limit for moving everything to another LUN.
 const MOVE: std::time::Duration = std::time::Duration::from_secs(540);
@@ -365,22 +367,46 @@ fn kill_daemon(s: &mut DemoState) -> Result<String> {
         return Ok("skipped: plain directories".into());
     }
     let dir = s.world.hosts[2].dir.clone();
-    let status = daemon::status(&dir)?;
-    if status.resume.is_none() {
+    if daemon::status(&dir)?.resume.is_none() {
         return Ok("skipped: this needs Linux 6.9 or later".into());
     }
-    if !status.disks.is_empty() {
-        return Ok("skipped: an attached image would not survive".into());
+    let mut report = String::new();
+    if s.vm_disks.are_attached() {
+        move_to_image_file(s)?;
+        report += "the VM has first migrated from the device to the image file, because an attached image would not survive\n";
     }
+    spin("waiting until the mount can resume", || wait_until_resumable(&dir))?;
     let victim = daemon::daemon(&dir).context("the daemon is not running")?;
     victim.crash();
     let before = s.machine()?.announced()?;
     s.announced = spin("waiting for a new daemon", || s.machine()?.wait_for(before + FEW_RECORDS))?;
     let last = daemon::status(&dir)?.fields.resume.and_then(|resume| resume.last).context("the daemon was not replaced")?;
     Ok(format!(
-        "{} was recovered and has resumed; I/O paused for {} ms, and the VM is at record {}",
+        "{report}{} was recovered and has resumed; I/O paused for {} ms, and the VM is at record {}",
         s.world.hosts[2].name, last.pause_ms, s.announced
     ))
+}
+
+/// Migrates the VM within the third host, from its device to its image file.
+fn move_to_image_file(s: &mut DemoState) -> Result<()> {
+    let machine = s.machine.take().context("no VM is running")?;
+    let name = format!("{}-file", s.world.hosts[2].name);
+    let (mut machine, last) = spin("migrating", || s.kind.migrate(machine, &name, &s.path(2, VM_DISK)))?;
+    s.detach(2, VM_DISK)?;
+    s.announced = spin("writing", || machine.wait_for(last + FEW_RECORDS))?;
+    s.machine = Some(machine);
+    Ok(())
+}
+
+/// A daemon that has just been restarted needs a moment before it can survive a crash.
+fn wait_until_resumable(dir: &Path) -> Result<()> {
+    let begin = std::time::Instant::now();
+    while let Some(obstacle) = daemon::status(dir)?.fields.resume.and_then(|resume| resume.obstacle) {
+        ensure!(begin.elapsed() < RESUMABLE_TIMEOUT, "the VM would not survive: {obstacle}");
+        stop::check()?;
+        std::thread::sleep(std::time::Duration::from_millis(100));
+    }
+    Ok(())
 }
 
 fn check_records(s: &mut DemoState) -> Result<String> {
