@@ -7,6 +7,7 @@ from pathlib import Path
 
 from driver import EXT4, MIB, READ_WRITE_ONCE_POD, block
 from hosts import LUNA, ClusterTest, get, put, run, wait_until
+from protobuf import field
 
 
 class FailureTest(ClusterTest):
@@ -49,12 +50,19 @@ class FailureTest(ClusterTest):
         self.driver.unpublish(volume, "replacement")
 
     def test_a_daemon_without_its_socket_is_not_taken_for_dead(self):
+        run(LUNA, "tune", self.first.mount, "lease=5m")
         volume = self.driver.create("files", capability=EXT4)
         self.driver.publish(volume, "pod", EXT4)
         socket = Path(f"/run/luna/mounts/{run('mountpoint', '--fs-devno', self.first.mount).strip()}.sock")
         moved = socket.rename(socket.with_suffix(".moved"))
         with self.refused("UNAVAILABLE", "cannot connect to the daemon"):
             self.driver.unpublish(volume, "pod")
+        self.first.daemon.send_signal(signal.SIGSTOP)
+        try:
+            with self.refused("UNAVAILABLE", "does not reply"):
+                self.driver.call("Node/NodeUnpublishVolume", field(1, volume) + field(2, str(self.driver.target("pod"))), timeout=30)
+        finally:
+            self.first.daemon.send_signal(signal.SIGCONT)
         moved.rename(socket)
         self.driver.unpublish(volume, "pod")
         self.other_driver.publish(volume, "pod", EXT4)

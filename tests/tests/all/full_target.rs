@@ -269,6 +269,39 @@ fn an_unmount_does_not_lose_data_that_waits_for_space() -> Result {
     c.finish()
 }
 
+/// The daemon cannot be asked, so the unmount has to find the waiting data by itself.
+#[test]
+fn an_unmount_without_the_control_socket_does_not_lose_data_that_waits_for_space() -> Result {
+    let (disk, c) = full_cluster("nssocket", "")?;
+    fs::remove_file(disk.0.join("filler"))?;
+    let dir = c.hosts[0].dir.display().to_string();
+    let free = rustix::fs::statvfs(&disk.0)?;
+    let data = vec![1; (free.f_bavail * free.f_bsize) as usize + (4 << 20)];
+    fs::create_dir(c.path(0, "vm"))?;
+    let file = File::create(c.path(0, "vm/big"))?;
+    rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::KEEP_SIZE, 0, data.len() as u64)?;
+    file.write_all_at(&data, 0)?;
+    drop(file);
+    wait_until_full(&c, 0)?;
+    fs::remove_file(crate::no_answer::socket_of(&dir)?)?;
+    let expect_refusal = || {
+        let refused = c.luna(&["umount", &dir])?;
+        ensure!(refused.code == 1 && refused.err.contains("may have unwritten data") && c.is_mounted(0), "{}", refused.err);
+        Ok(())
+    };
+    expect_refusal()?;
+    // Whoever removes a bind mount later does not ask the daemon.
+    let bound = format!("{dir}-bound");
+    tool("mount", &["--mkdir", "--bind", &dir, &bound])?;
+    let beside_bind_mount = expect_refusal();
+    tool("umount", &["-i", &bound])?;
+    beside_bind_mount?;
+    tool("mount", &["-o", "remount,size=300m", &disk.0.display().to_string()])?;
+    wait_until("the volume is unmounted", Duration::from_secs(60), || c.luna(&["umount", &dir]).is_ok_and(|ended| ended.code == 3))?;
+    ensure!(fs::read(c.path(1, "vm/big"))? == data, "the data is lost");
+    c.finish()
+}
+
 /// The new LUN becomes full while the volume moves to it. Each host can still leave, and the move ends when there is space.
 #[test]
 fn a_move_to_a_full_lun_holds_no_host() -> Result {

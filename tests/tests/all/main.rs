@@ -65,6 +65,7 @@ mod monitoring_replication;
 mod mount_copies;
 mod mount_helper;
 mod netns;
+mod no_answer;
 mod nvme;
 mod on_evict;
 mod operations;

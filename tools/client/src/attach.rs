@@ -1,5 +1,6 @@
 //! Attaches and detaches disk images. The daemon does the work (`node/src/commands/attach`).
 
+use crate::absence::Absence;
 use crate::earlier_daemons::Refusal;
 use crate::escape::escaped;
 use crate::snapshots::users;
@@ -7,7 +8,7 @@ use crate::{daemon, mounts};
 use anyhow::{Context, Result, bail, ensure};
 use luna_control::Command;
 use luna_control::command::AttachOptions;
-use luna_control::disks::{Attachment, Detached};
+use luna_control::disks::{Attachment, Detached, HostUse};
 use luna_control::reply::FailureKind;
 use luna_control::status::AttachedDisk;
 use std::os::unix::fs::MetadataExt;
@@ -69,12 +70,28 @@ impl Image {
 
     /// The image that is attached as `device`.
     pub fn of_device(device: &Path) -> Result<Self> {
-        let has_it = |mount: mounts::Mount| {
-            let disks = daemon::status(&mount.dir).ok()?.fields.disks;
-            Self::of_attachment(&mount.dir, disks.iter().find(|disk| Path::new(&disk.device) == device)?)
-        };
-        let found = mounts::all_luna()?.into_iter().find_map(has_it);
-        found.with_context(|| format!("{} is not an attached image on this host; 'luna status' lists the attached images", escaped(device)))
+        let mut unanswered = None;
+        for mount in mounts::all_luna()? {
+            match daemon::status(&mount.dir) {
+                Ok(status) => {
+                    let disk = status.disks.iter().find(|disk| Path::new(&disk.device) == device);
+                    if let Some(image) = disk.and_then(|disk| Self::of_attachment(&mount.dir, disk)) {
+                        return Ok(image);
+                    }
+                }
+                Err(error) if Absence::of(&error) == Some(Absence::Exited) => {}
+                Err(error) => unanswered = Some(error),
+            }
+        }
+        match unanswered {
+            Some(error) => Err(error.context(format!("cannot tell whether {} is attached", escaped(device)))),
+            None => bail!("{} is not an attached image on this host; 'luna status' lists the attached images", escaped(device)),
+        }
+    }
+
+    /// How the hosts that answer use it.
+    pub fn users(&self) -> Result<Vec<HostUse>> {
+        Ok(users::openers(&self.mount, self.ino)?.hosts)
     }
 
     /// Its attachment on this host.
@@ -102,7 +119,7 @@ impl Image {
         if kind != Some(FailureKind::Locked) {
             return error;
         }
-        let hosts = users::openers(&self.mount, self.ino).unwrap_or_default().hosts;
+        let hosts = self.users().unwrap_or_default();
         let holders: Vec<String> =
             hosts.iter().filter_map(|user| Some(format!("on {}, by {}", user.host, user.holder.as_ref()?))).collect();
         if holders.is_empty() {

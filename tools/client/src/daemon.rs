@@ -4,11 +4,13 @@
 //! commands and their replies; this file finds the socket, sets the time limits, and words the errors.
 //!
 //! Invariants: every wait has a time limit, so a daemon that hangs cannot block the command. A request reaches only the daemon of the mount
-//! on this path.
+//! on this path. If it gets no answer, [`Absence::of`] its error says why.
 
+use crate::absence::{Absence, NoAnswer, advice_for_lost_socket};
 use crate::earlier_daemons::{advise_remount, reported_error};
 use crate::escape::escaped;
-use crate::{earlier_sockets, mounts};
+use crate::mounts::{self, Mount};
+use crate::{earlier_sockets, processes};
 use anyhow::{Context, Result, anyhow, bail};
 use luna_control::{
     AskError, Command, Reply, Status,
@@ -24,7 +26,7 @@ use rustix::{
 use serde::de::DeserializeOwned;
 use std::{
     io::{BufRead, BufReader, Error, ErrorKind, Write},
-    os::unix::net::UnixStream,
+    os::unix::{fs::MetadataExt, net::UnixStream},
     path::Path,
     time::Duration,
 };
@@ -61,7 +63,7 @@ pub struct Restarting {
 impl Restarting {
     /// Between two daemons, the supervisor of every release listens on the socket and holds the saved state.
     fn find(dir: &Path) -> Option<Self> {
-        let pid = peer_pid(&connect(dir).ok()?).filter(|pid| is_supervisor(*pid))?;
+        let pid = peer_pid(&try_connect(dir)?).filter(|pid| is_supervisor(*pid))?;
         let name = format!("/memfd:{}", luna_control::names::STATE_FILE);
         let mut files = std::fs::read_dir(format!("/proc/{pid}/fd")).ok()?.flatten().map(|entry| entry.path());
         let state = files.find(|file| file.read_link().is_ok_and(|target| target.to_string_lossy().starts_with(&name)))?;
@@ -93,13 +95,16 @@ pub fn ask_with_timeout<T: DeserializeOwned + Default>(dir: &Path, command: &Com
     stream.set_read_timeout(Some(timeout))?;
     match luna_control::ask(&stream, command) {
         Ok(reply) => Ok(reply),
-        Err(AskError::Send(e)) => Err(e).with_context(|| format!("cannot send a command to the daemon of {}", escaped(dir))),
-        Err(AskError::Receive(e)) => reject_if_restarting(dir).and(Err(e).with_context(|| {
-            let Some(pid) = peer_pid(&stream) else {
-                return format!("the daemon of {} does not reply; check it on the host", escaped(dir));
-            };
-            format!("the daemon of {} (process {pid}) does not reply; if it was stopped, continue it with 'kill -CONT {pid}'", escaped(dir))
-        })),
+        Err(AskError::Send(e)) => {
+            connect(dir).and(Err(e).with_context(|| format!("cannot send a command to the daemon of {}", escaped(dir))))
+        }
+        Err(AskError::Receive(e)) => {
+            reject_if_restarting(dir)?;
+            if matches!(e.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) {
+                return Err(e).context(silence(dir, peer_pid(&stream)));
+            }
+            connect(dir).and(Err(e).with_context(|| format!("the daemon of {} does not reply", escaped(dir))))
+        }
         Err(AskError::Failed(error)) => Err(reported_error(dir, &error)),
         // A dying successor may still hold the socket.
         Err(AskError::Empty) if matches!(command, Command::Restart(_)) => {
@@ -120,28 +125,63 @@ pub fn ask_recent<T: DeserializeOwned + Default>(dir: &Path, command: &Command, 
     ask_with_timeout(dir, command, timeout).map_err(|error| advise_remount(dir, error))
 }
 
-/// Connects to the daemon of the mount on `dir`, for a command with several replies.
+/// Connects to the daemon of the mount on `dir`, for a command with several replies. If that fails, it sends a request to the mount, so a daemon
+/// must not call this for its own.
 pub fn connect(dir: &Path) -> Result<UnixStream> {
     let mount = mounts::at(dir)?.with_context(|| format!("{} is not mounted", escaped(dir)))?;
-    let path = luna_control::names::socket_path(&mount.device);
+    open_socket(&mount).map_err(|cause| explain_no_connection(dir, &mount, &cause))
+}
+
+/// Like [`connect`], but never touches the mount.
+fn try_connect(dir: &Path) -> Option<UnixStream> {
+    open_socket(&mounts::at(dir).ok()??).ok()
+}
+
+fn open_socket(mount: &Mount) -> std::io::Result<UnixStream> {
     let by_earlier = |e: Error| match e.kind() {
         ErrorKind::PermissionDenied => Err(e),
         // a refused connection: left by the last mount with this device number, or by the daemon of this one
-        kind => earlier_sockets::connect(&mount).map_err(|old| if kind == ErrorKind::NotFound { old } else { e }),
+        kind => earlier_sockets::connect(mount).map_err(|old| if kind == ErrorKind::NotFound { old } else { e }),
     };
-    let stream = UnixStream::connect(&path).or_else(by_earlier).map_err(|e| match e.kind() {
-        // others cannot even see whether there is a daemon
-        _ if !geteuid().is_root() => anyhow!("only root can query the daemon of {}: run this as root", escaped(dir)),
-        ErrorKind::ConnectionRefused => anyhow!(
-            "the daemon of {} has exited; stop the processes that use the mount, run 'luna umount {}', then mount again",
-            escaped(dir),
-            crate::paste::path(dir)
-        ),
-        _ => anyhow!("cannot connect to the daemon of {} at {}: {e}", escaped(dir), escaped(&path)),
-    })?;
+    let stream = UnixStream::connect(luna_control::names::socket_path(&mount.device)).or_else(by_earlier)?;
     stream.set_read_timeout(Some(REPLY_TIMEOUT))?;
     stream.set_write_timeout(Some(REPLY_TIMEOUT))?;
     Ok(stream)
+}
+
+fn explain_no_connection(dir: &Path, mount: &Mount, cause: &Error) -> anyhow::Error {
+    let shown = escaped(dir);
+    if !geteuid().is_root() {
+        // others cannot even see whether there is a daemon
+        return anyhow!("only root can query the daemon of {shown}: run this as root");
+    }
+    let socket = luna_control::names::socket_path(&mount.device);
+    let failure = format!("cannot connect to the daemon of {shown} at {}: {cause}", escaped(socket));
+    // The first release has mounted with the type `fuse`.
+    if !mount.kind.starts_with("fuse") {
+        return anyhow!(failure);
+    }
+    let absence = Absence::probe(mount);
+    let message = match absence {
+        Absence::Exited => format!(
+            "the daemon of {shown} has exited; stop the processes that use the mount, run 'luna umount {}', then mount again",
+            crate::paste::path(dir)
+        ),
+        Absence::SocketLost => format!("{failure}; the daemon is still running; {}", advice_for_lost_socket(dir)),
+        Absence::Silent => return silence(dir, socket_owner(mount)).into(),
+    };
+    NoAnswer { absence, message }.into()
+}
+
+fn silence(dir: &Path, pid: Option<i32>) -> NoAnswer {
+    let shown = escaped(dir);
+    let message = match pid {
+        Some(pid) => {
+            format!("the daemon of {shown} (process {pid}) does not reply; if it was stopped, continue it with 'kill -CONT {pid}'")
+        }
+        None => format!("the daemon of {shown} does not reply; check it on the host"),
+    };
+    NoAnswer { absence: Absence::Silent, message }
 }
 
 /// Metadata changes are paused on all hosts until this is dropped or its time limit expires.
@@ -193,7 +233,7 @@ pub struct Parting {
 impl Farewell {
     /// Asks the daemon of the mount on `dir`. Call it before the unmount. `None`: the daemon is older and does not know the question.
     pub fn ask(dir: &Path) -> Option<Self> {
-        let stream = connect(dir).ok()?;
+        let stream = try_connect(dir)?;
         stream.set_read_timeout(Some(QUICK_REPLY_TIMEOUT)).ok()?;
         send(&stream, &Command::AwaitLeave).ok()?;
         let mut stream = BufReader::new(stream);
@@ -249,22 +289,50 @@ pub const SUPERVISOR_COMMAND: &str = "supervise";
 /// The last argument of a daemon that a supervisor has started.
 pub const SUCCESSOR_FLAG: &str = "--successor";
 
-/// Whether the daemon of the mount on `dir` accepts connections.
-pub fn is_running(dir: &Path) -> bool {
-    connect(dir).is_ok()
+/// Whether the daemon of the mount on `dir` accepts connections. One that does not may still be running; see [`has_exited`].
+pub fn is_listening(dir: &Path) -> bool {
+    try_connect(dir).is_some()
 }
 
-/// The daemon of the mount on `dir`; `None` if it accepts no connection, or runs outside this PID namespace.
+/// Whether the kernel confirms that the daemon of the mount on `dir` has exited.
+pub fn has_exited(dir: &Path) -> bool {
+    connect(dir).is_err_and(|error| Absence::of(&error) == Some(Absence::Exited))
+}
+
+/// The daemon of the mount on `dir`, even if it has lost its socket. `None` if it has exited, or runs outside this PID namespace.
 pub fn daemon(dir: &Path) -> Option<Daemon> {
-    let stream = connect(dir).ok()?;
-    let pid = Pid::from_raw(peer_pid(&stream)?)?;
+    let mount = mounts::at(dir).ok()??;
+    let pid = Pid::from_raw(open_socket(&mount).map_or_else(|_| socket_owner(&mount), |stream| peer_pid(&stream))?)?;
     let fd = pidfd_open(pid, PidfdFlags::empty()).ok()?;
     Some(Daemon { pid: pid.as_raw_nonzero().get(), fd, supervisor: supervisor_of(pid) })
 }
 
+/// The process that has bound the control socket of a mount. The kernel remembers the path of a socket after its file was deleted.
+fn socket_owner(mount: &Mount) -> Option<i32> {
+    let path = format!(" {}", luna_control::names::socket_path(&mount.device).display());
+    let is_owner = |pid: &u32| {
+        let files: Vec<_> = processes::open_files(*pid).filter_map(|link| link.read_link().ok()).collect();
+        let is_roots = std::fs::metadata(format!("/proc/{pid}")).is_ok_and(|process| process.uid() == 0);
+        if !is_roots || !files.contains(&"/dev/fuse".into()) {
+            return false;
+        }
+        // The last two columns are the inode and the path.
+        let sockets = std::fs::read(format!("/proc/{pid}/net/unix")).unwrap_or_default();
+        let sockets = String::from_utf8_lossy(&sockets);
+        let mut inodes = sockets.lines().filter_map(|line| line.strip_suffix(&path)?.rsplit(' ').next());
+        inodes.any(|inode| files.contains(&format!("socket:[{inode}]").into()))
+    };
+    // A supervisor keeps a copy of its daemon's socket.
+    processes::process_ids().into_iter().filter(is_owner).map(u32::cast_signed).min_by_key(|pid| is_supervisor(*pid))
+}
+
+fn parent_of(pid: i32) -> Option<i32> {
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
+    status.lines().find_map(|line| line.strip_prefix("PPid:"))?.trim().parse().ok()
+}
+
 fn supervisor_of(daemon: Pid) -> Option<OwnedFd> {
-    let status = std::fs::read_to_string(format!("/proc/{}/status", daemon.as_raw_nonzero())).ok()?;
-    let parent: i32 = status.lines().find_map(|line| line.strip_prefix("PPid:"))?.trim().parse().ok()?;
+    let parent = parent_of(daemon.as_raw_nonzero().get())?;
     let supervises = is_supervisor(parent) || is_future_supervisor(parent, daemon.as_raw_nonzero().get());
     pidfd_open(Pid::from_raw(parent).filter(|_| supervises)?, PidfdFlags::empty()).ok()
 }
@@ -309,6 +377,11 @@ impl Daemon {
     /// The process ID.
     pub fn pid(&self) -> i32 {
         self.pid
+    }
+
+    /// The ID of the process that has made the mount: the supervisor, if there is one.
+    pub fn mounter_pid(&self) -> i32 {
+        self.supervisor.as_ref().and_then(|_| parent_of(self.pid)).unwrap_or(self.pid)
     }
 
     /// Kills the process (SIGKILL), and its supervisor, which might replace it. The other hosts then recover this host.

@@ -3,7 +3,7 @@
 //! | subject | modules |
 //! |---|---|
 //! | this host | [`mounts`], [`mount_copies`], [`hidden_files`], [`fstab`], [`processes`], [`open_files`] |
-//! | the daemon of a mount | [`daemon`], [`attach`], [`lun_check`], [`earlier_daemons`] |
+//! | the daemon of a mount | [`daemon`], [`absence`], [`attach`], [`lun_check`], [`earlier_daemons`] |
 //! | files on a volume | [`images`], [`disks`], [`snapshots`], [`fragmentation`], [`quota`], [`qos`], [`temporary`], [`file_flags`] |
 //! | VMs and their recurring jobs | [`vms`], [`jobs`], [`kubernetes`] |
 //! | volumes without a mount | [`luns`], [`events`] |
@@ -13,6 +13,7 @@
 //! Invariant: nothing here parses a command line or prints. Notices reach the user through [`progress`].
 #![forbid(unsafe_code)]
 
+pub mod absence;
 pub mod address;
 pub mod attach;
 pub mod background_scan;

@@ -3,6 +3,7 @@
 //!
 //! Invariant: nothing here reads from the volume. Only root can ask the daemon; the commands of other users start without this check.
 
+use crate::absence::Absence;
 use crate::daemon;
 use crate::mounts::{self, Mount};
 use crate::paste::path;
@@ -11,7 +12,6 @@ use anyhow::{Result, bail};
 use luna_control::state::HostState;
 use luna_lun::Reminder;
 use std::{
-    io::{Error, ErrorKind},
     path::Path,
     time::{Duration, Instant},
 };
@@ -28,9 +28,8 @@ pub struct Patience {
 
 /// The first LUN of the mount that does not answer, and since when. Fails if the daemon hangs: then the command would hang too.
 fn silent_lun(dir: &Path) -> Result<Option<(String, Duration)>> {
-    let is_silence = |e: &Error| matches!(e.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut);
     let status = match daemon::status(dir) {
-        Err(e) if e.downcast_ref().is_some_and(is_silence) => return Err(e),
+        Err(e) if Absence::of(&e) == Some(Absence::Silent) => return Err(e),
         // a host that was evicted gets errors immediately
         status => status.ok().filter(|status| status.state != HostState::Withdrawn).unwrap_or_default(),
     };

@@ -4,6 +4,7 @@ use super::protection::Protection;
 use super::replication::{self, query::Readings, sets::Replication};
 use super::verdict::{self, Health, Problem};
 use anyhow::{Error, Result};
+use luna_client::absence::Absence;
 use luna_client::daemon;
 use luna_client::luns::open;
 use luna_client::luns::slots;
@@ -42,9 +43,15 @@ impl Assessment {
 
     /// What is known about a mount whose daemon does not reply.
     pub fn without_reply(mount: &Mount, e: &Error) -> Self {
-        let has_ended = !daemon::is_running(&mount.dir);
+        let absence = Absence::of(e);
+        let has_ended = absence == Some(Absence::Exited);
         let reason = if has_ended { "its daemon has exited".to_owned() } else { luna_client::failure::one_line(e) };
         let volume = Volume { lun: mount.source.clone(), luns: vec![mount.source.clone()], ..Volume::default() };
+        if absence == Some(Absence::SocketLost) {
+            let report = Status { volume, state: HostState::Other("unknown".into()), ..Status::default() };
+            let problem = verdict::lost_socket(&mount.dir);
+            return Self::without_daemon(report, problem.health, vec![problem]);
+        }
         if e.is::<daemon::Restarting>() {
             let report = Status { volume, state: HostState::Paused, ..Status::default() };
             return Self::without_daemon(report, Health::Recovering, vec![verdict::restarting(reason, "this host")]);

@@ -128,6 +128,8 @@ pub enum Kind {
     CacheTooSmall,
     /// Most I/O of an attached image passes through the daemon.
     AttachIneffective,
+    /// The daemon serves the mount, but commands cannot reach it.
+    SocketLost,
 }
 
 impl Kind {
@@ -166,6 +168,7 @@ impl Kind {
             Self::UpgradePending => "is installed, but this mount still runs",
             Self::CacheTooSmall => "the cache is too small",
             Self::AttachIneffective => "gains nothing from being attached",
+            Self::SocketLost => "its control socket is missing",
             Self::ReplicationNoFirstCopy => "has not completed its first copy",
             Self::ReplicationSuperseded => "another site has taken over as the primary site of",
             Self::ReplicationSplitBrain => "a VM is running at the replica site of",
@@ -183,6 +186,7 @@ impl Kind {
             Self::Stopped => "This host has stopped",
             Self::LunAway | Self::LunSlow | Self::BypassStuck => "The LUN is unreachable",
             Self::Damage | Self::DamagedSlot => "The volume is damaged",
+            Self::SocketLost => "The control socket is missing",
             Self::NotResumed => "A file was not resumed",
             Self::CannotResume => "VMs would not survive a crash",
             Self::DeletedInUse => "An image was deleted",
@@ -605,6 +609,11 @@ fn restarting_hosts(r: &Status, _: &str) -> Vec<Problem> {
 pub(crate) fn restarting(why: String, host: &str) -> Problem {
     let action = format!("wait; if this persists, check the log of {host} and its paths to the LUN");
     Problem { kind: Kind::Restarting, health: Health::Recovering, why, action }
+}
+
+pub(crate) fn lost_socket(dir: &Path) -> Problem {
+    let why = "the daemon is running, but its control socket is missing, so its state is unknown and most luna commands fail".to_owned();
+    Problem { kind: Kind::SocketLost, health: Health::Degraded, why, action: luna_client::absence::advice_for_lost_socket(dir) }
 }
 
 /// A host that has lost its connection and stopped its heartbeats is reported as silent, not as a network problem.

@@ -92,8 +92,13 @@ pub(super) fn require_unused(disk: &Path) -> Result<File> {
 pub(super) fn lock_if_unused(disk: &Path) -> Result<Option<File>> {
     require_unprotected(disk)?;
     // Idle attachments do not count. The reports below may still list those that this removes.
-    let is_closed = !users::is_daemon_too_old(disk)
-        && users::find(disk, true).is_ok_and(|users| !users.is_open_here && !users.is_open_elsewhere && users.unknown_hosts.is_empty());
+    let users = (!users::is_daemon_too_old(disk)).then(|| users::find(disk, true)).transpose();
+    let users = users.with_context(|| format!("cannot replace {}", disk.display()))?;
+    // The report of a host that does not answer may be older than its VM.
+    if users.as_ref().is_some_and(|users| !users.unknown_hosts.is_empty()) {
+        return Ok(None);
+    }
+    let is_closed = users.is_some_and(|users| !users.is_open_here && !users.is_open_elsewhere);
     // Open read-only, or this handle would count as a writer below.
     let file = File::open(disk).with_context(|| format!("cannot replace {}", disk.display()))?;
     let is_free = flock(&file, FlockOperation::NonBlockingLockExclusive).is_ok();

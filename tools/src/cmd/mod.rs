@@ -50,6 +50,7 @@ pub mod trim;
 pub mod tune;
 pub mod udev;
 pub mod umount;
+mod umount_sync;
 pub mod undelete;
 pub mod volume;
 pub mod web;

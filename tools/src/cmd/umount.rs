@@ -3,16 +3,22 @@
 //! This command waits until the daemon has written back its data and left, so `luna mkfs` or `luna fsck` after it find a clean volume, and
 //! a shutdown does not stop the network too early. umount(8) runs it as `umount.fuse.luna`. Without this link, umount(8) does not wait.
 //!
-//! Invariant: the unmount of a bind mount or of a container's copy removes only that mount point. It does not abort the FUSE connection, which
-//! all mounts share, and detaches no images.
+//! Invariants:
+//! - The unmount of a bind mount or of a container's copy removes only that mount point. It does not abort the FUSE connection, which all
+//!   mounts share, and detaches no images.
+//! - A daemon that gives no answer may have unwritten data and running VMs, unless the kernel says that it has exited.
 
+use super::umount_sync::sync_files;
 use anyhow::{Context, Result, bail, ensure};
+use luna_client::absence::Absence;
+use luna_client::failure::one_line;
 use luna_client::mount_copies::{self, MountCopy};
 use luna_client::paste::{path, word};
 use luna_client::size::human;
 use luna_client::{daemon, mounts, processes};
 use luna_control::disks::Detached;
 use luna_control::state::HostState;
+use luna_control::{Reply, Status};
 use luna_health::replication::reader_lock;
 use rustix::{
     fs::OFlags,
@@ -54,11 +60,13 @@ pub const LOST: u8 = 4;
 /// Arguments of `luna umount`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Returns once this host has written its data and left the cluster. If DIR is a bind mount, only that is removed.
+A daemon that does not reply may have unwritten data, so its volume is unmounted only with --force. If only its control socket is missing, \
+all files are synced first.
 
 Exit status:
   0  Unmounted; this host has left the cluster, or was already STOPPED (see 'luna status')
   1  Not unmounted, or the daemon is still running, for example because of a bind mount
-  3  Unmounted, but this host could not leave the cluster
+  3  Unmounted, but this host could not leave the cluster, or its daemon could not confirm that
   4  Unmounted, but data was lost because a LUN is full
 
 A host that was STOPPED or could not leave must be recovered, by the other hosts or by the next mount. Do not use the LUN for anything else \
@@ -73,7 +81,7 @@ pub struct UmountArgs {
     /// Detach the mount now, even if processes are still using it
     #[arg(long, short)]
     pub lazy: bool,
-    /// Unmount even if data is waiting for space on a full LUN; that data is lost. With --lazy, also fail all I/O of processes that use the mount
+    /// Unmount even if data is waiting for space on a full LUN, or the daemon does not reply; unwritten data is lost. With --lazy, also fail all I/O of processes that use the mount
     #[arg(long, short)]
     pub force: bool,
 }
@@ -99,7 +107,8 @@ pub fn run_for(caller: Caller, args: &UmountArgs) -> Result<u8> {
     ensure!(mount.is_luna(), "{shown} is not a Luna mount but {}; use umount", mount.kind);
     // This must precede the unmount, because the daemon removes its control socket when it leaves.
     let daemon = daemon::daemon(&mount.dir);
-    if daemon.is_none() && daemon::is_running(&mount.dir) {
+    let has_socket = daemon::is_listening(&mount.dir);
+    if daemon.is_none() && has_socket {
         return unmount_in_container(args, &mount);
     }
     let others = OtherMounts::find(&mount, daemon.as_ref())?;
@@ -109,30 +118,39 @@ pub fn run_for(caller: Caller, args: &UmountArgs) -> Result<u8> {
     if mount.is_standalone() {
         return unmount_standalone(args, &mount).map(|()| 0);
     }
-    let is_member = args.force && daemon::status(&mount.dir).is_ok_and(|status| status.state == HostState::Member);
-    if !args.force {
-        ensure_written(&mount.dir)?;
-    } else if is_member {
-        if args.lazy {
-            // A forced unmount would also fail the I/O of processes that use attached images.
-            detach_disks(&mount.dir)
-                .with_context(|| format!("cannot detach the attached images ('umount -i -f -l {}' skips this step)", path(&mount.dir)))?;
-            send_mapped_pages(&mount);
-        }
-        // what the LUN can take is not lost
-        let _ = ensure_written(&mount.dir);
+    let reply = daemon::status(&mount.dir);
+    let absence = reply.as_ref().err().and_then(Absence::of);
+    let state = reply.as_ref().ok().map(|status| status.state.clone());
+    if args.force {
+        save_what_is_possible(args, &mount, &reply)?;
+    } else {
+        ensure_written(&mount.dir, reply)?;
     }
     let farewell = daemon::Farewell::ask(&mount.dir);
-    // A daemon that cannot be reached has exited, which leaves nothing to abort, or serves the host of this container.
-    let may_abort = args.force && daemon.is_some();
-    // the kernel ends the connection first, and only then finds that the mount is in use
-    let flags = [(args.lazy, UnmountFlags::DETACH), (may_abort && (args.lazy || !is_member), UnmountFlags::FORCE)];
-    let flags = flags.into_iter().filter(|(is_set, _)| *is_set).fold(UnmountFlags::NOFOLLOW, |all, (_, flag)| all | flag);
+    // The kernel ends the connection first, and only then finds that the mount is in use. So without --lazy, nobody must lose by that.
+    let is_abort_harmless = || match (&state, absence) {
+        (Some(state), _) => *state != HostState::Member,
+        (None, Some(Absence::Exited)) => true,
+        (None, Some(Absence::SocketLost)) => false,
+        (None, _) => processes::find(&mount.device).iter().all(|user| user.pid == std::process::id()),
+    };
+    // A daemon that is not found has exited, which leaves nothing to abort, or serves the host of this container.
+    let aborts = args.force && daemon.is_some() && (args.lazy || is_abort_harmless());
+    let mut flags = single_mount_flags(args);
+    flags.set(UnmountFlags::FORCE, aborts);
     let mut result = unmount_beside_reader(&mount, flags);
     let mut note = "";
-    if result == Err(Errno::BUSY) && detach_disks(&mount.dir)? {
-        result = unmount_beside_reader(&mount, flags);
-        note = " (its images are now detached; run 'luna attach' again to use them)";
+    if result == Err(Errno::BUSY) {
+        if state.is_some() && detach_disks(&mount.dir)? {
+            result = unmount_beside_reader(&mount, flags);
+            note = " (its images are now detached; run 'luna attach' again to use them)";
+        } else if !has_socket && daemon.is_some() {
+            // Nobody can ask this daemon to detach its images, but after a lazy unmount it does so by itself.
+            if aborts || is_shutdown() {
+                result = unmount_beside_reader(&mount, flags | UnmountFlags::DETACH);
+            }
+            note = " (without the control socket, only --lazy removes attached images; stop their VMs first)";
+        }
     }
     match result {
         Ok(()) => {}
@@ -144,7 +162,7 @@ pub fn run_for(caller: Caller, args: &UmountArgs) -> Result<u8> {
         Err(e) => return Err(e).with_context(|| format!("cannot unmount {shown}")),
     }
     match daemon {
-        Some(daemon) if !args.lazy || args.force => wait_for_leave(&daemon, &mount, flags.contains(UnmountFlags::FORCE))?,
+        Some(daemon) if !args.lazy || args.force => wait_for_leave(&daemon, &mount, aborts)?,
         None => {
             not_left(&mount, DAEMON_GONE);
             return Ok(NOT_LEFT);
@@ -159,7 +177,26 @@ pub fn run_for(caller: Caller, args: &UmountArgs) -> Result<u8> {
         }
         _ => {}
     }
-    Ok(farewell.map_or(0, |farewell| judge(&farewell.result(), &mount)))
+    Ok(conclude(farewell, has_socket, &mount))
+}
+
+/// Prepares a forced unmount, which must not lose what the LUN can take. `reply` is a recent status.
+fn save_what_is_possible(args: &UmountArgs, mount: &mounts::Mount, reply: &Result<Reply<Status>>) -> Result<()> {
+    match reply {
+        Ok(status) if status.state == HostState::Member => {
+            if args.lazy {
+                // A forced unmount would also fail the I/O of processes that use attached images.
+                detach_disks(&mount.dir).with_context(|| {
+                    format!("cannot detach the attached images ('umount -i -f -l {}' skips this step)", path(&mount.dir))
+                })?;
+                send_mapped_pages(mount);
+            }
+            let _ = ensure_written(&mount.dir, daemon::status(&mount.dir));
+        }
+        Err(error) if args.lazy && Absence::of(error) == Some(Absence::SocketLost) => send_mapped_pages(mount),
+        _ => {}
+    }
+    Ok(())
 }
 
 /// The mounts of the same volume that an unmount leaves behind.
@@ -187,10 +224,13 @@ impl OtherMounts {
             // From a container with its own process IDs, neither the daemon nor the host's mounts are visible.
             return !has_daemon && !mount.is_whole();
         }
-        let is_working = || daemon::status(&mount.dir).is_ok_and(|status| status.state != HostState::Withdrawn);
+        let has_stopped = || match daemon::status(&mount.dir) {
+            Ok(status) => status.state == HostState::Withdrawn,
+            Err(error) => Absence::of(&error) == Some(Absence::Exited),
+        };
         // `luna umount --force` promises to end the volume. So may umount(8) if all I/O fails already, because the volume cannot be mounted
         // again until this daemon has exited.
-        let is_forced = args.force && (caller == Caller::Luna || !is_working());
+        let is_forced = args.force && (caller == Caller::Luna || has_stopped());
         // During a shutdown, the other mounts are about to go, and the network must stay up until this host has left the cluster.
         if self.lose_main_mount && (is_forced || is_shutdown()) {
             return false;
@@ -213,6 +253,7 @@ fn unmount_one(
         ensure_nothing_waits_for_space(args, mount)?;
     }
     let flags = single_mount_flags(args);
+    let has_socket = daemon::is_listening(&mount.dir);
     let farewell = daemon::Farewell::ask(&mount.dir);
     let mut result = unmount_beside_reader(mount, flags);
     // Attached images use the main mount.
@@ -233,7 +274,7 @@ fn unmount_one(
         // namespaces. So this was the last one after all.
         let Some(daemon) = daemon.filter(|_| !args.lazy) else { return Ok(0) };
         wait_for_leave(daemon, mount, false)?;
-        return Ok(farewell.filter(|_| !mount.is_standalone()).map_or(0, |farewell| judge(&farewell.result(), mount)));
+        return Ok(if mount.is_standalone() { 0 } else { conclude(farewell, has_socket, mount) });
     };
     if !others.lose_main_mount {
         return Ok(0);
@@ -269,8 +310,13 @@ fn unmount_in_container(args: &UmountArgs, mount: &mounts::Mount) -> Result<u8> 
 
 /// Whoever removes the last copy of the mount may not run this command, and would lose data that waits for space without being told.
 fn ensure_nothing_waits_for_space(args: &UmountArgs, mount: &mounts::Mount) -> Result<()> {
-    let may_wait = !args.force && daemon::status(&mount.dir).is_ok_and(|status| !status.full_luns.is_empty());
-    if may_wait { ensure_written(&mount.dir) } else { Ok(()) }
+    if args.force || mount.is_standalone() {
+        return Ok(());
+    }
+    match daemon::status(&mount.dir) {
+        Ok(status) if status.full_luns.is_empty() => Ok(()),
+        reply => ensure_written(&mount.dir, reply),
+    }
 }
 
 /// Never includes `FORCE`, which would affect all mounts of the volume.
@@ -351,10 +397,8 @@ fn unmount_standalone(args: &UmountArgs, mount: &mounts::Mount) -> Result<()> {
     // A forced unmount aborts the connection even if the mount then turns out to be in use.
     flags.set(UnmountFlags::FORCE, args.lazy && args.force && daemon.is_some());
     match unmount(&mount.dir, flags) {
-        Ok(()) => {}
-        Err(Errno::BUSY) => bail!("{}, or detach it with --lazy", describe_use(mount)),
         Err(Errno::PERM) => return unprivileged(&mount.dir),
-        Err(e) => return Err(e).with_context(|| format!("cannot unmount {shown}")),
+        result => explain_failure(result, mount)?,
     }
     // The next command of a script may remove the device, which the daemon keeps open.
     if let Some(daemon) = daemon
@@ -366,7 +410,21 @@ fn unmount_standalone(args: &UmountArgs, mount: &mounts::Mount) -> Result<()> {
     Ok(())
 }
 
-/// The exit status when the daemon has exited.
+/// The exit status after a daemon that was running has exited.
+fn conclude(farewell: Option<daemon::Farewell>, had_socket: bool, mount: &mounts::Mount) -> u8 {
+    if had_socket {
+        return farewell.map_or(0, |farewell| judge(&farewell.result(), mount));
+    }
+    eprintln!(
+        "luna: {} is unmounted, but without its control socket the daemon could not confirm that this host has left the cluster. You can \
+         mount it again. Do not use the LUN for anything else until this command no longer lists this host: luna status {}",
+        path(&mount.dir),
+        word(&mount.source)
+    );
+    NOT_LEFT
+}
+
+/// The exit status for the last words of a daemon.
 fn judge(parting: &daemon::Parting, mount: &mounts::Mount) -> u8 {
     // the next command that 'luna status' has advised is a new mount, which recovers this host
     let stopped = parting.had_stopped.then_some("it had already stopped using the volume");
@@ -394,10 +452,14 @@ fn not_left(mount: &mounts::Mount, why: &str) {
 
 /// Waits until all written data is on the LUN, and fails if the LUN has no space for it: the writers have exited, so nothing else would
 /// report the loss. During a shutdown it does not fail, because the LUN is disconnected next and data of other files would be lost too.
-fn ensure_written(dir: &Path) -> Result<()> {
+/// `reply` is a recent status.
+fn ensure_written(dir: &Path, mut reply: Result<Reply<Status>>) -> Result<()> {
     let begun = Instant::now();
     loop {
-        let Ok(status) = daemon::status(dir) else { return Ok(()) };
+        let status = match reply {
+            Ok(status) => status,
+            Err(error) => return ensure_written_without_status(dir, error),
+        };
         let waits = status.unwritten_bytes;
         let full = status.full_luns.first();
         // a daemon of an earlier version does not say it, and then names only the LUNs that are full for this host
@@ -417,7 +479,31 @@ fn ensure_written(dir: &Path) -> Result<()> {
             );
         }
         std::thread::sleep(Duration::from_millis(20));
+        reply = daemon::status(dir);
     }
+}
+
+/// [`ensure_written`] after the question for the status has failed with `error`.
+fn ensure_written_without_status(dir: &Path, error: anyhow::Error) -> Result<()> {
+    // Other users can never ask, and can unmount only their own mounts.
+    if !rustix::process::geteuid().is_root() || is_shutdown() {
+        return Ok(());
+    }
+    let shown = path(dir);
+    let cause = match Absence::of(&error) {
+        Some(Absence::Exited) => return Ok(()),
+        Some(Absence::SocketLost) => {
+            eprintln!("luna: the control socket of {shown} is missing, so all its files are synced first");
+            let Err(error) = sync_files(dir) else { return Ok(()) };
+            format!("{}; if the LUN is full or unreachable, repair that", one_line(&error))
+        }
+        // A daemon that is being killed accepts connections until its last thread has ended.
+        None if daemon::has_exited(dir) => return Ok(()),
+        Some(Absence::Silent) | None => one_line(&error),
+    };
+    bail!(
+        "{shown} may have unwritten data, so it stays mounted: {cause}. Then try again, or discard that data with 'luna umount --force {shown}'"
+    )
 }
 
 /// Makes the kernel write back pages that were dirtied through mmap. A forced unmount would drop them without the daemon noticing. On a

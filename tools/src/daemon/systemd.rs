@@ -108,7 +108,8 @@ pub fn report_wait(why: &str) {
 }
 
 fn status_line(dir: &Path) -> Option<String> {
-    daemon::status(dir).ok().map(|status| summary(&status))
+    // Without the socket, the question would become a request to this daemon's own mount.
+    daemon::is_listening(dir).then(|| daemon::status(dir))?.ok().map(|status| summary(&status))
 }
 
 /// One line about a mount, from the reply to `status`.

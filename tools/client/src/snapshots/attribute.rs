@@ -1,5 +1,6 @@
 //! Reads the extended attributes that the daemon makes, and explains the errors of those that are commands.
 
+use crate::absence::Absence;
 use crate::earlier_daemons::DaemonTooOld;
 use crate::escape::escaped;
 use crate::{daemon, mounts};
@@ -111,10 +112,14 @@ pub fn explain(e: Errno, target: &Path, source: &Path, used: &[PathBuf]) -> anyh
     }
 }
 
-/// Names of the hosts that have one of these files open for writing, as far as the daemon knows.
+/// Names of the hosts that have one of these files open for writing, as far as the daemon knows. If it runs but does not answer, any host may.
 pub fn hosts_that_write(files: &[PathBuf]) -> Vec<String> {
     let Some(mount) = files.first().and_then(|file| mounts::above(file).ok()?) else { return Vec::new() };
-    let (Ok(traffic), Ok(status)) = (daemon::disks(&mount.dir), daemon::status(&mount.dir)) else { return Vec::new() };
+    let (traffic, status) = match daemon::disks(&mount.dir).and_then(|traffic| Ok((traffic, daemon::status(&mount.dir)?))) {
+        Ok(replies) => replies,
+        Err(error) if Absence::hides_daemon(&error) => return vec!["an unknown host".into()],
+        Err(_) => return Vec::new(),
+    };
     let inodes: Vec<u64> = files.iter().filter_map(|file| Some(file.metadata().ok()?.ino())).collect();
     let uses = |t: &&OpenDisk| t.writers > 0 && inodes.contains(&t.inode);
     let slots: Vec<u16> = traffic.disks.iter().filter(uses).map(|t| t.slot).collect();

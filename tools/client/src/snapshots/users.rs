@@ -5,8 +5,8 @@ use crate::earlier_daemons::UnknownCommand;
 use crate::escape::escaped;
 use crate::{daemon, mounts};
 use anyhow::{Context, Result, bail};
-use luna_control::Command;
 use luna_control::disks::{HostUse, ImageUsers, Openers};
+use luna_control::{Command, Reply};
 use rustix::fs::{AtFlags, StatxFlags};
 use std::{
     path::Path,
@@ -26,6 +26,8 @@ pub fn find(image: &Path, detach_here: bool) -> Result<ImageUsers> {
     let stat = look_up(image).and_then(|node| rustix::fs::statx(node, "", AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC, StatxFlags::INO));
     let ino = stat.with_context(|| format!("cannot find {shown}"))?.stx_ino;
     match daemon::ask_with_timeout::<ImageUsers>(&mount.dir, &Command::ImageUsers { ino, detach_here }, TIMEOUT) {
+        // The default of a field would say that nobody uses the image.
+        Ok(Reply { unreadable: Some(why), .. }) => bail!("cannot parse the daemon's reply about the users of {shown}: {why}"),
         Ok(reply) => Ok(reply.fields),
         Err(e) if e.is::<UnknownCommand>() => from_reports(&mount.dir, ino),
         Err(e) => Err(e),
@@ -81,11 +83,13 @@ pub fn require_unused(image: &Path) -> Result<()> {
     bail!("{} is in use on {host}: stop its VM, and detach it if it is attached", escaped(image))
 }
 
-/// Repeats [`find`] for as long as a close may take to reach the daemon. Returns the users that remain, if any.
+/// Repeats [`find`] for as long as a close may take to reach the daemon. Returns the users that remain, if any. A host that does not
+/// answer counts as one, unless the image's open lock has ruled that out.
 pub fn wait_until_unused(image: &Path, detach_here: bool) -> Result<Option<ImageUsers>> {
     let deadline = Instant::now() + CLOSE_DELAY;
     loop {
-        let users = find(image, detach_here)?;
+        let mut users = find(image, detach_here)?;
+        users.is_open_elsewhere |= !users.is_open_here && !users.unknown_hosts.is_empty();
         let is_used = users.is_open_here || users.is_open_elsewhere;
         if !is_used || Instant::now() >= deadline {
             return Ok(is_used.then_some(users));

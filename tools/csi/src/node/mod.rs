@@ -14,13 +14,13 @@ use crate::id::ImageId;
 use crate::protocol::node::{ExpandRequest, ExpandResponse, PublishRequest, PublishedVolume, StatsResponse};
 use crate::store::{Store, mount_of};
 use anyhow::{Context, Result, ensure};
+use luna_client::absence::Absence;
 use luna_client::attach::Image;
 use luna_client::daemon;
 use luna_client::earlier_daemons::Refusal;
 use luna_client::kubernetes::IMAGE_NAME;
 use luna_control::command::AttachOptions;
 use luna_control::reply::FailureKind;
-use rustix::io::Errno;
 use std::path::{Path, PathBuf};
 use target::{Published, Target};
 
@@ -94,11 +94,16 @@ pub(crate) fn unpublish(config: &Config, request: &PublishedVolume) -> Result<()
     ImageId::parse(&request.volume_id).map_or(Ok(()), |id| detach_if_unused(config, &id, &target))
 }
 
-/// Asks only the daemon, because the image may have been deleted, and the LUN may be unreachable. What an administrator has attached stays.
+/// Does not look at the image, because it may have been deleted, and the LUN may be unreachable. What an administrator has attached stays.
 fn detach_if_unused(config: &Config, id: &ImageId, target: &Target) -> Result<()> {
-    let Some(mount) = mount_of(config, id.label())?.filter(|mount| !is_dead(&mount.dir)) else { return Ok(()) };
+    let Some(mount) = mount_of(config, id.label())? else { return Ok(()) };
+    let status = match daemon::status(&mount.dir) {
+        // Any other daemon that does not answer may still hold its locks.
+        Err(error) if Absence::of(&error) == Some(Absence::Exited) => return Ok(()),
+        reply => reply?,
+    };
     let is_image = |file: &Path| file.starts_with(&config.directory) && file.ends_with(Path::new(id.name()).join(IMAGE_NAME));
-    for disk in daemon::status(&mount.dir)?.disks.iter().filter(|disk| is_image(disk.file.as_ref()) && admission::is_ours(disk)) {
+    for disk in status.disks.iter().filter(|disk| is_image(disk.file.as_ref()) && admission::is_ours(disk)) {
         if target.has_sibling_on(disk.device.as_ref())? {
             continue;
         }
@@ -108,11 +113,6 @@ fn detach_if_unused(config: &Config, id: &ImageId, target: &Target) -> Result<()
         }
     }
     Ok(())
-}
-
-/// A daemon that cannot be reached may still hold its locks. Only the kernel knows that it has exited.
-fn is_dead(mount: &Path) -> bool {
-    !daemon::is_running(mount) && rustix::fs::statfs(mount).is_err_and(|errno| errno == Errno::NOTCONN)
 }
 
 fn find_published(volume_id: &str, path: &str) -> Result<(ImageId, Published)> {

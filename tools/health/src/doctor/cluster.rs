@@ -2,9 +2,10 @@
 
 use super::{
     lun, nvme,
-    scene::{Finding, Scene, State, finding},
+    scene::{Finding, Mount, Scene, State, finding},
 };
 use crate::verdict::{self, Health, Problem};
+use luna_client::absence::Absence;
 use luna_client::limited;
 use luna_client::manual::page;
 use luna_client::size::human;
@@ -37,15 +38,19 @@ fn dir(scene: &Scene) -> String {
 /// The problems that `luna status` reports, except network problems, which `network` examines in more detail.
 pub(super) fn state(scene: &Scene) -> Vec<Finding> {
     let dir = dir(scene);
-    // the check dead-mounts reports a daemon that has exited
-    if let Some(Err(e)) = scene.mount.as_ref().filter(|m| m.is_running).map(|m| &m.status) {
-        return vec![finding(
-            State::Bad,
-            &dir,
-            luna_client::failure::one_line(e),
-            "the state of this mount is unknown",
-            "check the daemon's log: journalctl -t luna (without systemd: /run/luna)",
-        )];
+    if let Some(Mount { dir: mount_point, status: Err(error), .. }) = &scene.mount {
+        return match Absence::of(error) {
+            // The check dead-mounts reports this.
+            Some(Absence::Exited) => Vec::new(),
+            Some(Absence::SocketLost) => {
+                let problem = verdict::lost_socket(mount_point);
+                vec![finding(State::Bad, &dir, problem.why, "", problem.action)]
+            }
+            Some(Absence::Silent) | None => {
+                let advice = "check the daemon's log: journalctl -t luna (without systemd: /run/luna)";
+                vec![finding(State::Bad, &dir, luna_client::failure::one_line(error), "the state of this mount is unknown", advice)]
+            }
+        };
     }
     let one = |p: Problem| {
         // A silent host may still return by itself.

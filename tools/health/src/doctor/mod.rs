@@ -199,7 +199,7 @@ fn line(f: &Finding) -> String {
 }
 
 fn this_host() -> Result<Scene> {
-    let dead = mounts::all_luna()?.into_iter().map(|m| m.dir).filter(|dir| !daemon::is_running(dir));
+    let dead = mounts::all_luna()?.into_iter().map(|m| m.dir).filter(|dir| daemon::has_exited(dir));
     let is_clock_right = luna_lun::clock::is_synchronized();
     Ok(Scene { root: "/".into(), is_clock_right, dead_mounts: dead.collect(), ..Scene::default() })
 }
@@ -248,7 +248,7 @@ impl Mount {
         let status = daemon::status(dir).map(|reply| reply.fields);
         let pid = daemon::daemon(dir).map_or(0, |daemon| daemon.pid());
         let hidden_file = mounts::at(dir).ok().flatten().and_then(|mount| hidden_files::below(&mount));
-        Self { dir: dir.into(), status, pid, is_running: daemon::is_running(dir), hidden_file }
+        Self { dir: dir.into(), status, pid, hidden_file }
     }
 }
 

@@ -95,8 +95,6 @@ pub(super) struct Mount {
     pub(super) status: anyhow::Result<Status>,
     /// Process id of the daemon.
     pub(super) pid: i32,
-    /// From a container, a running daemon has no PID.
-    pub(super) is_running: bool,
     /// One of the files that the mount hides.
     pub(super) hidden_file: Option<PathBuf>,
 }

@@ -10,6 +10,7 @@ mod resume;
 use crate::output::print_json;
 use crate::output::table::{self, fitted, left, right};
 use anyhow::{Error, Result, anyhow, bail, ensure};
+use luna_client::absence::Absence;
 use luna_client::daemon;
 use luna_client::escape::escaped;
 use luna_client::mounts::{self, Mount};
@@ -99,7 +100,7 @@ pub fn run(args: &StatusArgs) -> Result<()> {
         // Keep going, because the other mounts may be healthy.
         if let Err(e) = show(args, &mount.dir) {
             ensure_root(&e)?;
-            let health = if e.is::<daemon::Restarting>() { Health::Recovering } else { Health::Stopped };
+            let health = Assessment::without_reply(mount, &e).health;
             println!("{health}: {}", luna_client::failure::one_line(&e));
         }
     }
@@ -197,19 +198,20 @@ fn ensure_root(e: &Error) -> Result<()> {
     Ok(())
 }
 
-/// The metrics of the mount on `dir`. A daemon that has exited is reported as STOPPED, because missing metrics trigger no alert.
+/// The metrics of the mount on `dir`. A daemon that has exited or lost its socket still gets its health, because missing metrics trigger no alert.
 fn metrics_of(dir: &Path, reply: Result<Reply<Status>>) -> Result<String> {
     let text = reply.and_then(|status| metrics(dir, status));
     let Err(e) = &text else { return text };
     ensure_root(e)?;
-    if daemon::is_running(dir) {
-        // The daemon is still running, but slow.
+    if !matches!(Absence::of(e), Some(Absence::Exited | Absence::SocketLost)) {
+        // The daemon may only be slow.
         return text;
     }
     // unmounted meanwhile
-    let Some(source) = mounts::at(dir)?.map(|mount| mount.source) else { return text };
-    let status = Status { volume: Volume { label: source, ..Volume::default() }, ..Status::default() };
-    Ok(luna_health::metrics::text(status, Disks::default(), Default::default(), Health::Stopped as u8))
+    let Some(mount) = mounts::at(dir)? else { return text };
+    let health = Assessment::without_reply(&mount, e).health;
+    let status = Status { volume: Volume { label: mount.source, ..Volume::default() }, ..Status::default() };
+    Ok(luna_health::metrics::text(status, Disks::default(), Default::default(), health as u8))
 }
 
 /// The first line, and two lines for each problem.

@@ -73,7 +73,10 @@ fn run(args: &StopVms) -> Result<()> {
     }
     say(&format!("{shown} is lost: {}", args.reason));
     let lost = mounts::at(&args.dir)?.filter(|mount| parse_number(&mount.device) == Some(mount_device));
-    ensure!(!lost.as_ref().is_some_and(remount::is_usable), "the mount on {shown} is working, so nothing was done");
+    ensure!(
+        !lost.as_ref().is_some_and(|mount| remount::is_usable(mount, device_owner)),
+        "the mount on {shown} is working, so nothing was done"
+    );
     // Open this first, because the kernel reuses the device number once the mount is gone.
     let abort = open_abort_file(mount_device);
     let table = mounts::table()?;
@@ -98,7 +101,7 @@ fn run(args: &StopVms) -> Result<()> {
         say(&format!("{guest} cannot exit while its I/O is queued in the kernel; restore a path to the LUN, or reboot this host"));
     }
     match fstab_entry.transpose()? {
-        Some(Some(entry)) => remount::remount(&args.dir, mount_device, &entry)?,
+        Some(Some(entry)) => remount::remount(&args.dir, mount_device, device_owner, &entry)?,
         Some(None) => say(&format!("{shown} has no line in fstab; unmount it and mount it again yourself")),
         None => say(&format!("{shown} was unmounted, so it is not mounted again")),
     }

@@ -3,10 +3,12 @@
 use super::output::say;
 use crate::cmd::umount::{self, UmountArgs};
 use anyhow::{Context, Result, bail, ensure};
+use luna_client::absence::Absence;
+use luna_client::daemon::{self, Daemon};
 use luna_client::fstab::{self, FstabEntry};
 use luna_client::mounts::{self, Mount, parse_number};
 use luna_control::state::HostState;
-use luna_lun::mapper::Number;
+use luna_lun::mapper::{Number, stale::owner_of_process};
 use std::{
     path::Path,
     process::Command,
@@ -42,12 +44,18 @@ fn recent_remounts(list: &str, now_ms: u64) -> Vec<u64> {
 }
 
 /// Whether a daemon serves this mount and has not withdrawn. The device number cannot tell, because a new mount may get that of the lost one.
-pub(super) fn is_usable(mount: &Mount) -> bool {
-    luna_client::daemon::status(&mount.dir).is_ok_and(|status| status.state != HostState::Withdrawn && status.reason.is_empty())
+/// A daemon that does not answer has withdrawn only if it is the one that has reported the loss, as `lost_owner`.
+pub(super) fn is_usable(mount: &Mount, lost_owner: Number) -> bool {
+    let is_another = |daemon: Daemon| owner_of_process(daemon.mounter_pid().cast_unsigned()) != lost_owner;
+    match daemon::status(&mount.dir) {
+        Ok(status) => status.state != HostState::Withdrawn && status.reason.is_empty(),
+        Err(error) if Absence::of(&error) == Some(Absence::Exited) => false,
+        Err(_) => daemon::daemon(&mount.dir).is_some_and(is_another),
+    }
 }
 
 /// Unmounts the mount with the device number `lost` from `dir`, and mounts `entry` there.
-pub(super) fn remount(dir: &Path, lost: Number, entry: &FstabEntry) -> Result<()> {
+pub(super) fn remount(dir: &Path, lost: Number, lost_owner: Number, entry: &FstabEntry) -> Result<()> {
     let shown = dir.display();
     let earlier = recent_remounts(&std::env::var(REMOUNTED_AT).unwrap_or_default(), luna_lun::boottime_ms());
     ensure!(
@@ -55,7 +63,7 @@ pub(super) fn remount(dir: &Path, lost: Number, entry: &FstabEntry) -> Result<()
         "{shown} was already mounted again {} times within an hour, so it stays as it is; fix the cause, then unmount and mount it",
         earlier.len()
     );
-    if mounts::at(dir)?.is_some_and(|mount| parse_number(&mount.device) == Some(lost) && !is_usable(&mount)) {
+    if mounts::at(dir)?.is_some_and(|mount| parse_number(&mount.device) == Some(lost) && !is_usable(&mount, lost_owner)) {
         // The daemon may outlive the time limit of the unmount. The attempts below then fail until it has exited.
         if let Err(error) = umount::run(&UmountArgs { dir: dir.to_owned(), lazy: true, force: true }) {
             say(&luna_client::failure::one_line(&error));
@@ -65,7 +73,7 @@ pub(super) fn remount(dir: &Path, lost: Number, entry: &FstabEntry) -> Result<()
     let mut delay = MIN_RETRY_DELAY;
     for attempt in 1..=MAX_ATTEMPTS {
         if let Some(mount) = mounts::at(dir)?.filter(Mount::is_luna) {
-            ensure!(is_usable(&mount), "{shown} is still mounted; run 'luna umount --lazy' on it, and mount it again");
+            ensure!(is_usable(&mount, lost_owner), "{shown} is still mounted; run 'luna umount --lazy' on it, and mount it again");
             say(&format!("{shown} was mounted again by someone else"));
             return Ok(());
         }

@@ -29,10 +29,10 @@ pub(super) fn follow(shared: &Mutex<Observations>) {
         let mount = mounts::at(&dir).ok().flatten().filter(Mount::is_luna);
         shared.lock().mount.clone_from(&mount);
         match mount.map(|mount| (daemon::status(&dir), mount)) {
-            None => record_stop(shared, "the volume is not mounted".into(), vec![not_mounted(&dir)]),
+            None => record_stop(shared, "the volume is not mounted".into(), Health::Stopped, vec![not_mounted(&dir)]),
             Some((Err(error), mount)) => {
-                let problems = Assessment::without_reply(&mount, &error).problems;
-                record_stop(shared, "the daemon does not reply".into(), problems);
+                let Assessment { health, problems, .. } = Assessment::without_reply(&mount, &error);
+                record_stop(shared, "the daemon does not reply".into(), health, problems);
             }
             Some((Ok(status), _)) => {
                 let replied_ms = now_ms().cast_unsigned();
@@ -50,11 +50,11 @@ fn not_mounted(dir: &Path) -> Problem {
 }
 
 /// Keeps the last known state of the cluster, which is stale from now on.
-fn record_stop(shared: &Mutex<Observations>, why: String, problems: Vec<Problem>) {
+fn record_stop(shared: &Mutex<Observations>, why: String, health: Health, problems: Vec<Problem>) {
     let mut seen = shared.lock();
     seen.cluster.error = Some(why);
     // The next attempt may wait for the daemon's whole time limit.
-    seen.verdict.set(Verdict { health: Health::Stopped, problems, is_complete: true }, Duration::MAX);
+    seen.verdict.set(Verdict { health, problems, is_complete: true }, Duration::MAX);
 }
 
 /// `previous_ms` is the time of the previous reply.
@@ -62,7 +62,7 @@ fn record(shared: &Mutex<Observations>, dir: &Path, status: Reply<Status>, previ
     forget_other_volume(&mut shared.lock(), &status);
     let verdict = judge(shared, dir, &status);
     if status.state == HostState::Withdrawn {
-        return record_stop(shared, "this host has stopped using the volume".into(), verdict.problems);
+        return record_stop(shared, "this host has stopped using the volume".into(), Health::Stopped, verdict.problems);
     }
     shared.lock().verdict.set(verdict, MAX_AGE);
     let traffic = current_traffic(dir, &status);
