@@ -14,7 +14,7 @@ QEMU = [
     *["-drive", f"file={DEVICE},format=raw,if=virtio,cache=none,aio=native,discard=unmap,werror=stop"],
     *["-qmp", f"tcp:0.0.0.0:{QMP_PORT},server=on,wait=off"],
 ]
-VM = owned_by("kubevirt.io/v1", "VirtualMachineInstance", "vm")
+VM = {**owned_by("kubevirt.io/v1", "VirtualMachineInstance", "vm"), "labels": {"kubevirt.io/created-by": "uid-of-vm"}}
 
 
 def qmp(pod, command, **arguments):
@@ -42,7 +42,7 @@ class Migration(ClaimTest):
         self.expect_no_twin(claim)
 
         for node in [NODE2, NODE1]:
-            metadata = {**VM, "labels": {"kubevirt.io/migrationJobUID": f"migration-to-{node.name}"}}
+            metadata = {**VM, "labels": {**VM["labels"], "kubevirt.io/migrationJobUID": f"migration-to-{node.name}"}}
             target = Pod(f"launcher-{node.name}", node, claim, [*QEMU, "-incoming", f"tcp:0.0.0.0:{MIGRATION_PORT}"], metadata=metadata)
             target.expect_running()
             self.expect_no_twin(claim)

@@ -1,78 +1,122 @@
 //! Decides which lock a pod needs, and in whose name. This keeps a VM from running twice: QEMU's own lock covers only one device node, and
 //! each container has its own.
 //!
-//! Invariant: the replacement of a pod is never the same holder as that pod, even with the same name, owner and node.
+//! Invariants:
+//! - The replacement of a pod is never the same holder as that pod, even with the same name, owner and node.
+//! - The target of a migration shares a lock only with holders of its own VM. One of them must hold the image before and after the target
+//!   locks it, so no exclusive lock was granted in between. Without such a holder the target needs an exclusive lock, which is also
+//!   refused for the sake of a host that does not answer.
 
-use super::pods;
+use super::holder::{Holder, PREFIX, Pod, Workload};
 use crate::access::{Access, Sharing};
 use crate::config::Config;
 use crate::error::coded;
-use crate::id::{file_name, is_plain};
-use crate::parameters::{ObjectName, Parameters, RESERVED_PREFIX};
+use crate::id::file_name;
+use crate::parameters::Parameters;
 use crate::protocol::node::PublishRequest;
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
+use luna_client::attach::Image;
 use luna_control::command::{AttachOptions, LockMode};
+use luna_control::disks::HostUse;
 use luna_control::status::AttachedDisk;
-use std::collections::BTreeMap;
 
-/// Begins all holders of the driver. Daemons keep them while the driver is upgraded, so their form must not change.
-const HOLDER_PREFIX: &str = "Kubernetes ";
 /// KubeVirt sets this label on the target pod of a live migration, and on its hotplug pods.
 const MIGRATION_LABEL: &str = "kubevirt.io/migrationJobUID";
 
-struct Pod {
-    name: ObjectName,
-    uid: String,
+/// How to attach an image for a pod.
+pub(super) struct Admission {
+    pub(super) options: AttachOptions,
+    migration: Option<Migration>,
 }
 
-impl Pod {
-    /// The kubelet names the pod, because the CSIDriver object has `podInfoOnMount`.
-    fn parse(context: &BTreeMap<String, String>) -> Result<Option<Self>> {
-        let uid = context.get(&format!("{RESERVED_PREFIX}pod.uid")).filter(|uid| is_plain(uid)).cloned();
-        Ok(ObjectName::parse(context, "pod.")?.zip(uid).map(|(name, uid)| Self { name, uid }))
+/// A target that joins its VM.
+struct Migration {
+    workload: Workload,
+    /// The hosts on which the VM held the image before the target locked it.
+    source_hosts: Vec<String>,
+}
+
+struct Lock {
+    mode: LockMode,
+    holder: String,
+    migration: Option<Migration>,
+}
+
+impl Lock {
+    fn new(mode: LockMode, holder: String) -> Self {
+        Self { mode, holder, migration: None }
     }
 
-    fn holder(&self) -> String {
-        format!("pod {} ({})", self.name, self.uid)
-    }
-
-    /// The lock for the only writer of a block device, and its holder.
-    fn writer_lock(mut self, sharing: Sharing) -> Result<(LockMode, String)> {
-        let metadata =
-            pods::metadata(&self.name).with_context(|| coded!(Unavailable, "cannot read the pod {} from the API server", self.name))?;
-        ensure!(metadata.uid == self.uid, coded!(Unavailable, "the pod {} has been replaced", self.name));
+    /// The lock for the only writer of a block device. `attachment` is that of the image on this node.
+    fn for_writer(pod: Pod, sharing: Sharing, image: &Image, attachment: Option<&AttachedDisk>) -> Result<Self> {
+        let metadata = pod.metadata()?;
         let is_migrating = sharing == Sharing::ManyNodes && metadata.labels.contains_key(MIGRATION_LABEL);
         // KubeVirt's successive hotplug pods overlap, and act for the VM's pod, which owns them.
-        if let Some(owner) =
-            metadata.owner_references.into_iter().find(|owner| owner.kind == "Pod" && is_plain(&owner.name) && is_plain(&owner.uid))
-        {
-            self.name.name = owner.name;
-            self.uid = owner.uid;
-        }
-        Ok((if is_migrating { LockMode::Shared } else { LockMode::Exclusive }, self.holder()))
+        let owner = pod.owner(&metadata);
+        let workload = match owner.as_ref().map_or(Ok(metadata), Pod::metadata) {
+            Ok(metadata) => Some(Workload::of(&metadata)),
+            Err(error) if is_migrating => return Err(error),
+            Err(_) => None,
+        };
+        let migration = match workload.clone().filter(|_| is_migrating) {
+            Some(workload) => hosts_of(&workload, image)?.map(|source_hosts| Migration { workload, source_hosts }),
+            None => None,
+        };
+        let pod = owner.unwrap_or(pod);
+        // The daemon knows a holder only by its exact name, which an earlier driver may have chosen.
+        let present = attachment.and_then(|disk| Holder::parse(disk.holder.as_deref()?)).filter(|holder| holder.pod.uid == pod.uid);
+        let holder = present.unwrap_or(Holder { pod, workload }).to_string();
+        Ok(Self { mode: if migration.is_some() { LockMode::Shared } else { LockMode::Exclusive }, holder, migration })
     }
+}
+
+/// The hosts on which this workload holds the image. `None` if it holds it nowhere, or if anybody else has locked it or writes to it.
+fn hosts_of(workload: &Workload, image: &Image) -> Result<Option<Vec<String>>> {
+    let mut users = image.users()?;
+    users.retain(|user| user.locked || user.processes.iter().any(|process| process.writable));
+    let is_own = |user: &HostUse| user.holder.as_deref().and_then(Holder::parse).is_some_and(|holder| holder.runs(workload));
+    let is_alone = !users.is_empty() && users.iter().all(is_own);
+    Ok(is_alone.then(|| users.into_iter().map(|user| user.host).collect()))
 }
 
 /// Whether the driver has made this attachment.
 pub(super) fn is_ours(disk: &AttachedDisk) -> bool {
-    disk.holder.as_ref().is_some_and(|holder| holder.starts_with(HOLDER_PREFIX))
+    disk.holder.as_ref().is_some_and(|holder| holder.starts_with(PREFIX))
 }
 
-pub(super) fn attach_options(config: &Config, request: &PublishRequest, access: Access) -> Result<AttachOptions> {
-    let parameters = Parameters::parse(&request.volume_context)?;
-    let pod = Pod::parse(&request.volume_context)?;
-    let for_node = format!("pods of the node {}", config.node_name.as_deref().unwrap_or_default());
-    let for_pod = pod.as_ref().map_or_else(|| format!("target {}", file_name(&request.target_path, 0)), Pod::holder);
-    // A write that bypasses FUSE can fail when a path is added. A VM pauses then, but ext4 would lose data.
-    let bypass_writes = parameters.bypass_writes && !access.has_file_system;
-    let has_one_writer = parameters.has_one_writer && !access.has_file_system;
-    let (mode, holder) = match (access.sharing, pod) {
-        (Sharing::OnePod, _) => (LockMode::Exclusive, for_pod),
-        (Sharing::OneNode, _) if !has_one_writer => (LockMode::Exclusive, for_node),
-        (Sharing::ManyNodes, _) if !has_one_writer => (LockMode::Shared, for_node),
-        _ if access.is_read_only => (LockMode::Read, "pods that only read it".to_owned()),
-        (sharing, Some(pod)) => pod.writer_lock(sharing)?,
-        (_, None) => (LockMode::Exclusive, for_pod),
-    };
-    Ok(AttachOptions { lock: Some(mode), holder: Some(format!("{HOLDER_PREFIX}{holder}")), bypass_writes, direct: false })
+impl Admission {
+    /// `attachment` is that of the image on this node.
+    pub(super) fn plan(
+        config: &Config,
+        request: &PublishRequest,
+        access: Access,
+        image: &Image,
+        attachment: Option<&AttachedDisk>,
+    ) -> Result<Self> {
+        let parameters = Parameters::parse(&request.volume_context)?;
+        let pod = Pod::parse(&request.volume_context)?;
+        let for_node = format!("{PREFIX}pods of the node {}", config.node_name.as_deref().unwrap_or_default());
+        let for_target = || format!("{PREFIX}target {}", file_name(&request.target_path, 0));
+        let for_pod = pod.clone().map_or_else(for_target, |pod| Holder { pod, workload: None }.to_string());
+        // A write that bypasses FUSE can fail when a path is added. A VM pauses then, but ext4 would lose data.
+        let bypass_writes = parameters.bypass_writes && !access.has_file_system;
+        let has_one_writer = parameters.has_one_writer && !access.has_file_system;
+        let Lock { mode, holder, migration } = match (access.sharing, pod) {
+            (Sharing::OnePod, _) => Lock::new(LockMode::Exclusive, for_pod),
+            (Sharing::OneNode, _) if !has_one_writer => Lock::new(LockMode::Exclusive, for_node),
+            (Sharing::ManyNodes, _) if !has_one_writer => Lock::new(LockMode::Shared, for_node),
+            _ if access.is_read_only => Lock::new(LockMode::Read, format!("{PREFIX}pods that only read it")),
+            (sharing, Some(pod)) => Lock::for_writer(pod, sharing, image, attachment)?,
+            (_, None) => Lock::new(LockMode::Exclusive, for_pod),
+        };
+        Ok(Self { options: AttachOptions { lock: Some(mode), holder: Some(holder), bypass_writes, direct: false }, migration })
+    }
+
+    /// Call this when the image is attached, and before the pod gets its device.
+    pub(super) fn confirm(&self, image: &Image) -> Result<()> {
+        let Some(Migration { workload, source_hosts }) = &self.migration else { return Ok(()) };
+        let has_source = hosts_of(workload, image)?.is_some_and(|hosts| hosts.iter().any(|host| source_hosts.contains(host)));
+        ensure!(has_source, coded!(Unavailable, "the users of the image have changed while the target of the migration was locking it"));
+        Ok(())
+    }
 }

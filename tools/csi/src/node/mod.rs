@@ -3,6 +3,7 @@
 //! Invariant: an image is attached before its first target is mounted, and detached only after the last one is gone.
 
 mod admission;
+mod holder;
 mod pods;
 mod target;
 
@@ -13,6 +14,7 @@ use crate::ext4;
 use crate::id::ImageId;
 use crate::protocol::node::{ExpandRequest, ExpandResponse, PublishRequest, PublishedVolume, StatsResponse};
 use crate::store::{Store, mount_of};
+use admission::Admission;
 use anyhow::{Context, Result, ensure};
 use luna_client::absence::Absence;
 use luna_client::attach::Image;
@@ -43,11 +45,13 @@ pub(crate) fn publish(config: &Config, request: &PublishRequest) -> Result<()> {
         if target.published()?.is_none() {
             // An interrupted call may have left the lock of another pod. If the device is in use, that lock decides.
             let _ = detach_if_unused(config, &id, &target);
-            let is_new = image.attachment()?.is_none();
-            let device = attach(&image, &id, admission::attach_options(config, request, access)?)?;
-            let cleared = if is_new { target::unbind_predecessors(&device) } else { Ok(()) };
+            let attachment = image.attachment()?;
+            let admission = Admission::plan(config, request, access, &image, attachment.as_ref())?;
+            let device = attach(&image, &id, admission.options.clone())?;
+            let cleared = if attachment.is_none() { target::unbind_predecessors(&device) } else { Ok(()) };
+            let admitted = cleared.and_then(|()| admission.confirm(&image));
             let mounted =
-                cleared.and_then(|()| if access.has_file_system { target.mount(&device, &options) } else { target.bind(&device) });
+                admitted.and_then(|()| if access.has_file_system { target.mount(&device, &options) } else { target.bind(&device) });
             if let Err(error) = mounted {
                 // After a final error, the kubelet does not unpublish.
                 let undone = target.remove().and_then(|()| detach_if_unused(config, &id, &target));
