@@ -13,6 +13,8 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
+const IMAGE: &str = "web/disk.raw";
+
 fn one_host(name: &str) -> Result<(Cluster, String)> {
     let cluster = Cluster::with(name, Setup { hosts: 1, bytes: 1 << 30, ..Setup::default() })?;
     let dir = cluster.hosts[0].dir.display().to_string();
@@ -197,32 +199,52 @@ fn with_users_reply<T>(dir: &str, reply: &Value, work: impl FnOnce() -> Result<T
     result
 }
 
-#[test]
-fn no_image_is_replaced_while_a_host_may_be_using_it() -> Result {
-    let (cluster, dir) = one_host("unknown-users")?;
-    let image = format!("{dir}/web/disk.raw");
-    let source = cluster.dir.join("new.raw").display().to_string();
+/// A host with the image `web/disk.raw`, which has changed since its backup. Also returns the mount point and the repository.
+fn with_backup(name: &str) -> Result<(Cluster, String, String)> {
+    let (cluster, dir) = one_host(name)?;
     let repository = cluster.dir.join("repository").display().to_string();
     fs::create_dir(&repository)?;
     fs::create_dir(cluster.path(0, "web"))?;
-    File::create(&source)?.set_len(16 << 20)?;
-    fs::copy(&source, &image)?;
+    File::create(cluster.path(0, IMAGE))?.set_len(16 << 20)?;
     cluster.luna(&["backup", "run", &format!("{dir}/web"), "--to", &repository])?.ok("backup")?;
-    File::options().write(true).open(&image)?.write_all_at(b"newer", 0)?;
-    for reply in [json!({ "unknown_hosts": ["host-b"] }), json!({ "is_open_elsewhere": "maybe" })] {
-        for command in [&["import", "--force", &source, &image][..], &["backup", "restore", &repository, &image, "--replace"]] {
-            let refused = with_users_reply(&dir, &reply, || cluster.luna(command))?;
-            let is_explained = refused.err.contains("is in use") || refused.err.contains("cannot parse");
-            ensure!(is_explained && fs::read(&image)?.starts_with(b"newer"), "{command:?} with {reply}: {refused:?}");
-        }
-    }
+    File::options().write(true).open(cluster.path(0, IMAGE))?.write_all_at(b"newer", 0)?;
+    Ok((cluster, dir, repository))
+}
 
-    // The volume may have marks that say which of the backups are damaged.
+fn check_keeps_image(cluster: &Cluster, dir: &str, command: &[&str]) -> Result {
+    for (reply, cause) in [(json!({ "unknown_hosts": ["host-b"] }), "is in use"), (json!({ "is_open_elsewhere": "maybe" }), "cannot parse")]
+    {
+        let refused = with_users_reply(dir, &reply, || cluster.luna(command))?;
+        ensure!(refused.err.contains(cause) && fs::read(cluster.path(0, IMAGE))?.starts_with(b"newer"), "{reply}: {refused:?}");
+    }
+    Ok(())
+}
+
+#[test]
+fn a_restore_keeps_an_image_that_a_silent_host_may_be_using() -> Result {
+    let (cluster, dir, repository) = with_backup("unknown-restore")?;
+    check_keeps_image(&cluster, &dir, &["backup", "restore", &repository, &format!("{dir}/{IMAGE}"), "--replace"])?;
+    cluster.finish()
+}
+
+#[test]
+fn an_import_keeps_an_image_that_a_silent_host_may_be_using() -> Result {
+    let (cluster, dir, _) = with_backup("unknown-import")?;
+    let source = cluster.dir.join("new.raw").display().to_string();
+    File::create(&source)?.set_len(16 << 20)?;
+    check_keeps_image(&cluster, &dir, &["import", "--force", &source, &format!("{dir}/{IMAGE}")])?;
+    cluster.finish()
+}
+
+/// The volume may have marks that say which of the backups are damaged.
+#[test]
+fn no_backup_is_pruned_while_its_volume_cannot_be_asked() -> Result {
+    let (cluster, dir, repository) = with_backup("unknown-prune")?;
     let socket = socket_of(&dir)?;
     let moved = socket.with_extension("moved");
     fs::rename(&socket, &moved)?;
     let pruned = cluster.luna(&["backup", "prune", &repository])?;
     fs::rename(&moved, &socket)?;
-    ensure!(pruned.code == 1 && pruned.err.contains("cannot connect to the daemon"), "{pruned:?}");
+    ensure!(pruned.code == 1 && pruned.err.contains("cannot look on the volume for known damage"), "{pruned:?}");
     cluster.finish()
 }

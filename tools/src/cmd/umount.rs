@@ -163,6 +163,8 @@ pub fn run_for(caller: Caller, args: &UmountArgs) -> Result<u8> {
     }
     match daemon {
         Some(daemon) if !args.lazy || args.force => wait_for_leave(&daemon, &mount, aborts)?,
+        // The daemon runs outside this container.
+        None if matches!(absence, Some(Absence::SocketLost | Absence::Silent)) => {}
         None => {
             not_left(&mount, DAEMON_GONE);
             return Ok(NOT_LEFT);
@@ -177,7 +179,7 @@ pub fn run_for(caller: Caller, args: &UmountArgs) -> Result<u8> {
         }
         _ => {}
     }
-    Ok(conclude(farewell, has_socket, &mount))
+    Ok(conclude(farewell, has_socket && absence != Some(Absence::Exited), &mount))
 }
 
 /// Prepares a forced unmount, which must not lose what the LUN can take. `reply` is a recent status.
@@ -410,13 +412,13 @@ fn unmount_standalone(args: &UmountArgs, mount: &mounts::Mount) -> Result<()> {
     Ok(())
 }
 
-/// The exit status after a daemon that was running has exited.
-fn conclude(farewell: Option<daemon::Farewell>, had_socket: bool, mount: &mounts::Mount) -> u8 {
-    if had_socket {
+/// The exit status after the unmount of a volume whose daemon was running.
+fn conclude(farewell: Option<daemon::Farewell>, was_reachable: bool, mount: &mounts::Mount) -> u8 {
+    if was_reachable {
         return farewell.map_or(0, |farewell| judge(&farewell.result(), mount));
     }
     eprintln!(
-        "luna: {} is unmounted, but without its control socket the daemon could not confirm that this host has left the cluster. You can \
+        "luna: {} is unmounted, but its daemon could not be asked, so it could not confirm that this host has left the cluster. You can \
          mount it again. Do not use the LUN for anything else until this command no longer lists this host: luna status {}",
         path(&mount.dir),
         word(&mount.source)
