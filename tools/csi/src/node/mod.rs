@@ -3,6 +3,7 @@
 //! Invariant: an image is attached before its first target is mounted, and detached only after the last one is gone.
 
 mod admission;
+mod holder;
 mod pods;
 mod target;
 
@@ -13,14 +14,15 @@ use crate::ext4;
 use crate::id::ImageId;
 use crate::protocol::node::{ExpandRequest, ExpandResponse, PublishRequest, PublishedVolume, StatsResponse};
 use crate::store::{Store, mount_of};
+use admission::Admission;
 use anyhow::{Context, Result, ensure};
+use luna_client::absence::Absence;
 use luna_client::attach::Image;
 use luna_client::daemon;
 use luna_client::earlier_daemons::Refusal;
 use luna_client::kubernetes::IMAGE_NAME;
 use luna_control::command::AttachOptions;
 use luna_control::reply::FailureKind;
-use rustix::io::Errno;
 use std::path::{Path, PathBuf};
 use target::{Published, Target};
 
@@ -43,11 +45,13 @@ pub(crate) fn publish(config: &Config, request: &PublishRequest) -> Result<()> {
         if target.published()?.is_none() {
             // An interrupted call may have left the lock of another pod. If the device is in use, that lock decides.
             let _ = detach_if_unused(config, &id, &target);
-            let is_new = image.attachment()?.is_none();
-            let device = attach(&image, &id, admission::attach_options(config, request, access)?)?;
-            let cleared = if is_new { target::unbind_predecessors(&device) } else { Ok(()) };
+            let attachment = image.attachment()?;
+            let admission = Admission::plan(config, request, access, &image, attachment.as_ref())?;
+            let device = attach(&image, &id, admission.options.clone())?;
+            let cleared = if attachment.is_none() { target::unbind_predecessors(&device) } else { Ok(()) };
+            let admitted = cleared.and_then(|()| admission.confirm(&image));
             let mounted =
-                cleared.and_then(|()| if access.has_file_system { target.mount(&device, &options) } else { target.bind(&device) });
+                admitted.and_then(|()| if access.has_file_system { target.mount(&device, &options) } else { target.bind(&device) });
             if let Err(error) = mounted {
                 // After a final error, the kubelet does not unpublish.
                 let undone = target.remove().and_then(|()| detach_if_unused(config, &id, &target));
@@ -94,11 +98,16 @@ pub(crate) fn unpublish(config: &Config, request: &PublishedVolume) -> Result<()
     ImageId::parse(&request.volume_id).map_or(Ok(()), |id| detach_if_unused(config, &id, &target))
 }
 
-/// Asks only the daemon, because the image may have been deleted, and the LUN may be unreachable. What an administrator has attached stays.
+/// Does not look at the image, because it may have been deleted, and the LUN may be unreachable. What an administrator has attached stays.
 fn detach_if_unused(config: &Config, id: &ImageId, target: &Target) -> Result<()> {
-    let Some(mount) = mount_of(config, id.label())?.filter(|mount| !is_dead(&mount.dir)) else { return Ok(()) };
+    let Some(mount) = mount_of(config, id.label())? else { return Ok(()) };
+    let status = match daemon::status(&mount.dir) {
+        // Any other daemon that does not answer may still hold its locks.
+        Err(error) if Absence::of(&error) == Some(Absence::Exited) => return Ok(()),
+        reply => reply?,
+    };
     let is_image = |file: &Path| file.starts_with(&config.directory) && file.ends_with(Path::new(id.name()).join(IMAGE_NAME));
-    for disk in daemon::status(&mount.dir)?.disks.iter().filter(|disk| is_image(disk.file.as_ref()) && admission::is_ours(disk)) {
+    for disk in status.disks.iter().filter(|disk| is_image(disk.file.as_ref()) && admission::is_ours(disk)) {
         if target.has_sibling_on(disk.device.as_ref())? {
             continue;
         }
@@ -108,11 +117,6 @@ fn detach_if_unused(config: &Config, id: &ImageId, target: &Target) -> Result<()
         }
     }
     Ok(())
-}
-
-/// A daemon that cannot be reached may still hold its locks. Only the kernel knows that it has exited.
-fn is_dead(mount: &Path) -> bool {
-    !daemon::is_running(mount) && rustix::fs::statfs(mount).is_err_and(|errno| errno == Errno::NOTCONN)
 }
 
 fn find_published(volume_id: &str, path: &str) -> Result<(ImageId, Published)> {
