@@ -83,18 +83,25 @@ class Host:
 class ClusterTest(unittest.TestCase):
     """Each test gets a new volume. It must leave nothing attached, and the volume must pass fsck."""
 
+    lun_size = "8G"
+
     def luns(self):
-        command = [LUNA, "serve", self.work / "lun.img", "--create", "8G", "--export", "lun", "--socket", self.work / "lun.sock"]
+        command = [LUNA, "serve", self.work / "lun.img", "--create", self.lun_size, "--export", "lun", "--socket", self.work / "lun.sock"]
         self.server = subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
         self.addCleanup(self.server.wait)
         self.addCleanup(self.server.kill)
         wait_until("the LUN is served", (self.work / "lun.sock").exists)
         return [f"nbd+unix:///lun?socket={self.work}/lun.sock"] * 2
 
-    def setUp(self):
-        self.work = Path(tempfile.mkdtemp())
+    def create_volume(self):
+        """Returns its LUN for each host."""
         luns = self.luns()
         run(LUNA, "mkfs", luns[0], "--label", "vms", "--slots", "4", "--yes", "--force")
+        return luns
+
+    def setUp(self):
+        self.work = Path(tempfile.mkdtemp())
+        luns = self.create_volume()
         self.first = Host(self.work, "node1", luns[0])
         self.second = Host(self.work, "node2", luns[1])
         self.driver = self.first.driver

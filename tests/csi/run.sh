@@ -4,6 +4,7 @@
 #   tests/csi/run.sh [-k PATTERN]      all tests, or those whose names contain PATTERN
 #   tests/csi/run.sh --san             the tests that need device-mapper and reservations, in the SAN guest
 #   tests/csi/run.sh --bench           prints the time of a clone, and the driver's memory with 1,000 claims
+#   tests/csi/run.sh --golden COMMIT   writes tests/golden/csi/COMMIT; LUNA_BIN and LUNA_CSI_BIN must name the programs of that release
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 LUNA_BIN=$(realpath -e "${LUNA_BIN:-target/debug/luna}")
@@ -17,6 +18,7 @@ case ${1:-} in
     exec tests/contain.sh tests/san/case.sh san -n 2 -s 4G -m 1024M "$PWD/tests/csi/in_guest.sh"
     ;;
 --bench) arguments=(tests/csi/bench.py) ;;
+--golden) arguments=(tests/csi/make_golden.py "${2:?}") ;;
 *) arguments=(-m unittest discover --verbose --start-directory tests/csi "$@") ;;
 esac
 # The credentials of the service account have a fixed path below /run.
