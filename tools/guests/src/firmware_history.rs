@@ -10,8 +10,7 @@
 //! - Only files that the index lists are deleted, and only after the new version has been written.
 
 use crate::firmware::kind_of;
-use crate::host::read_file;
-use crate::saving::replace;
+use crate::host::{read_file, replace};
 use anyhow::{Context, Result};
 use luna_client::escape::escaped;
 use luna_client::jobs::{JobStore, short_hash};

@@ -1,10 +1,11 @@
 //! Where the platforms are on this host, and how long they may take.
 
 use anyhow::{Context, Result, bail};
+use luna_client::temporary::{Unfinished, hidden_name};
 use rustix::fs::{MemfdFlags, memfd_create};
 use serde::{Deserialize, Serialize};
 use std::fs::File;
-use std::io::{self, Read, Seek};
+use std::io::{self, Read, Seek, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
@@ -98,6 +99,18 @@ pub(crate) fn read_file(path: &Path) -> io::Result<Option<Vec<u8>>> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         other => other.map(Some),
     }
+}
+
+/// Replaces a small file atomically. Only root can read it.
+pub(crate) fn replace(path: &Path, content: &[u8], date: Option<SystemTime>) -> Result<()> {
+    let hidden = path.with_file_name(hidden_name());
+    let mut new = Unfinished::create(hidden, 0o600)?.context("another command has removed its temporary file")?;
+    new.file.write_all(content)?;
+    new.file.sync_all()?;
+    if let Some(date) = date {
+        new.file.set_modified(date)?;
+    }
+    Ok(std::fs::rename(new.path(), path)?)
 }
 
 /// The sorted entries of a directory. One that does not exist has none.

@@ -5,10 +5,9 @@
 //! - No guest is started.
 
 use crate::guest::{Guest, GuestId};
-use crate::host::{Host, read_file};
+use crate::host::{Host, read_file, replace};
 use crate::libvirt::{self, View};
 use crate::proxmox::{self, Storages};
-use crate::saving::replace;
 use crate::{firmware, platforms};
 use anyhow::{Context, Result, bail, ensure};
 use luna_client::escape::{escaped, lossy_path};

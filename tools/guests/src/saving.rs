@@ -11,7 +11,7 @@ use crate::drafts::{Draft, Drafter, Request};
 use crate::firmware::{HostFile, NVRAM_SUFFIX};
 use crate::firmware_history::{History, Origin};
 use crate::guest::{Guest, GuestId};
-use crate::host::{Host, modified, read_file};
+use crate::host::{Host, modified, read_file, replace};
 use crate::libvirt::{View, definition_file};
 use crate::placement;
 use crate::platforms::{self, Volume};
@@ -20,14 +20,12 @@ use anyhow::{Context, Error, Result, ensure};
 use luna_client::escape::escaped;
 use luna_client::jobs::{JobStore, StoreLock};
 use luna_client::snapshots::attribute::hosts_that_write;
-use luna_client::temporary::{Unfinished, hidden_name};
 use luna_client::vms::description::DescribedDisk;
 use luna_client::vms::{Catalog, Description, Inventory};
 use luna_client::{concurrent, daemon, progress};
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
-use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime};
 
@@ -308,15 +306,4 @@ fn lock(store: &JobStore) -> Result<StoreLock> {
 /// A copy gets the date of its original, which the hosts compare. That of a running guest also supersedes all that exist by now.
 fn date_of_copy(guest: &Guest, changed: Option<SystemTime>) -> Option<SystemTime> {
     changed.filter(|changed| !guest.is_running || *changed > SystemTime::now())
-}
-
-pub(crate) fn replace(path: &Path, content: &[u8], date: Option<SystemTime>) -> Result<()> {
-    let hidden = path.with_file_name(hidden_name());
-    let mut new = Unfinished::create(hidden, 0o600)?.context("another command has removed its temporary file")?;
-    new.file.write_all(content)?;
-    new.file.sync_all()?;
-    if let Some(date) = date {
-        new.file.set_modified(date)?;
-    }
-    Ok(fs::rename(new.path(), path)?)
 }
