@@ -46,19 +46,23 @@ pub(crate) fn chain_of(layout: &ClusterLayout, log: &[Block], index: Epoch) -> O
 }
 
 impl Footprint {
-    /// Compares the footprint with the whole log, and with the heartbeat block of its slot.
-    pub fn check(&self, layout: &ClusterLayout, log: &[Block], heartbeat: &Block) -> Result<(), Discontinuity> {
+    /// Compares the footprint with the whole log.
+    pub fn check_log(&self, layout: &ClusterLayout, log: &[Block]) -> Result<(), Discontinuity> {
+        let is_unreadable = log.get((self.epoch % layout.log_blocks) as usize).is_none_or(Block::is_unreadable);
         let is_log_shorter = || crate::newest_record(layout, log).is_none_or(|newest| newest.index < self.epoch);
         match chain_of(layout, log, self.epoch) {
-            Some(found) if found == self.chain => {}
-            Some(_) => return Err(Discontinuity::RecordMissing),
-            None if is_log_shorter() => return Err(Discontinuity::RecordMissing),
-            None => return Err(Discontinuity::RecordUnreadable),
+            Some(found) if found == self.chain => Ok(()),
+            None if is_unreadable || !is_log_shorter() => Err(Discontinuity::RecordUnreadable),
+            Some(_) | None => Err(Discontinuity::RecordMissing),
         }
+    }
+
+    /// Compares the footprint with the heartbeat block of its slot on one LUN, which has been part of the volume from the map `since_map` on.
+    pub fn check_heartbeat(&self, layout: &ClusterLayout, block: &Block, since_map: u32) -> Result<(), Discontinuity> {
+        let beat = read_beat(block, layout.volume, layout.beat(self.slot), self.slot).ok().flatten();
         // Once the slot has a new owner, its heartbeat says nothing about the member.
-        let beat = read_beat(heartbeat, layout.volume, layout.beat(self.slot), self.slot).ok().flatten();
-        let is_older = beat.is_some_and(|beat| beat.nonce == self.nonce && beat.sent_ms < self.min_heartbeat_ms);
-        if is_older { Err(Discontinuity::HeartbeatOlder) } else { Ok(()) }
+        let own = beat.filter(|beat| beat.nonce == self.nonce && beat.map >= since_map);
+        if own.is_some_and(|beat| beat.sent_ms < self.min_heartbeat_ms) { Err(Discontinuity::HeartbeatOlder) } else { Ok(()) }
     }
 
     /// The first batch that the member's journal lacked when it was replayed. `None` before that, or if the recoverer has not recorded it.

@@ -20,7 +20,8 @@ fn log(world: &World) -> Vec<Block> {
 
 fn check(world: &World, footprint: &Footprint) -> Result<(), Discontinuity> {
     let heartbeat = world.content().remove(&world.layout.beat(footprint.slot)).unwrap_or_else(Block::zeroed);
-    footprint.check(&world.layout, &log(world), &heartbeat)
+    footprint.check_log(&world.layout, &log(world))?;
+    footprint.check_heartbeat(&world.layout, &heartbeat, 0)
 }
 
 fn start_third_host(world: &mut World) {

@@ -11,7 +11,8 @@ use luna_format::Slot;
 use luna_format::superblock::Superblock;
 use luna_fs::Volume;
 use luna_journal::Sequence;
-use luna_lun::{Disk, bad_blocks};
+use luna_lun::span::Span;
+use luna_lun::{Disk, Lun, bad_blocks};
 
 /// What the membership log says about the journal of the previous daemon.
 pub(super) struct OldJournal {
@@ -38,17 +39,33 @@ pub(super) fn reverted(evidence: &str) -> NodeError {
     refused(&format!("the LUN has an older content than before: {evidence}"))
 }
 
-/// Fails unless the membership log and the heartbeat of the previous daemon continue what it has noted. Writes nothing.
-pub(super) fn require_footprint(luns: &dyn Disk, sb: &Superblock, note: &Note) -> Result<OldJournal, NodeError> {
+fn explain(discontinuity: Discontinuity) -> NodeError {
+    match discontinuity {
+        Discontinuity::RecordMissing => reverted("the membership log lacks a record that this host has read"),
+        Discontinuity::HeartbeatOlder => refused("a LUN lacks the last heartbeats of this host, so it may have been reverted"),
+        Discontinuity::RecordUnreadable => refused("the membership log no longer shows whether the LUN was reverted"),
+    }
+}
+
+/// The LUNs with data but without the front, each with the first map that has it. They get every heartbeat before the front does.
+fn luns_beside_front(luns: &Span) -> Vec<(Lun, u32)> {
+    let Some(map) = luns.map() else { return Vec::new() };
+    let has_only_data = |number: &usize| map.chunks_on(*number) > 0 && map.front.places().all(|place| usize::from(place.lun) != *number);
+    map.used_luns().filter(has_only_data).filter_map(|number| Some((luns.lun(number)?, map.luns[number].since))).collect()
+}
+
+/// Fails unless the membership log and the heartbeats of the previous daemon continue what it has noted. Writes nothing.
+pub(super) fn require_footprint(luns: &Span, sb: &Superblock, note: &Note) -> Result<OldJournal, NodeError> {
     let footprint = note.footprint.ok_or_else(|| refused("the previous daemon has not noted its place in the membership log"))?;
     let layout = ClusterLayout::of(note.volume, sb);
     let log = bad_blocks::read_blocks(luns, layout.log_start, layout.log_blocks).map_err(NodeError::Log)?;
-    let heartbeat = bad_blocks::read_block(luns, layout.beat(footprint.slot)).map_err(NodeError::Log)?;
-    footprint.check(&layout, &log, &heartbeat).map_err(|discontinuity| match discontinuity {
-        Discontinuity::RecordMissing => reverted("the membership log lacks a record that this host has read"),
-        Discontinuity::HeartbeatOlder => reverted("it lacks the last heartbeats of this host"),
-        Discontinuity::RecordUnreadable => refused("the membership log no longer shows whether the LUN was reverted"),
-    })?;
+    footprint.check_log(&layout, &log).map_err(explain)?;
+    let check_heartbeat = |disk: &dyn Disk, since_map| {
+        let block = bad_blocks::read_block(disk, layout.beat(footprint.slot)).map_err(NodeError::Log)?;
+        footprint.check_heartbeat(&layout, &block, since_map).map_err(explain)
+    };
+    check_heartbeat(luns, 0)?;
+    luns_beside_front(luns).into_iter().try_for_each(|(lun, since_map)| check_heartbeat(&*lun.disk, since_map))?;
     Ok(OldJournal { slot: footprint.slot, replayed_end: footprint.replayed_journal_end(&layout, &log) })
 }
 
@@ -65,5 +82,5 @@ pub(super) fn require(mount: &MountState, volume: &Volume, note: &Note) -> Resul
     if !has_same_instance || has_unknown_server || luna_lun::has_refused_flush() {
         return Err(refused("the storage may have lost its write cache"));
     }
-    require_footprint(&*volume.disk, &volume.sb(), note)
+    require_footprint(&mount.cluster_disk.span(), &volume.sb(), note)
 }

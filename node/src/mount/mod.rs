@@ -103,7 +103,7 @@ fn mount_once(mut options: MountOptions, interrupted: Option<&Interrupted<'_>>) 
     let first = volume.span(&mut |_, spec| luns::open(&options, spec, OpenOptions::default()))?;
     let (volume_id, sb) = luna_label::superblock::read_superblock_to_write(&*first)?;
     drop(reminder);
-    interrupted.map_or(Ok(()), |interrupted| interrupted.require_volume(&*first, volume_id, &sb))?;
+    interrupted.map_or(Ok(()), |interrupted| interrupted.require_volume(&first, volume_id, &sb))?;
     let provenance = origin::examine(&options, &volume, &first, volume_id, &sb);
     let found = claim::scan_members(&*first, volume_id, &sb, &options.name)?;
     // A copy that now has another use must not get the advice to resignature it.

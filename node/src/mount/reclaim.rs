@@ -22,7 +22,7 @@ use luna_format::{Ino, VolumeId};
 use luna_fs::file::Mirror;
 use luna_fs::fuse::FuseMount;
 use luna_fs::mount::{Fs, LossCause, LostFile, ReclaimError, Reclaimed};
-use luna_lun::Disk;
+use luna_lun::span::Span;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixListener;
@@ -75,7 +75,7 @@ impl Interrupted<'_> {
     }
 
     /// Fails unless the LUNs have the volume as the previous daemon has left it, or a later state. Call it before the first write.
-    pub(super) fn require_volume(&self, luns: &dyn Disk, found: VolumeId, sb: &Superblock) -> Result<(), NodeError> {
+    pub(super) fn require_volume(&self, luns: &Span, found: VolumeId, sb: &Superblock) -> Result<(), NodeError> {
         let note = Note::read(&self.mirror);
         if found != note.volume {
             return Err(refused("the LUN holds another volume now"));

@@ -1,10 +1,10 @@
 //! The array reverts the LUN to a snapshot. A VM that continued would read older data without any error.
 
-use super::kit::{expect_end, hold_gap, resuming, state, survive};
+use super::kit::{UNLIMITED, crash, expect_end, hold_gap, mount_again, resuming, state, survive};
 use crate::restart::kit::{LIMIT, signal, two_hosts};
 use anyhow::{Context, ensure};
 use luna_tests::io::{Aligned, direct, expect};
-use luna_tests::{Cluster, Result, Setup, tool, wait_until};
+use luna_tests::{Cluster, Kind, Result, Server, Setup, tool, wait_until};
 use rustix::process::Signal;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
@@ -13,19 +13,18 @@ use std::time::Duration;
 const BLOCK: usize = 4096;
 
 /// Copies in place, so that the server keeps its instance token.
-fn copy_while_server_stands(cluster: &Cluster, from: &Path, to: &Path) -> Result {
-    let server = cluster.server.as_ref().context("a server")?.pid();
-    signal(server, Signal::STOP)?;
+fn copy_while_server_stands(server: &Server, from: &Path, to: &Path) -> Result {
+    signal(server.pid(), Signal::STOP)?;
     let copied = tool("cp", &[Path::new("--sparse=always"), from, to]);
-    signal(server, Signal::CONT).and(copied.map(drop))
+    signal(server.pid(), Signal::CONT).and(copied.map(drop))
 }
 
 fn snapshot_lun(cluster: &Cluster) -> Result {
-    copy_while_server_stands(cluster, &cluster.lun_file(), &cluster.dir.join("snapshot"))
+    copy_while_server_stands(cluster.server.as_ref().context("a server")?, &cluster.lun_file(), &cluster.dir.join("snapshot"))
 }
 
 fn revert_lun(cluster: &Cluster) -> Result {
-    copy_while_server_stands(cluster, &cluster.dir.join("snapshot"), &cluster.lun_file())
+    copy_while_server_stands(cluster.server.as_ref().context("a server")?, &cluster.dir.join("snapshot"), &cluster.lun_file())
 }
 
 /// Writes and flushes so many blocks, one by one.
@@ -81,6 +80,29 @@ fn a_revert_of_mere_overwrites_is_found_in_the_heartbeat() -> Result {
     write(&cluster, 0, "vm.raw", 4, 2)?;
     std::thread::sleep(Duration::from_secs(3));
     hold_gap(&cluster, || revert_lun(&cluster))?;
+    expect_end(&cluster, "lacks the last heartbeats")?;
+    cluster.discard();
+    Ok(())
+}
+
+#[test]
+fn a_revert_of_only_the_second_lun_is_found() -> Result {
+    let mut cluster = Cluster::without_volume("re-revert-2nd", small_lun())?;
+    let file = cluster.dir.join("second.img");
+    let snapshot = cluster.dir.join("snapshot");
+    let server = crate::several_luns::lun(&cluster, "second", 256 << 20, Kind::Luna, "")?;
+    cluster.luna(&["mkfs", "--yes", "--stripe", "--slots", "4", &cluster.lun(), &server.lun])?.ok("mkfs")?;
+    for host in 0..2 {
+        cluster.add_host()?;
+        cluster.mount(host)?;
+    }
+    mount_again(&cluster, "resume", &[UNLIMITED])?;
+    crash(&cluster)?;
+    // No membership record may follow the snapshot, or the mount itself would notice the older LUN.
+    std::thread::sleep(Duration::from_secs(2));
+    copy_while_server_stands(&server, &file, &snapshot)?;
+    std::thread::sleep(Duration::from_secs(3));
+    hold_gap(&cluster, || copy_while_server_stands(&server, &snapshot, &file))?;
     expect_end(&cluster, "lacks the last heartbeats")?;
     cluster.discard();
     Ok(())
