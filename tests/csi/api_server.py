@@ -13,11 +13,17 @@ from hosts import run
 ACCOUNT = Path("/run/secrets/kubernetes.io/serviceaccount")
 TOKEN = "test-token"
 pods = {}
+# The names of the pods for which the server fails.
+failing = set()
 
 
 class Handler(BaseHTTPRequestHandler):
     def do_GET(self):
-        metadata = pods.get(self.path.removeprefix("/api/v1/namespaces/shop/pods/"))
+        name = self.path.removeprefix("/api/v1/namespaces/shop/pods/")
+        if name in failing:
+            self.send_error(503)
+            return
+        metadata = pods.get(name)
         if self.headers["Authorization"] != f"Bearer {TOKEN}" or not metadata:
             self.send_error(403)
             return

@@ -58,6 +58,12 @@ class MigrationTest(ClusterTest):
         self.assertEqual([disk.get("holder") for disk in self.first.status()["disks"]], holders)
         self.assertEqual(self.second.status()["disks"], [])
 
+    def publish_as_0_4(self, launcher):
+        device = run(LUNA, "attach", "--lock", "exclusive", "--holder", holder_in_0_4(launcher), self.image).strip()
+        bound = self.driver.target("earlier")
+        bound.touch()
+        run("mount", "--bind", device, bound)
+
     def test_a_target_joins_only_its_own_vm(self):
         for source, target in [(self.db.launcher(), self.db.target()), (hotplug_pod(self.db.launcher()), self.db.hotplug_target())]:
             device = self.driver.publish(self.volume, "source", **source)
@@ -115,10 +121,7 @@ class MigrationTest(ClusterTest):
 
     def test_a_holder_of_0_4_keeps_working(self):
         launcher = self.db.launcher()
-        device = run(LUNA, "attach", "--lock", "exclusive", "--holder", holder_in_0_4(launcher), self.image).strip()
-        bound = self.driver.target("earlier")
-        bound.touch()
-        run("mount", "--bind", device, bound)
+        self.publish_as_0_4(launcher)
         self.driver.publish(self.volume, "hotplug", **hotplug_pod(launcher))
         self.assert_keeps_out(self.web)
         for _ in ("the API server knows its VM", "nobody knows it"):
@@ -133,3 +136,28 @@ class MigrationTest(ClusterTest):
         del api_server.pods[name_and_uid(target)["name"]]
         with self.refused("UNAVAILABLE", "cannot read the pod shop/virt-launcher"):
             self.driver.publish(self.volume, "hotplug", **hotplug_pod(target, **MIGRATING))
+
+    def test_a_holder_of_0_4_is_not_joined_unless_the_api_server_answers(self):
+        launcher = self.db.launcher()
+        name = name_and_uid(launcher)["name"]
+        self.publish_as_0_4(launcher)
+        api_server.failing.add(name)
+        with self.refused("UNAVAILABLE", "503"):
+            self.other_driver.publish(self.volume, "intruder", **self.web.target())
+        api_server.failing.remove(name)
+        # Another pod has taken its name.
+        new_pod(name, labels={"kubevirt.io/created-by": self.web.uid})
+        self.assert_keeps_out(self.web)
+        self.driver.unpublish(self.volume, "earlier")
+
+    def test_a_hotplug_pod_never_holds_a_claim_for_any_vm(self):
+        launcher = self.db.launcher()
+        name = name_and_uid(launcher)["name"]
+        api_server.failing.add(name)
+        with self.refused("UNAVAILABLE", "503"):
+            self.driver.publish(self.volume, "hotplug", **hotplug_pod(launcher))
+        api_server.failing.remove(name)
+        del api_server.pods[name]
+        self.driver.publish(self.volume, "hotplug", **hotplug_pod(launcher))
+        self.assert_keeps_out(self.web)
+        self.driver.unpublish(self.volume, "hotplug")

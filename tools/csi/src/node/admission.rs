@@ -8,6 +8,7 @@
 //!   refused for the sake of a host that does not answer.
 
 use super::holder::{Holder, PREFIX, Pod, Workload};
+use super::pods::Missing;
 use crate::access::{Access, Sharing};
 use crate::config::Config;
 use crate::error::coded;
@@ -17,7 +18,6 @@ use crate::protocol::node::PublishRequest;
 use anyhow::{Result, ensure};
 use luna_client::attach::Image;
 use luna_control::command::{AttachOptions, LockMode};
-use luna_control::disks::HostUse;
 use luna_control::status::AttachedDisk;
 
 /// KubeVirt sets this label on the target pod of a live migration, and on its hotplug pods.
@@ -54,18 +54,16 @@ impl Lock {
         // KubeVirt's successive hotplug pods overlap, and act for the VM's pod, which owns them.
         let owner = pod.owner(&metadata);
         let workload = match owner.as_ref().map_or(Ok(metadata), Pod::metadata) {
-            Ok(metadata) => Some(Workload::of(&metadata)),
-            Err(error) if is_migrating => return Err(error),
-            Err(_) => None,
+            Ok(metadata) => Workload::of(&metadata),
+            Err(error) if error.is::<Missing>() && !is_migrating => Workload::Other,
+            Err(error) => return Err(error),
         };
-        let migration = match workload.clone().filter(|_| is_migrating) {
-            Some(workload) => hosts_of(&workload, image)?.map(|source_hosts| Migration { workload, source_hosts }),
-            None => None,
-        };
+        let source_hosts = if is_migrating { hosts_of(&workload, image)? } else { None };
+        let migration = source_hosts.map(|source_hosts| Migration { workload: workload.clone(), source_hosts });
         let pod = owner.unwrap_or(pod);
         // The daemon knows a holder only by its exact name, which an earlier driver may have chosen.
         let present = attachment.and_then(|disk| Holder::parse(disk.holder.as_deref()?)).filter(|holder| holder.pod.uid == pod.uid);
-        let holder = present.unwrap_or(Holder { pod, workload }).to_string();
+        let holder = present.unwrap_or(Holder { pod, workload: Some(workload) }).to_string();
         Ok(Self { mode: if migration.is_some() { LockMode::Shared } else { LockMode::Exclusive }, holder, migration })
     }
 }
@@ -74,9 +72,12 @@ impl Lock {
 fn hosts_of(workload: &Workload, image: &Image) -> Result<Option<Vec<String>>> {
     let mut users = image.users()?;
     users.retain(|user| user.locked || user.processes.iter().any(|process| process.writable));
-    let is_own = |user: &HostUse| user.holder.as_deref().and_then(Holder::parse).is_some_and(|holder| holder.runs(workload));
-    let is_alone = !users.is_empty() && users.iter().all(is_own);
-    Ok(is_alone.then(|| users.into_iter().map(|user| user.host).collect()))
+    for user in &users {
+        if !user.holder.as_deref().and_then(Holder::parse).map_or(Ok(false), |holder| holder.runs(workload))? {
+            return Ok(None);
+        }
+    }
+    Ok((!users.is_empty()).then(|| users.into_iter().map(|user| user.host).collect()))
 }
 
 /// Whether the driver has made this attachment.

@@ -2,7 +2,7 @@
 //!
 //! Invariant: daemons keep these names while the driver is upgraded, and other nodes read them, so every released form stays readable.
 
-use super::pods::{self, Metadata};
+use super::pods::{self, Metadata, Missing};
 use crate::error::coded;
 use crate::id::is_plain;
 use crate::parameters::{ObjectName, RESERVED_PREFIX};
@@ -34,7 +34,7 @@ pub(super) enum Workload {
 /// A pod as the holder of a lock.
 pub(super) struct Holder {
     pub(super) pod: Pod,
-    /// `None` in the holders of 0.4.0, and if the API server was not asked or has not answered.
+    /// `None` in the holders of 0.4.0, and if the API server was not asked.
     pub(super) workload: Option<Workload>,
 }
 
@@ -46,10 +46,14 @@ impl Pod {
     }
 
     pub(super) fn metadata(&self) -> Result<Metadata> {
-        let metadata =
-            pods::metadata(&self.name).with_context(|| coded!(Unavailable, "cannot read the pod {} from the API server", self.name))?;
-        ensure!(metadata.uid == self.uid, coded!(Unavailable, "the pod {} has been replaced", self.name));
+        let metadata = self.metadata_by_name()?;
+        ensure!(metadata.uid == self.uid, Missing(format!("the pod {} has been replaced", self.name)));
         Ok(metadata)
+    }
+
+    /// That of whichever pod has its name now.
+    fn metadata_by_name(&self) -> Result<Metadata> {
+        pods::metadata(&self.name).with_context(|| coded!(Unavailable, "cannot read the pod {} from the API server", self.name))
     }
 
     /// The pod that owns this one. `metadata` is that of this one.
@@ -81,11 +85,18 @@ impl Holder {
         Some(Self { pod: Pod { name, uid: uid.to_owned() }, workload })
     }
 
-    /// Whether it runs this workload. If neither its name nor the API server tells, it is assumed to, so that the VMs that 0.4.0 has started
-    /// can always migrate.
-    pub(super) fn runs(&self, workload: &Workload) -> bool {
-        let known = self.workload.clone().or_else(|| self.pod.metadata().ok().as_ref().map(Workload::of));
-        known.is_none_or(|known| known == *workload)
+    /// Whether it runs this workload. If its name does not tell and the API server has no such pod, it is assumed to, so that the VMs that
+    /// 0.4.0 has started can always migrate. Fails if the API server does not answer.
+    pub(super) fn runs(&self, workload: &Workload) -> Result<bool> {
+        if let Some(own) = &self.workload {
+            return Ok(own == workload);
+        }
+        match self.pod.metadata_by_name() {
+            // KubeVirt never uses the name of a pod again.
+            Ok(metadata) => Ok(metadata.uid == self.pod.uid && Workload::of(&metadata) == *workload),
+            Err(error) if error.is::<Missing>() => Ok(true),
+            Err(error) => Err(error),
+        }
     }
 }
 

@@ -6,6 +6,7 @@ use serde::Deserialize;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
+use ureq::http::StatusCode;
 use ureq::tls::{PemItem, RootCerts, TlsConfig, parse_pem};
 
 const SERVICE_ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
@@ -62,10 +63,22 @@ fn agent() -> Result<ureq::Agent> {
     Ok(config.timeout_global(Some(TIMEOUT)).build().into())
 }
 
+/// The server does not have the pod, or does not show it to the driver. Asking again would not help.
+#[derive(Debug)]
+pub(super) struct Missing(pub(super) String);
+
+impl std::fmt::Display for Missing {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
 pub(super) fn metadata(pod: &ObjectName) -> Result<Metadata> {
     let url = format!("{}/api/v1/namespaces/{}/pods/{}", server()?, pod.namespace, pod.name);
     let authorization = format!("Bearer {}", credential("token")?.trim());
     let mut response = agent()?.get(url).header("Authorization", authorization).header("Accept", ONLY_METADATA).call()?;
-    ensure!(response.status().is_success(), "the reply is {}", response.status());
+    let failure = format!("the reply is {}", response.status());
+    ensure!(!matches!(response.status(), StatusCode::NOT_FOUND | StatusCode::FORBIDDEN), Missing(failure));
+    ensure!(response.status().is_success(), failure);
     Ok(serde_json::from_slice::<Pod>(&response.body_mut().read_to_vec()?)?.metadata)
 }
