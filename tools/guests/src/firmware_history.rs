@@ -6,7 +6,7 @@
 //! Invariants:
 //! - A version is durable here before its copy is replaced. The current one is here too, because earlier releases replace it unasked.
 //! - Routine updates never displace a version that was replaced from elsewhere. Within each of the two groups, the newest versions stay,
-//!   and those of which their successors retained the least.
+//!   the last ones that were lost entirely, and those of which their successors retained the least.
 //! - Only files that the index lists are deleted, and only after the new version has been written.
 
 use crate::firmware::kind_of;
@@ -30,7 +30,9 @@ const INDEX_FILE: &str = "index.json";
 const MAX_LABEL_CHARS: usize = 50;
 /// How many of the last versions of a file stay in each group.
 const NEWEST_VERSIONS: usize = 3;
-/// How many older ones stay in each group, for what was lost with them.
+/// How many of the older ones that were lost entirely stay in each group, beginning with the last.
+const LAST_TOTAL_LOSSES: usize = 12;
+/// How many further ones stay in each group, for what was lost with them.
 const DISTINCT_VERSIONS: usize = 4;
 const DAY_MS: i64 = 86_400_000;
 /// An old loss gradually yields to newer ones, or a guest's early life would fill its history for good.
@@ -74,6 +76,10 @@ impl Version {
     fn displacement(&self) -> Option<&Replacement> {
         self.replacement.as_ref().filter(|replacement| replacement.origin != self.origin)
     }
+
+    fn is_total_loss(&self) -> bool {
+        self.replacement.as_ref().is_some_and(|replacement| usize::from(replacement.lost_percent) >= MAX_LOSS_PERCENT)
+    }
 }
 
 /// The versions of each file by its suffix, oldest first.
@@ -115,6 +121,9 @@ fn surplus(versions: &[Version], now_ms: i64) -> Vec<String> {
     let mut files = Vec::new();
     for mut group in [displaced, updated] {
         group.truncate(group.len().saturating_sub(NEWEST_VERSIONS));
+        for _ in 0..LAST_TOTAL_LOSSES {
+            group.iter().rposition(|version| version.is_total_loss()).map(|last| group.remove(last));
+        }
         // The sort is stable, so the older of two equals stays. A blank state always follows the real one.
         group.sort_by_key(|version| Reverse(version.replacement.as_ref().map(weight)));
         files.extend(group.iter().skip(DISTINCT_VERSIONS).map(|version| version.file.clone()));
@@ -220,7 +229,7 @@ impl History {
         Some(format!("the copy of its {} was replaced at {time} {cause}, and the earlier one is {}", kind_of(suffix), path.display()))
     }
 
-    /// For each file, the last displacement, and the one that has lost the most if that was another.
+    /// For each file, the first displacement of those that have lost the most, and the last total loss, or else the last displacement.
     fn notes(&self, now_ms: i64) -> Vec<String> {
         let mut notes = Vec::new();
         for (suffix, versions) in &self.index {
@@ -229,7 +238,8 @@ impl History {
                 |version: &&Version| version.displacement().is_some_and(is_recent) && self.directory.join(&version.file).exists();
             let recent: Vec<&Version> = versions.iter().filter(is_noted).collect();
             let gravest = recent.iter().min_by_key(|version| Reverse(version.displacement().map(|replacement| replacement.lost_percent)));
-            notes.extend(gravest.into_iter().chain(recent.last()).filter_map(|version| self.describe(suffix, version)));
+            let last = recent.iter().rfind(|version| version.is_total_loss()).or(recent.last());
+            notes.extend(gravest.into_iter().chain(last).filter_map(|version| self.describe(suffix, version)));
         }
         notes.dedup();
         notes
@@ -264,7 +274,7 @@ mod tests {
             origin: None,
             replacement: Some(Replacement { time_ms: day * DAY_MS, origin: None, lost_percent }),
         };
-        let losses = [(0, 50), (1, 50), (2, 50), (3, 50), (400, 20), (401, 1), (402, 1), (403, 1), (404, 1)];
+        let losses = [(0, 49), (1, 49), (2, 49), (3, 49), (400, 20), (401, 1), (402, 1), (403, 1), (404, 1)];
         assert_eq!(surplus(&losses.map(|(day, lost_percent)| version(day, lost_percent)), 404 * DAY_MS), ["3", "401"]);
     }
 }

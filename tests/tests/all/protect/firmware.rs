@@ -12,8 +12,8 @@ const KEY: &str = "the-key-that-the-guest-has-sealed";
 const BLANK: &str = "nothing-but-the-factory-defaults";
 /// Changing the policy saves the definitions, and starts no job.
 const SAVE: &str = "protect VOLUME/images --backup-keep 30";
-/// The copy beside the disks, the current version, and seven earlier ones in each of two groups.
-const MAX_VERSIONS: usize = 16;
+/// The copy beside the disks, the current version, one that was lost entirely, and seven others in each of two groups.
+const MAX_VERSIONS: usize = 17;
 
 /// A host of the cluster that runs the guest.
 struct Hypervisor<'a> {
@@ -121,6 +121,19 @@ fn the_real_state_outlasts_a_blank_one_from_the_same_host() -> Result {
     (0..10).try_for_each(|count| host.save(BLANK, count))?;
     expect_kept(&lab, KEY)?;
     expect_kept(&lab, "THIS-GUEST, boot 00000009")?;
+    lab.finish()
+}
+
+#[test]
+fn the_real_state_outlasts_the_trials_that_came_before_it() -> Result {
+    let lab = Lab::new("firmware-trials", 2)?;
+    let hosts = [protected_guest(&lab)?, Hypervisor::new(&lab, 1)?];
+    for (index, letter) in ["A", "B", "C", "D"].into_iter().enumerate() {
+        hosts[index % 2].save(&(10..30).map(|number| format!("{letter}{number}")).collect::<String>(), 0)?;
+    }
+    hosts[0].save(KEY, 0)?;
+    (1..=4).try_for_each(|count| hosts[count % 2].save(BLANK, count))?;
+    ensure!(noted(&lab, "from another host")?.iter().filter(|content| content.starts_with(KEY)).count() == 2);
     lab.finish()
 }
 
