@@ -178,7 +178,7 @@ pub fn sets_below(root: &Path) -> Result<Vec<PathBuf>> {
 pub fn set_of_vm(root: &Path, vm: &Path) -> Result<PathBuf> {
     let mut sets = sets_below(root)?;
     let candidate = |set: &PathBuf| {
-        let Description { source, names, .. } = newest_description(set).unwrap_or_default();
+        let Description { source, names, .. } = newest_description(set).or_else(|| without_definition(set)).unwrap_or_default();
         Candidate { source, names, directory: Some(set.clone()), ..Candidate::default() }
     };
     let candidates: Vec<Candidate> = sets.iter().map(candidate).collect();
@@ -201,10 +201,24 @@ pub fn require_unambiguous_directory(given: &Path) -> Result<()> {
     require_unambiguous_among(given, &path, neighbors.into_iter().filter_map(candidate).collect())
 }
 
-/// That of the guest in the newest recovery point.
-fn newest_description(set: &Path) -> Option<Description> {
+fn newest_point(set: &Path) -> Option<(Store, Point)> {
     let store = Store::open(set).ok()?;
     let newest = Catalog::default().points(&store).ok()?.into_iter().rfind(|point| point.is_complete)?;
+    Some((store, newest))
+}
+
+/// A point does not record the path of a VM that no platform knows, but a policy names the replica directory after the end of that path.
+fn without_definition(set: &Path) -> Option<Description> {
+    let (_, newest) = newest_point(set)?;
+    let name = set.file_name()?.to_str()?;
+    let mut paths = newest.manifest.images.iter().flat_map(|image| Path::new(&image.path).ancestors());
+    let source = paths.find(|path| path.ends_with(name) || path.ends_with(name.replace('+', "/")))?;
+    Some(Description { source: source.to_owned(), ..Description::default() })
+}
+
+/// That of the guest in the newest recovery point.
+fn newest_description(set: &Path) -> Option<Description> {
+    let (store, newest) = newest_point(set)?;
     let saved = newest.manifest.images.iter().find(|image| is_description(image.path.as_ref()) && image.size < MIN_IMAGE_BYTES)?;
     serde_json::from_reader(BufReader::new(newest.open(&store, &saved.name).ok()??)).ok()
 }
