@@ -248,3 +248,34 @@ fn no_backup_is_pruned_while_its_volume_cannot_be_asked() -> Result {
     ensure!(pruned.code == 1 && pruned.err.contains("cannot look on the volume for known damage"), "{pruned:?}");
     cluster.finish()
 }
+
+/// Backups are needed most when a volume has failed.
+#[test]
+fn a_backup_is_found_by_name_without_asking_any_daemon() -> Result {
+    let (cluster, _, repository) = with_backup("silent-list")?;
+    let trace = cluster.dir.join("trace");
+    let mut command = Command::new("strace");
+    command.args(["-f", "-e", "trace=connect", "-o"]).arg(&trace).arg(luna_bin()).args(["backup", "list", &repository, "web"]);
+    cluster.command(&mut command)?.ok("list")?;
+    ensure!(!fs::read_to_string(&trace)?.contains("/run/luna"), "it has asked a daemon");
+    cluster.finish()
+}
+
+/// Two volumes with the same policies would write to the same backup sets and replicas.
+#[test]
+fn a_volume_that_cannot_be_asked_is_not_taken_for_lost() -> Result {
+    let (original, dir, repository) = with_backup("unknown-original")?;
+    original.luna(&["protect", &dir, "--backup", &repository, "--now"])?.ok("protect")?;
+    let (copy, copy_dir) = one_host("unknown-copy")?;
+    let socket = socket_of(&dir)?;
+    let moved = socket.with_extension("moved");
+    fs::rename(&socket, &moved)?;
+    let restored = copy.luna(&["backup", "restore", &repository, "--into", &copy_dir]);
+    fs::rename(&moved, &socket)?;
+    let restored = restored?.ok("restore")?;
+    ensure!(restored.err.contains("cannot tell whether the original volume still exists"), "{restored:?}");
+    ensure!(copy.path(0, IMAGE).exists() && !copy.path(0, ".luna-protect/policies.json").exists());
+    ensure!(original.path(0, ".luna-protect/policies.json").exists());
+    copy.finish()?;
+    original.finish()
+}

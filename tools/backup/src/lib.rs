@@ -14,6 +14,7 @@ pub mod holds;
 mod identity;
 pub mod inventory;
 pub mod manifest;
+pub mod mounted;
 mod pending_marks;
 pub mod prune;
 mod qemu_img;

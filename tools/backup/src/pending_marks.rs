@@ -3,38 +3,24 @@
 //! Invariant: a pending mark lies in the working directory of the job until it is durable on the share, or its export is gone.
 
 use super::manifest::Manifest;
+use super::mounted::Mounted;
 use super::set::{BackupSet, DAMAGED_SUFFIX, names_in};
 use super::share_files::sync_directory;
 use anyhow::{Context, Result};
-use luna_client::absence::Absence;
-use luna_client::daemon;
 use luna_client::jobs::{JobKind, JobStore, Record};
 use luna_client::lun_check::require_lun;
-use luna_client::mounts::{self, Mount};
+use luna_client::mounts::Mount;
 use std::fs::{self, File};
 use std::path::Path;
 
 /// Calls `work` with the records of all backup jobs of this VM, since a share may have several paths. `None` if its volume is not mounted here.
 pub(crate) fn with_jobs<T>(backup: &Manifest, work: impl FnOnce(&JobStore, Vec<Record>) -> Result<T>) -> Result<Option<T>> {
-    let Some(mount) = mount_of(&backup.volume)? else { return Ok(None) };
+    let Some(mount) = Mounted::find().mount_of(&backup.volume)?.filter(Mount::is_whole) else { return Ok(None) };
     let _lun = require_lun(&mount, None)?;
     let store = JobStore { root: mount.dir };
     let mut records = store.records()?;
     records.retain(|record| record.job.kind == JobKind::Backup && record.job.source == backup.source);
     work(&store, records).map(Some)
-}
-
-/// Fails if the volume may be that of a daemon that does not answer.
-fn mount_of(volume: &str) -> Result<Option<Mount>> {
-    let mut unanswered = None;
-    for mount in mounts::all_members()?.into_iter().filter(Mount::is_whole) {
-        match daemon::status(&mount.dir) {
-            Ok(status) if status.volume.id == volume => return Ok(Some(mount)),
-            Err(error) if Absence::hides_daemon(&error) => unanswered = Some(error),
-            _ => {}
-        }
-    }
-    unanswered.map_or(Ok(None), Err)
 }
 
 /// Each mark is a file of its own, so this needs no lock, and works while a backup is running.

@@ -9,7 +9,7 @@ use super::retention::Retention;
 use super::set::{self, BackupSet, DAMAGED_SUFFIX, MANIFEST_SUFFIX};
 use super::share_files::sync_directory;
 use anyhow::{Context, Result, bail, ensure};
-use luna_client::absence::Absence;
+use luna_client::daemon;
 use luna_client::escape::escaped;
 use luna_client::failure::one_line;
 use luna_client::local_time::now_ms;
@@ -48,7 +48,7 @@ pub fn prune(catalog: &Catalog, selected: &BackupSet, options: PruneOptions) -> 
     ensure!(set.volume() == selected.volume(), "{} has changed while it was being read; try again", escaped(&set.directory));
     match set.backups.last().map_or(Ok(Vec::new()), pending_marks::find) {
         Ok(exports) => set.damaged.extend(exports),
-        Err(error) if Absence::hides_daemon(&error) => return Err(error.context("cannot look on the volume for known damage")),
+        Err(error) if daemon::may_be_serving(&error) => return Err(error.context("cannot look on the volume for known damage")),
         Err(error) => progress::warn(format!("cannot look on the volume for known damage: {}", one_line(&error))),
     }
     let days = options.keep_days.or(set.backups.last().map(|newest| newest.keep_days)).unwrap_or(u32::MAX);

@@ -7,17 +7,17 @@
 
 use super::catalog::Catalog;
 use super::inventory::Presence;
+use super::mounted::Mounted;
 use super::set::{BackupSet, Placement};
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use luna_client::escape::escaped;
 use luna_client::failure::one_line;
 use luna_client::images::vm::Role;
 use luna_client::jobs::JobStore;
-use luna_client::lun_check::require_lun;
 use luna_client::snapshots::attribute::volume_of;
-use luna_client::vms::selection::{Candidate, Reach, Reading, VmSelector, is_plain_word};
-use luna_client::vms::{self, Description};
-use luna_client::{daemon, mounts, paste, progress};
+use luna_client::vms::Description;
+use luna_client::vms::selection::{Candidate, Reach, Reading, VmSelector};
+use luna_client::{paste, progress};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
@@ -48,16 +48,8 @@ pub struct Selector<'a> {
     pub vm: Option<&'a Path>,
     /// A mount point, a label, a UUID, or a prefix of one. It takes precedence over the volume of an absolute path, except for pruning.
     pub volume: Option<&'a Path>,
-}
-
-/// The mount points on this host, by the UUIDs of their volumes.
-pub fn mounted_volumes() -> Result<BTreeMap<String, PathBuf>> {
-    mounts::all_members()?.into_iter().map(|mount| Ok((daemon::status(&mount.dir)?.fields.volume.id, mount.dir))).collect()
-}
-
-/// Whether this host has the volume mounted, which proves that it is not lost.
-pub fn is_mounted(volume: &str) -> bool {
-    mounted_volumes().is_ok_and(|mounted| mounted.contains_key(volume))
+    /// The guests whose files the command could replace. Their names may have changed hands since the last backup.
+    pub guests: &'a [Description],
 }
 
 /// Reduces the sets to one file. For a restore, each volume keeps only the set that had it last, preferably as its own.
@@ -108,7 +100,7 @@ impl Selector<'_> {
             && let [set] = &sets[..]
         {
             let candidates = self.candidates(&self.catalog.sets);
-            self.among(&candidates).point_out_guest(vm, &self.candidate(set, false), &self.present_guests(&sets));
+            self.among(&candidates).point_out_guest(vm, &self.candidate(set, false), self.guests);
         }
         Ok(sets)
     }
@@ -159,28 +151,16 @@ impl Selector<'_> {
         VmSelector { candidates, reach: Reach::Tree { base: &self.catalog.repository.path } }
     }
 
-    /// The guests that the volumes of these sets have now. Backups are needed most when a volume has failed, so such a one has none.
-    fn present_guests(&self, sets: &[BackupSet]) -> Vec<Description> {
-        if !self.vm.is_some_and(is_plain_word) {
-            return Vec::new();
-        }
-        let volumes = volumes_of(sets);
-        let read = |mount: &mounts::Mount| {
-            let uuid = daemon::prompt_status(&mount.dir).ok()?.fields.volume.id;
-            self.catalog.lineage(&uuid).into_iter().find(|volume| volumes.contains(*volume))?;
-            let _lun = require_lun(mount, None).ok()?;
-            vms::Catalog::stored(&JobStore { root: mount.dir.clone() }).ok()
-        };
-        mounts::all_members().unwrap_or_default().iter().filter(|mount| mount.is_whole()).filter_map(read).flatten().collect()
-    }
-
     /// Reduces the sets to those that the word means, or to a single file if it means no VM.
     fn keep_vm(&self, sets: &mut Vec<BackupSet>, word: &Path, purpose: Purpose) -> Result<Reading> {
         let candidates = self.candidates(sets);
         let selector = self.among(&candidates);
         let selected = selector.select(word)?;
         let chosen: Vec<BackupSet> = selected.indexes.iter().map(|index| sets[*index].clone()).collect();
-        selector.require_agreement(word, &selected, &self.present_guests(&chosen))?;
+        // A guest that was defined anew is recognized by its image.
+        let files = || chosen.iter().filter_map(|set| set.backups.last()).flat_map(|newest| newest.disks());
+        let is_chosen = |guest: &Description| files().any(|file| Path::new(&file.path) == guest.source);
+        selector.require_agreement(word, &selected, &Vec::from_iter(self.guests.iter().filter(|guest| !is_chosen(guest)).cloned()))?;
         match (selected.reading, chosen.first()) {
             (Reading::Directory | Reading::Path, _) => *sets = chosen,
             (Reading::Name, _) if word.is_absolute() => self.keep_absolute_path(sets, word, purpose)?,
@@ -211,7 +191,7 @@ impl Selector<'_> {
             return Ok(JobStore::holding(vm)?.0.root);
         }
         let volumes = volumes_of(&self.find(Purpose::Restore)?);
-        let mut homes = mounted_volumes()?;
+        let mut homes = Mounted::find().all()?;
         homes.retain(|uuid, _| self.catalog.lineage(uuid).into_iter().any(|volume| volumes.contains(volume)));
         let (_, mount_point) =
             homes.pop_first().context("the volume of these backups is not mounted here; specify the destination with --into")?;
@@ -291,8 +271,8 @@ impl Selector<'_> {
         let others = keep_volumes(sets, &self.with_predecessors(&volume, purpose));
         let has_own = !sets.is_empty();
         // The replacement of a lost volume has the same mount point, but another UUID. A volume that is mounted here is not lost.
-        let mounted = (!has_own && may_use_others).then(|| mounted_volumes().unwrap_or_default());
-        let may_be_lost = |other: &str| mounted.as_ref().is_some_and(|mounted| !mounted.contains_key(other));
+        let mounted = (!has_own && may_use_others).then(Mounted::find);
+        let may_be_lost = |other: &str| mounted.as_ref().is_some_and(|mounted| mounted.lacks(other));
         for other in volumes_of(&others) {
             let shown = escaped(&other);
             if may_be_lost(&other) {
@@ -323,7 +303,7 @@ impl Selector<'_> {
         if self.is_volume_unambiguous(known_volumes) {
             return;
         }
-        let mounted = mounted_volumes().inspect_err(|error| progress::warn(one_line(error)));
+        let mounted = Mounted::find().all().inspect_err(|error| progress::warn(one_line(error)));
         let implied = mounted.ok().and_then(|mounted| implied_volume(volumes_of(sets), known_volumes, &mounted));
         if let Some(volume) = &implied {
             progress::notice(format!("pruning the backups of the volume {}", escaped(volume)));

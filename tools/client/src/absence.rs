@@ -42,11 +42,6 @@ impl Absence {
         error.downcast_ref::<NoAnswer>().map(|error| error.absence)
     }
 
-    /// Whether a daemon that has not answered may still be serving its mount.
-    pub fn hides_daemon(error: &anyhow::Error) -> bool {
-        matches!(Self::of(error), Some(Self::SocketLost | Self::Silent))
-    }
-
     /// Asks the kernel about a mount whose control socket accepts no connection. After [`Self::Silent`], the request keeps the mount busy
     /// until the daemon answers it or this process exits.
     pub(crate) fn probe(mount: &Mount) -> Self {

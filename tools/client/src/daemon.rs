@@ -71,6 +71,11 @@ impl Restarting {
     }
 }
 
+/// Whether the daemon that has failed to answer with this error, or its successor, may still be serving the mount.
+pub fn may_be_serving(error: &anyhow::Error) -> bool {
+    error.is::<Restarting>() || matches!(Absence::of(error), Some(Absence::SocketLost | Absence::Silent))
+}
+
 fn reject_if_restarting(dir: &Path) -> Result<()> {
     Restarting::find(dir).map_or(Ok(()), |restarting| Err(restarting.into()))
 }

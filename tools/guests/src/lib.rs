@@ -13,6 +13,7 @@ mod freezing;
 mod guest;
 mod host;
 mod libvirt;
+mod naming;
 mod placement;
 mod platforms;
 mod proxmox;

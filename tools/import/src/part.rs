@@ -85,7 +85,9 @@ pub(super) fn remove_old(disk: &Path) -> Result<()> {
 /// QEMU locks its images, but Proxmox VE disables that, so this also asks the daemon which hosts have the image open for writing. The
 /// daemon tracks images of 16 MiB or more, with a delay of up to two seconds.
 pub(super) fn require_unused(disk: &Path) -> Result<File> {
-    lock_if_unused(disk)?.with_context(|| format!("{} is in use; stop the VM that uses it, then try again", disk.display()))
+    lock_if_unused(disk)?.with_context(|| {
+        format!("{} is in use, or a host that may use it does not answer; stop the VM that uses it, then try again", disk.display())
+    })
 }
 
 /// Like [`require_unused`], but returns `None` for an image that is in use.

@@ -6,6 +6,7 @@
 use super::policy::Policies;
 use anyhow::{Context, Result};
 use luna_backup::catalog::Catalog;
+use luna_backup::mounted::Mounted;
 use luna_client::jobs::JobStore;
 use luna_client::snapshots::attribute::volume_of;
 use luna_client::{paste, progress};
@@ -18,7 +19,7 @@ pub fn adopt_policies(store: &JobStore, catalog: &Catalog, lost_volume: &str) ->
     if volume == lost_volume || !Policies::read(store)?.policies.is_empty() {
         return Ok(());
     }
-    if luna_backup::selector::is_mounted(lost_volume) {
+    if Mounted::find().mount_of(lost_volume).context("cannot tell whether the original volume still exists")?.is_some() {
         progress::notice("the original volume still exists, so this copy does not get its policies");
         return Ok(());
     }

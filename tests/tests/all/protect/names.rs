@@ -115,7 +115,7 @@ fn a_name_that_has_changed_hands_since_the_last_backup_selects_no_other_vm() -> 
     host.run("protect VOLUME/images --backup SHARE --run")?.ok("the policy")?;
     rename(&host, "web", "web-old", "images/old.raw")?;
     host.run("protect VOLUME/images --backup-keep 30")?.ok("saving the definitions")?;
-    ensure!(lab.ok("backup list SHARE web")?.err.contains("stands for the guest web-old"));
+    ensure!(lab.ok("backup restore SHARE web --replace --dry-run")?.err.contains("stands for the guest web-old"));
 
     create_images(&lab, &["images/new.raw"])?;
     define(&host, "web", "images/new.raw")?;
@@ -127,6 +127,43 @@ fn a_name_that_has_changed_hands_since_the_last_backup_selects_no_other_vm() -> 
         expect_refusal_in(&lab, "VOLUME/images", line)?;
     }
     ensure!(lab.ok("protect VOLUME/images/web --exclude")?.err.contains("stands for the guest web-old"));
+    lab.finish()
+}
+
+#[test]
+fn a_restore_knows_the_names_that_are_not_saved_yet() -> Result {
+    let lab = Lab::new("names-unsaved", 1)?;
+    let host = Platform::new(&lab, "host")?;
+    create_images(&lab, &["old.raw", "db.raw"])?;
+    define(&host, "web", "old.raw")?;
+    define(&host, "db", "db.raw")?;
+    host.run("protect VOLUME --backup SHARE --run")?.ok("the policy")?;
+    let expect_refused = |name: &str| -> Result {
+        let output = host.run(&format!("backup restore SHARE {name} --replace"))?;
+        ensure!(output.code == 1 && output.err.contains("several VMs are called"), "{output:?}");
+        Ok(())
+    };
+    define(&host, "web", "db.raw")?;
+    define(&host, "db", "old.raw")?;
+    expect_refused("db")?;
+    create_images(&lab, &["new.raw"])?;
+    define(&host, "web", "new.raw")?;
+    expect_refused("web")?;
+
+    // A guest that was defined anew with the same disk is the same VM.
+    let devices = disk("vda", "raw", "VOLUME/db.raw");
+    host.write("etc/libvirt/qemu/db.xml", &format!("<domain><name>db</name><uuid>new</uuid><devices>{devices}</devices></domain>"))?;
+    host.run("backup restore SHARE db --replace")?.ok("the restore")?;
+    lab.finish()
+}
+
+#[test]
+fn the_replica_of_a_vm_without_a_definition_is_found_by_its_path() -> Result {
+    let lab = Lab::new("names-undefined", 1)?.with_second_site()?;
+    create_images(&lab, &["images/shop/web/disk.raw"])?;
+    lab.ok(&format!("protect VOLUME/images {ALL_JOBS}"))?;
+    lab.ok("replica failover REMOTE/replica ./images/shop/web")?;
+    ensure!(fs::exists(lab.expand("REMOTE/images/shop/web/disk.raw"))?);
     lab.finish()
 }
 

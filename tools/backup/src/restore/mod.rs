@@ -17,7 +17,8 @@ mod vm;
 
 use super::catalog::Catalog;
 use super::holds;
-use super::selector::{Purpose, Selector, is_mounted};
+use super::mounted::Mounted;
+use super::selector::{Purpose, Selector};
 use anyhow::{Error, Result, ensure};
 use choice::Choice;
 use destination::Destination;
@@ -135,7 +136,7 @@ impl<'a> Restore<'a> {
             && (is_whole_volume
                 || self.catalog.last_backup_ms(&own.uuid).is_none() && !disks.any(|disk| own.store.absolute(&disk.path).exists()))
             && self.catalog.lineage(&own.uuid).len() == 1
-            && let Some(lost) = self.source_volume().filter(|volume| *volume != own.uuid && !is_mounted(volume))
+            && let Some(lost) = self.source_volume().filter(|volume| *volume != own.uuid && Mounted::find().lacks(volume))
             && let Some(Err(error)) = self.catalog.as_predecessor(lost).map(|predecessor| predecessor.save(&own.store))
         {
             progress::warn(format!("{}; later restores may need --volume", one_line(&error)));

@@ -6,7 +6,8 @@ use super::destination::Destination;
 use crate::catalog::Catalog;
 use crate::inventory::Presence;
 use crate::manifest::DAY_MS;
-use crate::selector::{Selector, is_mounted, mounted_volumes};
+use crate::mounted::Mounted;
+use crate::selector::Selector;
 use crate::set::BackupSet;
 use anyhow::{Result, bail, ensure};
 use luna_client::escape::escaped;
@@ -24,7 +25,7 @@ fn volumes_of(sets: &[BackupSet]) -> BTreeSet<&str> {
 fn implied_volume(catalog: &Catalog, sets: &[BackupSet], destination: &Destination, is_vm_named: bool) -> Option<String> {
     let volumes = volumes_of(sets);
     let latest = catalog.latest_of(&volumes);
-    let mounted = mounted_volumes().ok()?;
+    let mounted = Mounted::find().all().ok()?;
     let own = destination.volume.as_ref();
     if let Some(own) = own.filter(|own| catalog.lineage(&own.uuid).iter().any(|volume| volumes.contains(volume))) {
         // A VM may be meant to move here from another volume of this host.
@@ -48,7 +49,7 @@ fn has_nothing_to_restore_but(catalog: &Catalog, own_sets: &[BackupSet], destina
     destination.volume.as_ref().is_some_and(|own| backups().all(|backup| backup.volume == own.uuid))
         && backups().all(|backup| Some(backup.time_ms) > catalog.last_backup_ms(other))
         && newest_disks.all(|disk| destination.path.join(&disk.path).exists())
-        && !is_mounted(other)
+        && !Mounted::find().answered().contains_key(other)
 }
 
 /// Keeps the sets of one volume, and those of its predecessors for the VMs that it has not backed up yet.

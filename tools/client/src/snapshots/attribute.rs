@@ -1,6 +1,5 @@
 //! Reads the extended attributes that the daemon makes, and explains the errors of those that are commands.
 
-use crate::absence::Absence;
 use crate::earlier_daemons::DaemonTooOld;
 use crate::escape::escaped;
 use crate::{daemon, mounts};
@@ -117,7 +116,7 @@ pub fn hosts_that_write(files: &[PathBuf]) -> Vec<String> {
     let Some(mount) = files.first().and_then(|file| mounts::above(file).ok()?) else { return Vec::new() };
     let (traffic, status) = match daemon::disks(&mount.dir).and_then(|traffic| Ok((traffic, daemon::status(&mount.dir)?))) {
         Ok(replies) => replies,
-        Err(error) if Absence::hides_daemon(&error) => return vec!["an unknown host".into()],
+        Err(error) if daemon::may_be_serving(&error) => return vec!["an unknown host".into()],
         Err(_) => return Vec::new(),
     };
     let inodes: Vec<u64> = files.iter().filter_map(|file| Some(file.metadata().ok()?.ino())).collect();

@@ -113,7 +113,7 @@ impl VmSelector<'_> {
     pub fn require_agreement(&self, word: &Path, selected: &Selected, guests: &[Description]) -> Result<()> {
         let owners: Vec<&Description> = guests.iter().filter(|guest| is_among(&guest.names, word)).collect();
         let is_selected = |guest: &&Description| selected.indexes.iter().any(|index| self.candidates[*index].has_copies_of(guest));
-        if selected.indexes.is_empty() || owners.is_empty() || owners.iter().any(is_selected) {
+        if selected.indexes.is_empty() || owners.iter().all(is_selected) {
             return Ok(());
         }
         let mut rivals = BTreeSet::from_iter(selected.indexes.iter().copied());

@@ -111,7 +111,7 @@ impl Selection {
     }
 
     pub fn selector<'a>(&'a self, catalog: &'a Catalog) -> Selector<'a> {
-        Selector { catalog, vm: self.vm.as_deref(), volume: self.volume.as_deref() }
+        Selector { catalog, vm: self.vm.as_deref(), volume: self.volume.as_deref(), guests: &[] }
     }
 }
 

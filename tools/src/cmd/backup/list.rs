@@ -6,7 +6,7 @@ use anyhow::{Result, ensure};
 use luna_backup::catalog::Catalog;
 use luna_backup::inventory::Presence;
 use luna_backup::manifest::Manifest;
-use luna_backup::selector::mounted_volumes;
+use luna_backup::mounted::Mounted;
 use luna_backup::set::{BackupSet, Placement};
 use luna_backup::verify::Verified;
 use luna_client::escape::escaped;
@@ -103,7 +103,7 @@ fn print_tables(catalog: &Catalog, rows: &[Row<'_>]) {
         table::print(columns, groups.into_values().flatten());
         return;
     }
-    let mounted = mounted_volumes().unwrap_or_default();
+    let mounted = Mounted::find().answered();
     for (index, ((archive, volume), cells)) in groups.into_iter().enumerate() {
         let mut heading = vec![volume.map_or_else(|| "Backups of the luna-backup script".to_owned(), |uuid| format!("Volume {uuid}"))];
         heading.extend(volume.and_then(|uuid| mounted.get(uuid)).map(|mount_point| format!("mounted on {}", mount_point.display())));

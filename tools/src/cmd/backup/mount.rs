@@ -23,7 +23,7 @@ pub(super) fn run(args: &MountArgs) -> Result<()> {
         return run_in_background(args);
     }
     let catalog = Catalog::read(Repository::at(&args.repository)?)?;
-    let selector = Selector { catalog: &catalog, vm: Some(&args.vm), volume: args.volume.as_deref() };
+    let selector = Selector { catalog: &catalog, vm: Some(&args.vm), volume: args.volume.as_deref(), guests: &[] };
     let destination = Destination::at(&args.dir)?;
     let wanted = Wanted::find(&selector, &destination, args.at.as_deref(), false)?;
     wanted.failures.into_iter().try_for_each(|(vm, error)| Err(error.context(format!("cannot mount a backup of {vm}"))))?;

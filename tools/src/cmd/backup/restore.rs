@@ -6,13 +6,15 @@ use anyhow::{Context, Result, ensure};
 use luna_backup::restore::choice::Choice;
 use luna_backup::restore::destination::Destination;
 use luna_backup::restore::{Overrides, Restore, RestoredFile, Wanted};
+use luna_backup::selector::Selector;
 use luna_client::escape::escaped;
 use luna_client::failure::one_line;
 use luna_client::local_time::from_unix_ms;
 use luna_client::lun_check::require_lun_of;
 use luna_client::progress;
 use luna_client::size::human;
-use luna_guests::Registration;
+use luna_client::vms::selection::is_plain_word;
+use luna_guests::{Host, Registration};
 use serde::Serialize;
 
 #[derive(Serialize)]
@@ -94,7 +96,12 @@ pub(super) fn run(args: &RestoreArgs) -> Result<()> {
         escaped(&into)
     );
     destination.inform(&mut catalog);
-    let Wanted { choices, failures } = Wanted::find(&selection.selector(&catalog), &destination, args.at.as_deref(), args.removed_vms)?;
+    let guests = match destination.in_place().filter(|_| selection.vm.as_deref().is_some_and(is_plain_word)) {
+        Some(store) => Host::default().known_guests(store).context("cannot tell which guest has this name; specify the VM by its path")?,
+        None => Vec::new(),
+    };
+    let selector = Selector { guests: &guests, ..selection.selector(&catalog) };
+    let Wanted { choices, failures } = Wanted::find(&selector, &destination, args.at.as_deref(), args.removed_vms)?;
     let overrides = Overrides {
         replaces: args.replace,
         replaces_from_other_volume: selection.volume.is_some(),
