@@ -30,6 +30,8 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime};
 
 const MAX_LOCK_WAIT: Duration = Duration::from_secs(120);
+/// For the files of a renamed domain on their way to its new name.
+const INTERIM_EXTENSION: &str = "renamed.xml";
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 struct Saver<'a> {
@@ -67,17 +69,39 @@ impl Saver<'_> {
         let store = self.request.store;
         let earlier = self.with_found(Catalog::stored(store)?);
         let drafter = Drafter { request: self.request, volume: &self.volume, known: &self.known };
-        let drafts: Vec<Draft> = guests.into_iter().filter_map(|guest| drafter.draft(guest, &earlier)).collect();
+        let mut drafts: Vec<Draft> = guests.into_iter().filter_map(|guest| drafter.draft(guest, &earlier)).collect();
         if drafts.is_empty() && earlier.is_empty() {
             return Ok(());
         }
         let _lock = lock(store)?;
+        // A guest whose former name another one has taken moves aside first. Its own new name may not be free yet either.
+        let wanted: BTreeSet<PathBuf> = drafts.iter().map(|draft| draft.description.definition.clone()).collect();
+        let is_in_the_way = |draft: &mut Draft| {
+            let previous = drafter.position(&draft.guest.id, &draft.description, &earlier).map(|index| &earlier[index].definition);
+            previous.is_some_and(|previous| *previous != draft.description.definition && wanted.contains(previous))
+        };
+        let mut renamed: Vec<Draft> = drafts.extract_if(.., is_in_the_way).collect();
+        if !renamed.is_empty() {
+            for draft in &mut renamed {
+                draft.description.definition.set_extension(INTERIM_EXTENSION);
+            }
+            self.save_all(&drafter, &renamed, errors)?;
+            for draft in &mut renamed {
+                draft.description.definition.set_file_name(draft.guest.id.file_name());
+            }
+        }
+        renamed.append(&mut drafts);
+        self.save_all(&drafter, &renamed, errors)
+    }
+
+    fn save_all(&self, drafter: &Drafter<'_>, drafts: &[Draft], errors: &mut Vec<Error>) -> Result<()> {
+        let store = self.request.store;
         let stored = Catalog::stored(store)?;
         let mut saved = self.reread(self.with_found(stored.clone()));
         let inventory = Inventory::of(store)?;
         let mut all = saved.clone();
         let mut updated = BTreeSet::new();
-        for draft in &drafts {
+        for draft in drafts {
             let index = drafter.position(&draft.guest.id, &draft.description, &saved).filter(|index| !updated.contains(index));
             match self.save(draft, index.map(|index| &saved[index]), &all, &inventory) {
                 Ok(None) => {}
@@ -182,7 +206,9 @@ impl Saver<'_> {
             }
         } else {
             let saved_time = previous.and_then(|previous| modified(&self.path(&previous.definition))).or_else(|| modified(&path));
-            if saved_time.is_none() || may_replace(changed > saved_time) {
+            let has_interim_name =
+                previous.is_some_and(|previous| previous.definition == description.definition.with_extension(INTERIM_EXTENSION));
+            if saved_time.is_none() || may_replace(changed > saved_time || has_interim_name) {
                 replace(&path, &guest.configuration, date_of_copy(guest, changed))?;
             } else if previous.is_some() || !hosts_that_write(&images).is_empty() {
                 return Ok(None);

@@ -130,6 +130,44 @@ fn a_name_that_has_changed_hands_since_the_last_backup_selects_no_other_vm() -> 
     lab.finish()
 }
 
+/// The UEFI variables of each guest contain the name of its image.
+fn expect_saved(lab: &Lab, name: &str, image: &str) -> Result {
+    let definition = fs::read_to_string(lab.path(&format!("{name}.xml")))?;
+    ensure!(definition.contains(&format!("<name>{name}</name>")) && definition.contains(image), "{name}: {definition}");
+    ensure!(fs::read_to_string(lab.path(&format!("{name}.xml.nvram")))? == image && lab.path(&format!("{name}.xml.luna-vm")).exists());
+    Ok(())
+}
+
+#[test]
+fn names_that_change_hands_between_two_rounds_are_saved_in_one() -> Result {
+    let lab = Lab::new("names-one-round", 1)?.with_second_site()?;
+    let host = Platform::new(&lab, "host")?;
+    let run_round = |guests: &[(&str, &str)]| -> Result {
+        for (name, image) in guests {
+            let devices = disk("vda", "raw", &format!("VOLUME/{image}"));
+            let parts = format!("<name>{name}</name><uuid>{image}</uuid><os><nvram>HOST/{image}.fd</nvram></os>");
+            host.write(&format!("etc/libvirt/qemu/{name}.xml"), &format!("<domain>{parts}<devices>{devices}</devices></domain>"))?;
+            host.write(&format!("{image}.fd"), image)?;
+        }
+        let output = host.run("protect VOLUME --replicate REMOTE/replica --via RECEIVER --now")?.ok("the jobs")?;
+        ensure!(!output.err.contains("cannot save") && !output.err.contains("was replaced"), "{output:?}");
+        guests.iter().try_for_each(|(name, image)| expect_saved(&lab, name, image))
+    };
+    create_images(&lab, &["first.raw", "second.raw"])?;
+    run_round(&[("web", "first.raw"), ("db", "second.raw")])?;
+    run_round(&[("db", "first.raw"), ("web", "second.raw")])?;
+    create_images(&lab, &["third.raw"])?;
+    run_round(&[("db", "first.raw"), ("web-old", "second.raw"), ("web", "third.raw")])?;
+    ensure!(fs::read_dir(lab.path(""))?.flatten().all(|entry| !entry.file_name().to_string_lossy().contains("renamed")));
+
+    expect_refusal(&lab, "replica failover REMOTE/replica web")?;
+    lab.ok("replica failover REMOTE/replica ./web.vm")?;
+    ensure!(fs::exists(lab.expand("REMOTE/third.raw"))?);
+    let other = lab.ok("replica failover REMOTE/replica web-old")?;
+    ensure!(!other.err.contains("delete it"), "it advises to delete the files of another VM: {other:?}");
+    lab.finish()
+}
+
 #[test]
 fn a_restore_knows_the_names_that_are_not_saved_yet() -> Result {
     let lab = Lab::new("names-unsaved", 1)?;
