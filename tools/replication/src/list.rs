@@ -201,7 +201,7 @@ pub fn require_unambiguous_directory(given: &Path) -> Result<()> {
     require_unambiguous_among(given, &path, neighbors.into_iter().filter_map(candidate).collect())
 }
 
-fn newest_point(set: &Path) -> Option<(Store, Point)> {
+pub(crate) fn newest_point(set: &Path) -> Option<(Store, Point)> {
     let store = Store::open(set).ok()?;
     let newest = Catalog::default().points(&store).ok()?.into_iter().rfind(|point| point.is_complete)?;
     Some((store, newest))

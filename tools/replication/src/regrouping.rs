@@ -3,6 +3,7 @@
 //! Invariant: the replica site keeps their recovery points.
 
 use super::catalog::{Catalog, read_state};
+use super::list::newest_point;
 use super::neighbors::{self, Neighbor};
 use super::register::unregister;
 use super::store::{SEND_LOCK, Store};
@@ -11,7 +12,7 @@ use crate::rules::primary::Role;
 use anyhow::{Context, Result};
 use luna_client::images::is_medium;
 use luna_client::vms::description::is_description;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// Stops monitoring a set at its primary site, and frees the snapshots that it keeps for the next round. Another round would resume it.
 pub fn retire(replica_directory: &Path) -> Result<()> {
@@ -27,21 +28,34 @@ pub fn retire(replica_directory: &Path) -> Result<()> {
     unregister(&store)
 }
 
+/// Whether a recovery point of another set beside it can take over disks from `newest`.
+fn continues(later: &Manifest, newest: &Manifest) -> bool {
+    // Another cluster may send files with the same paths. After a failover, the volume tells nothing.
+    let has_same_origin = later.primary.volume == newest.primary.volume || later.primary.epoch > 1;
+    has_same_origin && later.time_ms > newest.time_ms && later.images.iter().any(|image| is_description(image.path.as_ref()))
+}
+
+fn has_moved_all_disks(newest: &Manifest, has_moved: impl Fn(&str) -> bool) -> bool {
+    let mut disks = newest.disks().filter(|disk| !is_medium(disk.path.as_ref())).peekable();
+    disks.peek().is_some() && disks.all(|disk| has_moved(&disk.path))
+}
+
 /// Whether each disk of a set's `newest` recovery point has a later one in the set of a described VM. Such a set is neither late, nor
 /// part of a failover.
 pub(crate) fn is_regrouped(store: &Store, newest: &Manifest) -> bool {
-    let continues = |later: &Manifest| {
-        // Another cluster may send files with the same paths. After a failover, the volume tells nothing.
-        let has_same_origin = later.primary.volume == newest.primary.volume || later.primary.epoch > 1;
-        has_same_origin && later.time_ms > newest.time_ms && later.images.iter().any(|image| is_description(image.path.as_ref()))
+    let is_successor = |set: &Neighbor| {
+        set.store.path.parent() == store.path.parent() && set.status.manifest.as_ref().is_some_and(|later| continues(later, newest))
     };
-    let is_successor =
-        |set: &Neighbor| set.store.path.parent() == store.path.parent() && set.status.manifest.as_ref().is_some_and(continues);
-    let mut disks = newest.disks().filter(|disk| !is_medium(disk.path.as_ref())).peekable();
-    disks.peek().is_some() && disks.all(|disk| neighbors::holder_of(store, &disk.path, is_successor).is_some())
+    has_moved_all_disks(newest, |path| neighbors::holder_of(store, path, is_successor).is_some())
 }
 
-/// [`is_regrouped`] for a replica directory.
-pub fn is_regrouped_set(replica_directory: &Path) -> bool {
-    Neighbor::open(replica_directory).is_some_and(|set| set.status.manifest.as_ref().is_some_and(|newest| is_regrouped(&set.store, newest)))
+/// Those of these replica directories for which [`is_regrouped`] holds. This reads the recovery points themselves, because the status
+/// of a set that has just failed over names none.
+pub(crate) fn regrouped_among<'a>(directories: impl Iterator<Item = &'a PathBuf>) -> Vec<PathBuf> {
+    let sets: Vec<_> = directories.filter_map(|directory| Some((directory, newest_point(directory)?.1.manifest))).collect();
+    let has_successors = |directory: &Path, newest: &Manifest| {
+        let successors = sets.iter().filter(|(other, later)| other.parent() == directory.parent() && continues(later, newest));
+        has_moved_all_disks(newest, |path| successors.clone().any(|(_, later)| later.image_at(path).is_some()))
+    };
+    sets.iter().filter(|(directory, newest)| has_successors(directory, newest)).map(|(directory, _)| (*directory).clone()).collect()
 }

@@ -25,6 +25,7 @@ use luna_client::snapshots::new_file::{self, NewFile, NewKind, make_durable};
 use luna_client::snapshots::rollback::{keep_content, roll_back};
 use luna_client::snapshots::source::Source;
 use luna_client::snapshots::users::require_unused;
+use luna_client::vms::description::{Description, is_description};
 use luna_format::image::{MIN_IMAGE_BYTES, Temporary};
 use luna_guests::{Host, Registration, RestoredFiles};
 use std::{
@@ -146,7 +147,8 @@ pub fn restore_all(options: &RestoreOptions) -> Result<Vec<(PathBuf, Result<Rest
     let has_rival = |set: &Path| {
         paths_to_restore(options, set).is_ok_and(|paths| paths.iter().any(|path| claimed.iter().filter(|other| *other == path).count() > 1))
     };
-    for set in sets.extract_if(.., |set| has_rival(set) && regrouping::is_regrouped_set(set)) {
+    let regrouped = regrouping::regrouped_among(sets.iter().chain(&own));
+    for set in sets.extract_if(.., |set| regrouped.contains(set) && has_rival(set)) {
         progress::notice(format!("skipping {}, because its disks now belong to other VMs", escaped(set)));
     }
     let taken_over = own.extract_if(.., |set| options.registers && is_own(set, true).is_ok_and(|has_sent| !has_sent));
@@ -522,7 +524,11 @@ fn warn_of_dropped_images(points: &[Point], point: &Point) {
 /// A file that the other site has deleted or renamed would silently join the set again. It may hold writes that were never replicated.
 fn warn_of_leftovers(root: &Path, state: &SetState, point: &Point) {
     let former = state.known_paths.iter().filter(|path| point.manifest.image_at(path).is_none());
-    for image in former.map(|path| root.join(path)).filter(|image| image.exists()) {
+    // Another guest may have taken the former name of this one, and with it the names of its saved files.
+    let guests = former.clone().filter(|path| is_description(path.as_ref())).filter_map(|path| Description::read(root, &root.join(path)));
+    let is_other = |guest: &Description| !guest.images().any(|image| point.paths().any(|path| image == Path::new(path)));
+    let taken: HashSet<PathBuf> = guests.filter(is_other).flat_map(|guest| Vec::from_iter(guest.saved_files())).collect();
+    for image in former.filter(|path| !taken.contains(Path::new(path))).map(|path| root.join(path)).filter(|image| image.exists()) {
         progress::notice(format!(
             "{} is not in this recovery point, and stays as it is; delete it if the VM no longer has it",
             escaped(image)

@@ -157,3 +157,21 @@ fn a_regrouped_disk_keeps_its_last_replica_until_its_own_set_has_one() -> Result
     ensure!(lab.json("status REMOTE")?["health"] == "OK");
     lab.finish()
 }
+
+#[test]
+fn a_repeated_failover_still_skips_a_regrouped_set() -> Result {
+    let lab = Lab::new("guests-repeated", 1)?.with_second_site()?;
+    let host = Platform::new(&lab, "host")?;
+    create_images(&lab, &["images/web.raw", "images/db.raw"])?;
+    lab.ok("protect VOLUME/images --replicate REMOTE/replica --via RECEIVER --run")?;
+    for name in ["web", "db"] {
+        host.define(name, "", &[disk("vda", "raw", &format!("VOLUME/images/{name}.raw"))])?;
+    }
+    host.run("protect VOLUME --now")?.ok("the jobs")?;
+    lab.ok("replica failover REMOTE/replica web")?;
+    let rest = lab.ok("replica failover REMOTE/replica")?;
+    ensure!(rest.err.contains("its disks now belong to other VMs"), "{rest:?}");
+    let repeated = lab.run("replica failover REMOTE/replica --replace")?;
+    ensure!(repeated.err.contains("already the primary site of all sets"), "{repeated:?}");
+    lab.finish()
+}
