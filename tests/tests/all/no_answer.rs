@@ -279,3 +279,18 @@ fn a_volume_that_cannot_be_asked_is_not_taken_for_lost() -> Result {
     copy.finish()?;
     original.finish()
 }
+
+#[test]
+fn a_forced_unmount_does_not_wait_for_a_stopped_daemon() -> Result {
+    let (cluster, dir) = one_host("stopped-force")?;
+    cluster.luna(&["tune", &dir, "lease=5m"])?.ok("tune")?;
+    cluster.signal(0, Signal::STOP)?;
+    let forced = cluster.luna(&["umount", "--force", &dir]);
+    let doctor = cluster.luna(&["doctor"]);
+    cluster.signal(0, Signal::CONT)?;
+    let forced = forced?;
+    ensure!(forced.code == 1 && forced.err.contains("because it is stopped") && !cluster.is_mounted(0), "{forced:?}");
+    ensure!(doctor?.out.contains("held by a stopped daemon"));
+    cluster.mount(0)?;
+    cluster.finish()
+}

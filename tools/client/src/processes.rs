@@ -83,11 +83,19 @@ pub fn process_ids() -> BTreeSet<u32> {
     try_process_ids().unwrap_or_default()
 }
 
+fn state_of(pid: u32) -> Option<char> {
+    // "PID (NAME) STATE ..."; the name may contain any character, so search from the end
+    fs::read_to_string(format!("/proc/{pid}/stat")).ok()?.rsplit_once(") ")?.1.chars().next()
+}
+
 /// Whether the main thread of the process still runs.
 pub fn is_alive(pid: u32) -> bool {
-    let Ok(stat) = fs::read_to_string(format!("/proc/{pid}/stat")) else { return false };
-    // "PID (NAME) STATE ..."; the name may contain any character, so search from the end
-    stat.rsplit_once(") ").is_some_and(|(_, rest)| !rest.starts_with(['Z', 'X']))
+    state_of(pid).is_some_and(|state| !['Z', 'X'].contains(&state))
+}
+
+/// Whether a signal has stopped the process.
+pub fn is_stopped(pid: u32) -> bool {
+    state_of(pid) == Some('T')
 }
 
 /// [`process_ids`] for a caller that must not take an unreadable `/proc` for an idle host.

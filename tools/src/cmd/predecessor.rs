@@ -32,6 +32,9 @@ impl Predecessor {
 
     /// What keeps it running and what to do, as a sentence whose subject is the volume. `None` if it is leaving.
     pub fn describe_holders(&self) -> Option<String> {
+        if processes::is_stopped(self.pid) {
+            return Some(format!("is held by a stopped daemon; continue that with 'kill -CONT {}'", self.pid));
+        }
         let device = self.device()?;
         let mount = mount_copies::any_with_device(&device).unwrap_or(mounts::Mount { device, ..mounts::Mount::default() });
         let holders = mount_copies::describe_holders(&mount, Some(self.pid.cast_signed()));

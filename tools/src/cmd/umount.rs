@@ -368,6 +368,12 @@ fn wait_for_leave(daemon: &daemon::Daemon, mount: &mounts::Mount, is_aborted: bo
         return Ok(());
     }
     let shown = path(&mount.dir);
+    let pid = daemon.pid();
+    ensure!(
+        !(is_aborted && processes::is_stopped(pid.cast_unsigned())),
+        "{shown} is unmounted, and data that had not reached its daemon is lost. That daemon (process {pid}) has not left the cluster yet, \
+         because it is stopped; continue it with 'kill -CONT {pid}'"
+    );
     let find_holders = || if is_aborted { None } else { mount_copies::describe_holders(mount, Some(daemon.pid())) };
     let mut holders = find_holders();
     if let Some(first) = &holders {
