@@ -132,9 +132,9 @@ fn a_name_that_has_changed_hands_since_the_last_backup_selects_no_other_vm() -> 
 
 /// The UEFI variables of each guest contain the name of its image.
 fn expect_saved(lab: &Lab, name: &str, image: &str) -> Result {
-    let definition = fs::read_to_string(lab.path(&format!("{name}.xml")))?;
+    let definition = fs::read_to_string(lab.path(format!("{name}.xml")))?;
     ensure!(definition.contains(&format!("<name>{name}</name>")) && definition.contains(image), "{name}: {definition}");
-    ensure!(fs::read_to_string(lab.path(&format!("{name}.xml.nvram")))? == image && lab.path(&format!("{name}.xml.luna-vm")).exists());
+    ensure!(fs::read_to_string(lab.path(format!("{name}.xml.nvram")))? == image && lab.path(format!("{name}.xml.luna-vm")).exists());
     Ok(())
 }
 
