@@ -15,9 +15,9 @@ install -d "$root$prefix/libexec/luna"
 ln -sf ../../sbin/luna "$root$prefix/libexec/luna/stop-vms"
 
 install -d "$lib/udev/rules.d"
-sed "s|@SBIN@|$prefix/sbin|" tools/61-luna.rules >"$lib/udev/rules.d/61-luna.rules"
+sed "s|@SBIN@|$prefix/sbin|" integrations/udev/61-luna.rules >"$lib/udev/rules.d/61-luna.rules"
 rm -f "$lib/udev/rules.d/11-dm-luna.rules"
-install -m 644 tools/56-dm-luna.rules "$lib/udev/rules.d/"
+install -m 644 integrations/udev/56-dm-luna.rules "$lib/udev/rules.d/"
 
 for unit in $(cd integrations/systemd && find . -type f); do
     install -d "$lib/systemd/system/$(dirname "$unit")"

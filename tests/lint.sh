@@ -43,4 +43,4 @@ if [ ${#python[@]} -gt 0 ]; then
     PYTHONPATH=target/ruff target/ruff/bin/ruff check --isolated "${python[@]}"
 fi
 for file in tests/bench/c/*.c; do cc -Wall -Wextra -Werror -fanalyzer -S -o /dev/null "$file"; done
-tools/web/lint.sh
+tools/monitoring/web/lint.sh

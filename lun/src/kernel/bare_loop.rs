@@ -181,7 +181,7 @@ mod tests {
 
     #[test]
     fn every_owner_fits_in_a_mark_that_the_udev_rule_matches() {
-        assert!(include_str!("../../../tools/56-dm-luna.rules").contains(&format!("|56{}\"", "?".repeat(17))));
+        assert!(include_str!("../../../integrations/udev/56-dm-luna.rules").contains(&format!("|56{}\"", "?".repeat(17))));
         for owner in [(0, 1), (4096, 77), (u32::MAX, (1 << PID_BITS) - 1)] {
             assert_eq!(owner_in(mark_of(owner)), Some(owner));
             assert_eq!(mark_of(owner) / 10_u64.pow(17), 56);

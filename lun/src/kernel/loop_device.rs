@@ -91,6 +91,6 @@ pub(super) fn ioctl_without_argument(device: &File, request: u32) -> io::Result<
 mod tests {
     #[test]
     fn the_udev_rule_has_the_mark() {
-        assert!(include_str!("../../../tools/56-dm-luna.rules").contains(&format!("ATTR{{loop/sizelimit}}==\"{}|", super::MARK)));
+        assert!(include_str!("../../../integrations/udev/56-dm-luna.rules").contains(&format!("ATTR{{loop/sizelimit}}==\"{}|", super::MARK)));
     }
 }

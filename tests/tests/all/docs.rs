@@ -139,7 +139,7 @@ fn arms<'s>(source: &'s str, function: &str) -> Result<Vec<&'s str>> {
 /// `luna status` sends its readers to this page. It has each state, the words of each problem with an explanation, and the named section.
 #[test]
 fn the_page_for_troubles_explains_what_luna_status_says() -> Result {
-    let source = fs::read_to_string(tree().join("tools/health/src/verdict.rs"))?;
+    let source = fs::read_to_string(tree().join("tools/monitoring/health/src/verdict.rs"))?;
     let page = fs::read_to_string(tree().join("docs/troubleshooting.md"))?;
     let (states, words) = (arms(&source, "impl fmt::Display for Health")?, arms(&source, "fn words(self)")?);
     let sections = arms(&source, "fn section(self)")?;
@@ -151,6 +151,8 @@ fn the_page_for_troubles_explains_what_luna_status_says() -> Result {
     ensure!(missing.is_empty(), "docs/troubleshooting.md does not explain:\n  {}", missing.join("\n  "));
     Ok(())
 }
+
+const CRATE_PARENTS: [&str; 6] = ["", "tools/", "tools/import/", "tools/monitoring/", "tools/protection/", "tests/"];
 
 fn without_ignore(test: &str) -> &str {
     test.strip_prefix("#[ignore").and_then(|rest| rest.split_once('\n')).map_or(test, |(_, function)| function)
@@ -168,7 +170,7 @@ fn assumptions_have_their_tests() -> Result {
         let (place, test) = name.rsplit_once("::").unwrap_or((name, ""));
         let place = place.replace("::", "/");
         let (module, part) = (format!("tests/tests/all/{place}.rs"), format!("{place}/"));
-        let is_in_crate = |path: &str| ["", "tools/", "tests/"].iter().any(|parent| path.starts_with(&format!("{parent}{part}")));
+        let is_in_crate = |path: &str| CRATE_PARENTS.iter().any(|parent| path.starts_with(&format!("{parent}{part}")));
         let is_test = |after: &str| after.trim_start().trim_start_matches("async ").starts_with(&format!("fn {test}()"));
         let files = sources.iter().filter(|s| s.path == module || is_in_crate(&s.path));
         files.into_iter().any(|s| s.text.split("test]\n").skip(1).map(without_ignore).any(is_test))

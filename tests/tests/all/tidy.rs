@@ -16,31 +16,31 @@ const MAX_FUNCTION_LINES: usize = 100;
 const ARROWS: &[(&str, &[&str])] = &[
     ("format", &[]),
     ("lun", &["format"]),
-    ("tools/serve", &["lun"]),
+    ("tools/nbd-server", &["lun"]),
     ("dlm", &["format"]),
     ("journal", &["lun", "format"]),
     ("cluster", &["format"]),
     ("label", &["lun", "format"]),
-    ("tools/vmfs", &[]),
-    ("tools/descriptors", &[]),
-    ("tools/import", &["format", "lun", "fsck", "label", "vmfs", "descriptors", "client"]),
+    ("tools/import/vmfs", &[]),
+    ("tools/import/descriptors", &[]),
+    ("tools/import/engine", &["format", "lun", "fsck", "label", "vmfs", "descriptors", "client"]),
     ("tools/fsck", &["label", "journal", "lun", "format"]),
     ("tools/certify", &["lun"]),
     ("fs", &["dlm", "journal", "lun", "format"]),
     ("control", &[]),
     ("node", &["control", "cluster", "label", "fs", "dlm", "journal", "lun", "format"]),
-    ("tools/protect", &["backup", "schedule", "replication", "guests", "client"]),
-    ("tools/backup", &["guests", "export", "client", "format"]),
-    ("tools/export", &["client", "format"]),
-    ("tools/guests", &["client", "control", "format"]),
-    ("tools/schedule", &["guests", "client", "lun", "format"]),
-    ("tools/health", &["protect", "client", "control", "replication", "label", "lun", "format"]),
-    ("tools/web", &["health", "protect", "client", "control"]),
-    ("tools/replication", &["guests", "client", "control", "lun", "format"]),
+    ("tools/protection/protect", &["backup", "schedule", "replication", "guests", "client"]),
+    ("tools/protection/backup", &["guests", "export", "client", "format"]),
+    ("tools/protection/export", &["client", "format"]),
+    ("tools/protection/guests", &["client", "control", "format"]),
+    ("tools/protection/schedule", &["guests", "client", "lun", "format"]),
+    ("tools/monitoring/health", &["protect", "client", "control", "replication", "label", "lun", "format"]),
+    ("tools/monitoring/web", &["health", "protect", "client", "control"]),
+    ("tools/protection/replication", &["guests", "client", "control", "lun", "format"]),
     ("tools/csi", &["client", "control", "lun", "format"]),
     ("tools/client", &["cluster", "control", "fsck", "label", "lun", "format"]),
     (
-        "tools",
+        "tools/cli",
         &[
             "web",
             "health",
@@ -108,13 +108,13 @@ const NODE_LAYERS: &[&str] =
 
 /// Crates whose name in code may appear only below these paths.
 const ROOMS: &[(&str, &[&str])] = &[
-    ("fuser", &["fs/src/fuse", "tests/bench/", "tools/backup/src/view.rs"]),
+    ("fuser", &["fs/src/fuse", "tests/bench/", "tools/protection/backup/src/view.rs"]),
     ("raft", &["cluster/src", "tests/sim/src"]),
-    ("tokio", &["node/src", "tools/web/src/http.rs", "tools/csi/src/server.rs", "tools/csi/src/workers.rs"]),
-    ("clap", &["tools/src", "tools/csi/src/config.rs", "tools/csi/src/interface_tests.rs", "tools/csi/src/main.rs", "tests/"]),
-    ("indicatif", &["tools/src"]),
-    ("hyper", &["tools/src", "tools/web/src", "tools/csi/src/server.rs"]),
-    ("maud", &["tools/web/src/pages"]),
+    ("tokio", &["node/src", "tools/monitoring/web/src/http.rs", "tools/csi/src/server.rs", "tools/csi/src/workers.rs"]),
+    ("clap", &["tools/cli/src", "tools/csi/src/config.rs", "tools/csi/src/interface_tests.rs", "tools/csi/src/main.rs", "tests/"]),
+    ("indicatif", &["tools/cli/src"]),
+    ("hyper", &["tools/cli/src", "tools/monitoring/web/src", "tools/csi/src/server.rs"]),
+    ("maud", &["tools/monitoring/web/src/pages"]),
     ("stateright", &["tests/model/src"]),
     ("postcard", &["node/src", "dlm/src", "cluster/src", "tests/sim/src"]),
 ];
@@ -275,8 +275,7 @@ fn rooms() -> Result {
 /// A service that links these libraries has no terminal. They report through `luna_client::progress`.
 #[test]
 fn the_libraries_of_the_commands_do_not_print() -> Result {
-    let dirs = ["backup", "protect", "client", "export", "guests", "health", "import", "replication", "schedule", "web"]
-        .map(|name| format!("tools/{name}/"));
+    let dirs = ["client", "import", "monitoring", "protection"].map(|name| format!("tools/{name}/"));
     let is_library = |source: &Source| !source.is_test() && dirs.iter().any(|dir| source.path.starts_with(dir));
     let prints = |source: &Source| source.code.iter().any(|line| line.contains("println!(") || line.contains("print!("));
     none("libraries that print", sources()?.into_iter().filter(is_library).filter(prints).map(|source| source.path).collect())
@@ -383,7 +382,7 @@ fn every_file_opens_with_an_essay() -> Result {
 fn no_unwrap_no_unsafe_no_async() -> Result {
     let mut found = Vec::new();
     for source in sources()?.iter().filter(|s| !s.is_test()) {
-        let shell = ["node/", "tools/web/src/http.rs", "tools/csi/src/server.rs", "tools/csi/src/workers.rs", "tests/sim/", "tests/bench/"]
+        let shell = ["node/", "tools/monitoring/web/src/http.rs", "tools/csi/src/server.rs", "tools/csi/src/workers.rs", "tests/sim/", "tests/bench/"]
             .iter()
             .any(|d| source.path.starts_with(d));
         for (n, line) in source.code.iter().enumerate() {

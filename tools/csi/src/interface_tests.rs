@@ -1,6 +1,6 @@
 //! The driver's command line, which other charts and manifests may rely on, is as `tests/interface.txt` lists it.
 
-#[path = "../../src/interface_tests/definitions.rs"]
+#[path = "../../cli/src/interface_tests/definitions.rs"]
 mod definitions;
 #[path = "../../../tests/tests/all/interface/list.rs"]
 mod list;

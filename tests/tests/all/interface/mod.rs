@@ -1,7 +1,7 @@
 //! Holds Luna to `tests/interface.txt`, the list of everything that scripts may rely on.
 //!
 //! Each test observes one part of the interface by running the real binary, and compares the result with that part of the list. The parts
-//! that only the `luna` crate can see, such as its clap definitions, are in `tools/src/interface_tests`.
+//! that only the `luna` crate can see, such as its clap definitions, are in `tools/cli/src/interface_tests`.
 //!
 //! Invariant: no test reads help text or messages, which may change at any time. Every observation is the same in each run, so a test waits
 //! for the state that it needs and leaves out what depends on timing.

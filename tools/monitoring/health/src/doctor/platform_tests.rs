@@ -50,7 +50,7 @@ fn the_suggested_fstab_line_is_the_documented_one_and_passes() {
     let advice = only_finding(&scene).advice;
     let line = advice.split_once("/etc/fstab: ").expect("a line").1;
     assert!(line.starts_with("LABEL=my\\040vms "), "{line}");
-    let manual = fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/install.md")).expect("docs/install.md");
+    let manual = fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../docs/install.md")).expect("docs/install.md");
     assert!(manual.contains(line.split(' ').nth(3).expect("options")), "{line}");
     fs::write(root.0.join("etc/fstab"), line).expect("a file");
     assert_eq!(found(&scene), []);

@@ -4,7 +4,7 @@ use serde::{Serialize, de::DeserializeOwned};
 
 /// The lines of this file, for all releases.
 pub fn lines(file: &str) -> Vec<String> {
-    let releases = std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/golden/restart")).expect("golden files");
+    let releases = std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/golden/restart")).expect("golden files");
     let dirs = releases.flatten().map(|entry| entry.path()).filter(|path| path.is_dir());
     let text: String = dirs.map(|dir| std::fs::read_to_string(dir.join(file)).expect(file)).collect();
     assert!(!text.is_empty(), "no release has {file}");

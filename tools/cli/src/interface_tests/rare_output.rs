@@ -11,7 +11,7 @@ use luna_health::replication::sets::{Replication, Set};
 use serde_json::{Value, json};
 
 /// The table of checks is private, and those for a LUN run only on a SAN.
-const DOCTOR_SOURCE: &str = include_str!("../../health/src/doctor/mod.rs");
+const DOCTOR_SOURCE: &str = include_str!("../../../monitoring/health/src/doctor/mod.rs");
 
 fn word_fact(name: &str, word: &Value) -> String {
     format!("value {name}: {}", word.as_str().unwrap_or("(not a string)"))

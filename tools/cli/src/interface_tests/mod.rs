@@ -3,9 +3,9 @@
 
 mod command_line;
 mod definitions;
-#[path = "../../../tests/tests/all/interface/list.rs"]
+#[path = "../../../../tests/tests/all/interface/list.rs"]
 mod list;
 mod mount_options;
 mod rare_output;
-#[path = "../../../tests/tests/all/interface/shape.rs"]
+#[path = "../../../../tests/tests/all/interface/shape.rs"]
 mod shape;

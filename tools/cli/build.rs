@@ -40,7 +40,7 @@ fn main() {
     println!("cargo::rerun-if-changed=build.rs");
     println!("cargo::rustc-link-arg-bins=-Wl,--wrap=madvise");
     let commit = if ARCHIVED_COMMIT.starts_with('$') {
-        checked_out_commit(Path::new("..")).unwrap_or_else(|| {
+        checked_out_commit(Path::new("../..")).unwrap_or_else(|| {
             println!("cargo::warning=git cannot tell the commit of this tree, so 'luna --version' will show it as unknown");
             "unknown".to_owned()
         })

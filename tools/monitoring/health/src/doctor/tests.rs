@@ -296,7 +296,7 @@ fn a_host_behind_a_firewall_is_named_with_its_port() {
 
 #[test]
 fn the_documentation_has_every_check() {
-    let text = std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/reference/doctor.md"))
+    let text = std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../docs/reference/doctor.md"))
         .expect("docs/reference/doctor.md");
     let documented: Vec<&str> = text.lines().filter_map(|l| l.strip_prefix("| `")?.split('`').next()).collect();
     let checks: Vec<&str> = CHECKS.iter().map(|c| c.name).collect();

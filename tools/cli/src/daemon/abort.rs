@@ -66,7 +66,7 @@ mod tests {
         assert!(!ended.status.core_dumped() && !out.contains("went on"), "{out}{err}");
         assert_eq!(err.lines().count(), 1, "{err}");
         assert!(
-            err.starts_with("luna: internal error, aborting: two different; records (thread luna-beats, tools/src/daemon/abort.rs:"),
+            err.starts_with("luna: internal error, aborting: two different; records (thread luna-beats, tools/cli/src/daemon/abort.rs:"),
             "{err}"
         );
     }
