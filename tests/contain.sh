@@ -49,7 +49,7 @@ detach_own_loop_devices() {
     done
 }
 
-# Without device-mapper, an attached image is a loop device whose size limit names its daemon's PID namespace (lun/src/kernel/bare_loop.rs).
+# Without device-mapper, an attached image is a loop device whose size limit names its daemon's PID namespace (sys/src/bare_loop.rs).
 detach_own_images() {
     namespace=$(($(stat -L -c %i /proc/self/ns/pid) % 2048))
     for link in /dev/mapper/luna-*; do

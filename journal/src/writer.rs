@@ -444,7 +444,7 @@ impl Journal {
 
     /// Waits until the current leader has finished. There may already be a new leader.
     fn wait_for_leader(&self, s: &mut MutexGuard<'_, State>) {
-        luna_lun::lane::waits_for_disk();
+        luna_sys::lane::waits_for_disk();
         let Some(wait) = &self.waiter else { return self.done.wait(s) };
         let durable = s.durable;
         let ready = || {

@@ -20,7 +20,8 @@ use parking_lot::{Condvar, Mutex};
 
 use crate::chunks::{DISCARD_CHUNK, for_each_chunk};
 use crate::latency::{Latency, LunTimes};
-use crate::{Disk, Durability, Geometry, LunError, Result, lane};
+use crate::{Disk, Durability, Geometry, LunError, Result};
+use luna_sys::lane;
 
 /// Milliseconds of CLOCK_BOOTTIME.
 pub fn boottime_ms() -> u64 {

@@ -23,66 +23,48 @@
 
 use std::io;
 
-mod aio;
-mod aligned;
 mod backlog;
 pub mod bad_blocks;
-mod buffers;
 mod chunks;
-pub mod clock;
 mod fair;
 pub mod faulty;
 mod gate;
-pub mod heap;
 pub mod host;
 mod join;
 mod kernel;
-pub mod lane;
 pub mod latency;
 pub mod lock_times;
-mod lost_turns;
 pub mod memory;
 mod nbd;
 mod open;
 mod opened;
 mod options;
 mod pace;
-mod poll_briefly;
-mod polling;
-pub mod priority;
 mod queue;
 pub mod recording;
 mod refused;
 mod reminder;
-pub mod request_buffers;
 pub mod reserve;
-pub mod shared_memory;
-mod signal;
 mod space;
 pub mod span;
 mod spec;
 mod stream;
 pub mod syscall;
 mod turn;
-mod watchdog;
-mod workers;
 
-pub use aio::collected::{after_completions, is_completing};
-pub use aligned::AlignedBuf;
 pub use fair::FairQueue;
 pub use gate::{LeaseGate, boottime_ms};
 pub use join::Join;
 pub use kernel::claim::Claim;
-pub use kernel::{bare_loop, device, file, identity, inquiry, loop_device, mapper, multipathd, nvme, path_state, peer};
+pub use kernel::{device, file, identity, inquiry, multipathd, nvme, path_state};
+pub use luna_sys::AlignedBuf;
 pub use nbd::connection::NbdQueue;
 pub use nbd::fence::client_fence;
 pub use nbd::wire;
 pub use open::open;
 pub use opened::Lun;
 pub use options::{LunIdentity, OpenOptions, ResendHook};
-pub use poll_briefly::poll_briefly;
-pub use polling::AdaptivePoll;
-pub use queue::{DataQueue, InlineQueue};
+pub use queue::{DataQueue, InlineQueue, Receivers, may_wait_for};
 pub use refused::{has_refused_flush, server_instance};
 pub use reminder::Reminder;
 pub use reserve::{Reservation, WritePermit};
@@ -90,8 +72,6 @@ pub use space::{Parts, Shortage, given_back};
 pub use spec::LunSpec;
 pub use stream::{Stream, is_again};
 pub use turn::{Turn, Waiter};
-pub use watchdog::Watchdog;
-pub use workers::Workers;
 
 /// The block size of everything above this crate; offsets and lengths of [`Disk`] calls are multiples of it. Only writes of file data, and
 /// copies of them to another LUN, may be multiples of [`Geometry::block_bytes`] instead.

@@ -7,7 +7,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI32, Ordering};
 use std::time::{Duration, Instant};
 
-use crate::{Disk, Durability, Geometry, LunError, Result, lane};
+use crate::{Disk, Durability, Geometry, LunError, Result};
+use luna_sys::lane;
 
 /// Waking another thread takes about as long. Passing a faster request to a worker does not pay.
 const QUICK: Duration = Duration::from_micros(100);

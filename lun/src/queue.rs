@@ -1,7 +1,8 @@
 //! The asynchronous interface of a LUN, for file data.
 
-use crate::buffers;
-use crate::{Disk, Durability, NbdQueue, ReadDone, WriteDone, polling};
+use crate::{Disk, Durability, NbdQueue, ReadDone, WriteDone};
+use luna_sys::buffers;
+use luna_sys::polling;
 use std::os::fd::BorrowedFd;
 use std::sync::Arc;
 
@@ -64,13 +65,21 @@ pub trait DataQueue: Send + Sync {
     }
 }
 
-impl crate::lane::NbdServers for Arc<dyn DataQueue> {
+/// Whether the calling thread may wait for `disk`, as [`luna_sys::lane::may_wait`] explains.
+pub fn may_wait_for(disk: &dyn Disk, durability: Durability) -> bool {
+    luna_sys::lane::may_wait(|| disk.is_quick(durability))
+}
+
+/// Lets a lane receive the replies of a queue.
+pub struct Receivers<'a>(pub &'a dyn DataQueue);
+
+impl luna_sys::lane::NbdServers for Receivers<'_> {
     fn are_in_use(&self) -> bool {
-        self.needs_receiver()
+        self.0.needs_receiver()
     }
 
     fn receive_until(&self, wake: BorrowedFd<'_>) -> bool {
-        self.poll_completions_until(wake)
+        self.0.poll_completions_until(wake)
     }
 }
 

@@ -18,8 +18,8 @@ use std::time::{Duration, Instant};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::net::{RecvFlags, SendAncillaryBuffer, SendFlags, sockopt};
 
-use crate::polling::AdaptivePoll;
 use crate::{LeaseGate, LunSpec};
+use luna_sys::polling::AdaptivePoll;
 
 /// `TCP_USER_TIMEOUT`: a connection breaks when sent bytes are unacknowledged for so long. This is D of the lease arithmetic in
 /// `docs/internals/recovery.md`.

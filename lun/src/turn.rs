@@ -26,7 +26,7 @@ impl<T> Turn<T> {
     pub fn take(&self) -> MutexGuard<'_, T> {
         let Some(wait) = &self.waiter else {
             return self.value.try_lock().unwrap_or_else(|| {
-                crate::lane::waits_for_disk();
+                luna_sys::lane::waits_for_disk();
                 self.value.lock()
             });
         };

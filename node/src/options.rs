@@ -83,7 +83,7 @@ pub struct Supervision {
     /// The state that outlives the daemon.
     pub mirror: std::sync::Arc<luna_fs::file::Mirror>,
     /// The supervisor, as the owner of attached devices.
-    pub device_owner: luna_lun::mapper::Number,
+    pub device_owner: luna_sys::mapper::Number,
     /// Ends this process at once, because it has lost the volume.
     pub exit: fn() -> !,
 }

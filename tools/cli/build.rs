@@ -1,12 +1,12 @@
 //! Passes the commit of the source tree to the compiler as `LUNA_COMMIT`, for `luna --version` and `luna status`. Also routes the
-//! allocator's calls of madvise(2) through `luna_lun::heap`.
+//! allocator's calls of madvise(2) through `luna_sys::heap`.
 
 use std::path::Path;
 use std::process::Command;
 
 /// What the binary is built from, relative to the root of the tree. Uncommitted changes to it add `-dirty` to the commit.
-const PRODUCT: [&str; 12] =
-    ["Cargo.lock", "Cargo.toml", "cluster", "control", "dlm", "format", "fs", "journal", "label", "lun", "node", "tools"];
+const PRODUCT: [&str; 13] =
+    ["Cargo.lock", "Cargo.toml", "cluster", "control", "dlm", "format", "fs", "journal", "label", "lun", "node", "sys", "tools"];
 
 /// `git archive` replaces this with the commit (see `.gitattributes`).
 const ARCHIVED_COMMIT: &str = "$Format:%H$";

@@ -17,8 +17,8 @@ use crate::metadata::rule::DisabledRules;
 use crate::metadata::transaction::Tx;
 use crate::volume::{Needs, RunResult, SPACE_RETRY_INTERVAL, Volume, Wait};
 use luna_journal::Sequence;
-use luna_lun::lane::{self, Lanes};
 use luna_lun::{Durability, FairQueue};
+use luna_sys::lane::{self, Lanes};
 use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
@@ -167,7 +167,7 @@ impl FileIo {
     pub(crate) fn poll_completions(&self) {
         // During an unmount, the descriptor always polls as readable.
         if let Some(lanes) = self.lanes.get().filter(|_| !self.volume.is_ending()) {
-            return lanes.end(&self.volume.queue);
+            return lanes.end(&luna_lun::Receivers(&*self.volume.queue));
         }
         lane::delegate_io();
         self.volume.queue.poll_completions(&|| false);
@@ -229,7 +229,7 @@ impl FileIo {
     /// must then wait inside [`lane::briefly`].
     pub(crate) fn may_block(&self, durability: Durability) -> bool {
         let disk = &*self.volume.disk;
-        let quick = if lane::is_lane() { lane::may_wait_for(disk, durability) } else { disk.is_quick(durability) };
+        let quick = if lane::is_lane() { luna_lun::may_wait_for(disk, durability) } else { disk.is_quick(durability) };
         quick && self.in_flight.load(Ordering::Acquire) == 0 && !self.has_next_request()
     }
 }

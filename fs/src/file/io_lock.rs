@@ -110,7 +110,7 @@ impl IoLock {
             if let Some(p) = self.try_lock_shared() {
                 return p;
             }
-            luna_lun::lane::waits_for_host();
+            luna_sys::lane::waits_for_host();
             match &self.waiter {
                 Some(wait) => wait(&|| self.state.load(Ordering::Acquire) & EXCLUSIVE == 0),
                 None => drop(self.writer.take()),

@@ -96,7 +96,7 @@ impl FileIo {
 
     fn load_mapping(&self, inode: &OpenInode, access: &InodeAccess, (start, end): (u64, u64), load: Load) -> Result<FileMapping, FsError> {
         // Without `Wait::Yes`, an operation gives up after a few reads, which a long range or a thrashing cache exceeds. It needs no other lock.
-        let wait = if luna_lun::lane::is_lane() { Wait::No } else { Wait::Yes };
+        let wait = if luna_sys::lane::is_lane() { Wait::No } else { Wait::Yes };
         let ran = self.transact(inode, access, wait, |tx| {
             let i = inode::get(tx, inode.ino)?;
             if i.mode & S_IFMT != S_IFREG {

@@ -416,7 +416,7 @@ impl PageCache {
         if let Some(write) = self.try_direct_write() {
             return Some(write);
         }
-        luna_lun::lane::waits_for_host();
+        luna_sys::lane::waits_for_host();
         let mut s = self.state.lock();
         loop {
             if must_stop(&s) {
@@ -444,7 +444,7 @@ impl PageCache {
 
     /// Like [`Self::try_add_mapper`], but first invalidates pages that are covered by PR only. The caller has at least PR.
     pub(crate) fn add_mapper(self: &Arc<Self>) {
-        luna_lun::lane::waits_for_host();
+        luna_sys::lane::waits_for_host();
         let mut s = self.state.lock();
         loop {
             if s.invalidation.is_some() {

@@ -9,7 +9,7 @@
 //! Invariant: a job does not queue behind waiting jobs while there are fewer than [`MAX_THREADS`].
 
 use luna_dlm::Threads;
-use luna_lun::Workers;
+use luna_sys::Workers;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 

@@ -3,7 +3,7 @@
 //! Invariants:
 //! - The kernel caches nothing longer than the locks of this host allow. It does not cache names; the daemon answers each lookup from its
 //!   own cache. Attributes and pages are invalidated before their lock is released.
-//! - A thread that reads requests never waits for another host, and for the LUN only while its latency is low (`luna_lun::lane`).
+//! - A thread that reads requests never waits for another host, and for the LUN only while its latency is low (`luna_sys::lane`).
 //! - The kernel checks all permissions. Set-id bits and device nodes have no effect unless requested (T8).
 
 mod attr_ttl;
@@ -146,7 +146,7 @@ fn serve(fs: &Fs, session: Session<FuseHandler>, state: &SessionState) -> io::Re
 
 /// Lets the file system invalidate the kernel's caches. Returns [`FuseMount::invalidations`].
 fn connect(fs: &Fs, session: &Session<FuseHandler>, state: &SessionState) -> Arc<RwLock<()>> {
-    luna_dlm::on_wait(luna_lun::lane::waits_for_host);
+    luna_dlm::on_wait(luna_sys::lane::waits_for_host);
     let notifier = session.notifier();
     let root = fs.volume.sb().root_ino;
     let ttls = Arc::clone(&state.ttls);

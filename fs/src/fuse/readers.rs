@@ -5,7 +5,7 @@
 //! Invariant: while nobody pauses them, a request pays one load of a flag.
 
 use crate::mount::Fs;
-use luna_lun::lane::{self, Lanes};
+use luna_sys::lane::{self, Lanes};
 use parking_lot::Mutex;
 use rustix::event::{EventfdFlags, eventfd};
 use std::io;

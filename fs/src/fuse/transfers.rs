@@ -63,7 +63,7 @@ impl FuseRequest<'_> {
         let options = WriteOptions { is_writeback, kill_priv, sync, append: Some(append) };
         let reply = self.watch_transfer(tid, is_writeback, reply);
         let timer = file.inode.usage.begin(offset);
-        luna_lun::lane::note_payload(data);
+        luna_sys::lane::note_payload(data);
         self.fs.io.write_within_limit(&file, offset, data, options, reply.ticket(), move |got: Result<u32, FsError>| {
             reply_with(got, reply, |n, reply| timer.write(n, || reply.written(n)));
         });

@@ -67,7 +67,7 @@ use crate::volume::{ImageEvent, ImageEvents, Listener, Ticket, Volume, Wait};
 use luna_dlm::PosixClient;
 use luna_format::retained::printable;
 use luna_format::{BLOCK_U64, Ino};
-use luna_lun::lane::LaneCounts;
+use luna_sys::lane::LaneCounts;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;

@@ -1,6 +1,7 @@
 //! A slow LUN: no thread that reads `/dev/fuse` may wait for it, and its requests overlap and complete in any order.
 
-use luna_lun::{DataQueue, Disk, Durability, Geometry, ReadDone, Result, Workers, WriteDone};
+use luna_lun::{DataQueue, Disk, Durability, Geometry, ReadDone, Result, WriteDone};
+use luna_sys::Workers;
 use std::sync::Arc;
 use std::time::Duration;
 

@@ -28,7 +28,7 @@ impl Volume {
 
 /// Calls `request` to ask for a lock, and `on_poll` regularly until it is granted. If the request is abandoned, a later grant is dropped.
 pub(super) fn await_grant(ticket: &Ticket, request: impl FnOnce(Waker), mut on_poll: impl FnMut()) -> Result<Hold, FsError> {
-    luna_lun::lane::waits_for_host();
+    luna_sys::lane::waits_for_host();
     let (sender, answer) = channel();
     request(Box::new(move |hold| drop(sender.send(hold))));
     loop {

@@ -59,7 +59,8 @@ use luna_format::superblock::Superblock;
 use luna_format::{Slot, VolumeId};
 use luna_journal::{DataMark, Journal, JournalError, Sequence};
 use luna_lun::latency::Latency;
-use luna_lun::{DataQueue, Disk, InlineQueue, Turn, Workers};
+use luna_lun::{DataQueue, Disk, InlineQueue, Turn};
+use luna_sys::Workers;
 use parking_lot::{Mutex, RwLock};
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -335,7 +336,7 @@ impl Volume {
         match &self.runtime {
             Some(m) => m.sleep(duration),
             None => {
-                luna_lun::lane::waits_for_host();
+                luna_sys::lane::waits_for_host();
                 std::thread::sleep(duration);
             }
         }

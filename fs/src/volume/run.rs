@@ -24,7 +24,8 @@ use luna_dlm::{Hold, Mode, Name};
 use luna_format::inode::Inode;
 use luna_format::{Block, HEADER_BYTES, Kind, Stamp};
 use luna_journal::{Image, JournalError, Sequence};
-use luna_lun::{Durability, lane};
+use luna_lun::Durability;
+use luna_sys::lane;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -222,7 +223,7 @@ impl Volume {
                     survey = None;
                 }
                 Stop::Block(_) | Stop::Zero { .. } if wait == Wait::Never => return Ok(RunResult::WouldWait),
-                Stop::Block(_) if wait == Wait::No && !lane::may_wait_for(&*self.disk, Durability::Plain) => {
+                Stop::Block(_) if wait == Wait::No && !luna_lun::may_wait_for(&*self.disk, Durability::Plain) => {
                     return Ok(RunResult::WouldWait);
                 }
                 Stop::Block(f) => lane::briefly(|| self.fetch_with(&f, &ahead))?,

@@ -26,10 +26,11 @@ use parking_lot::Mutex;
 
 use super::file::FileDisk;
 use super::threads::Threads;
-use crate::aio::{Batch, Completions, MAX_BATCH, Transfer, collected};
 use crate::lock_times::timed;
 use crate::pace::TimedDisk;
-use crate::{AlignedBuf, DataQueue, Disk, Durability, LeaseGate, ReadDone, Reservation, Workers, WriteDone, buffers, lane};
+use crate::{AlignedBuf, DataQueue, Disk, Durability, LeaseGate, ReadDone, Reservation, WriteDone};
+use luna_sys::aio::{Batch, Completions, MAX_BATCH, Transfer, collected};
+use luna_sys::{Workers, buffers, lane};
 
 /// For a slower device, I/O is only collected while the lanes are behind. At 1 ms, holding I/O back costs 5% of the IOPS.
 const MAX_LATENCY_FOR_BATCHES: Duration = Duration::from_micros(500);

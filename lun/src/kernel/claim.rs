@@ -10,7 +10,7 @@
 //! past the fence as soon as this process registers its reservation key.
 
 use super::device;
-use super::mapper::{Number, split_number, stale};
+use luna_sys::mapper::{Number, split_number, stale};
 use parking_lot::Mutex;
 use std::fs::File;
 use std::io;

@@ -3,11 +3,11 @@
 //! A device that sysfs does not describe is assumed to be shared with other hosts. If that is wrong, an administrator has to set one option,
 //! whereas the opposite mistake would destroy data. Tests pass a fake sysfs root.
 
-use super::mapper;
 use crate::AlignedBuf;
 use linux_raw_sys::general::{
     CEPH_SUPER_MAGIC, CIFS_SUPER_MAGIC, FUSE_SUPER_MAGIC, NFS_SUPER_MAGIC, OCFS2_SUPER_MAGIC, SMB2_SUPER_MAGIC, V9FS_MAGIC,
 };
+use luna_sys::mapper;
 use std::io;
 use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
@@ -94,13 +94,14 @@ pub fn busy_loop(path: &Path) -> Option<PathBuf> {
 }
 
 /// Lists this host's block devices. Omits components of other devices (multipath paths, RAID members), and the devices of attached images
-/// ([`crate::mapper`]), in which guests may keep volumes of their own.
+/// ([`luna_sys::mapper`]), in which guests may keep volumes of their own.
 pub fn all() -> std::io::Result<Vec<PathBuf>> {
     let mut found = Vec::new();
     for entry in std::fs::read_dir(Path::new(SYSFS).join("class/block"))? {
         let dir = entry?.path();
         let is_attached_image = |dir: &PathBuf| read_text(dir.join("dm/uuid")).starts_with(mapper::UUID_PREFIX);
-        let belongs_to_guest = is_attached_image(&dir) || super::loop_device::is_ours(&dir) || super::bare_loop::owner(&dir).is_some();
+        let belongs_to_guest =
+            is_attached_image(&dir) || luna_sys::loop_device::is_ours(&dir) || luna_sys::bare_loop::owner(&dir).is_some();
         if read_text(dir.join("size")) == "0" || belongs_to_guest || !entries(&dir.join("holders")).iter().all(is_attached_image) {
             continue;
         }
@@ -205,7 +206,7 @@ pub(crate) fn rescan(path: &Path) {
     let size = |dir: &Path| read_text(dir.join("size")).parse::<u64>().unwrap_or(0);
     if read_text(dir.join("dm/uuid")).starts_with("mpath-") && entries(&dir.join("slaves")).iter().any(|part| size(part) > size(&dir)) {
         let name = read_text(dir.join("dm/name"));
-        let _ = crate::priority::ordinary(|| std::process::Command::new("multipathd").args(["resize", "map", &name]).output());
+        let _ = luna_sys::priority::ordinary(|| std::process::Command::new("multipathd").args(["resize", "map", &name]).output());
     }
 }
 

@@ -7,26 +7,23 @@
 //! | `device`, `nvme`, `claim` | the properties of this host's block devices, and which process owns one |
 //! | `identity` | the identifiers of a device, which a copy of its LUN does not share |
 //! | `passthrough`, `inquiry` | SCSI and NVMe commands for which the block layer has no interface |
-//! | `mapper`, `multipathd`, `loop_device`, `bare_loop` | device-mapper, the multipath daemon and loop devices |
-//! | `peer` | the process behind a Unix socket, such as multipathd |
+//! | `multipathd`, `path_state` | the multipath daemon, and the state of each path |
 //! | `write_cache` | makes the kernel send flushes if it has missed the write cache of a LUN |
 
 pub(crate) mod async_device;
-pub mod bare_loop;
 pub(crate) mod claim;
 pub mod device;
 mod failed_flushes;
 pub mod file;
 pub mod identity;
 pub mod inquiry;
-pub mod loop_device;
-pub mod mapper;
+#[cfg(test)]
+mod lane_tests;
 pub mod multipathd;
 pub mod nvme;
 pub(crate) mod passthrough;
 pub(crate) mod path;
 pub mod path_state;
-pub mod peer;
 mod san;
 mod threads;
 pub(crate) mod write_cache;

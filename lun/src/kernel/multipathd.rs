@@ -3,7 +3,7 @@
 //! The kernel's table cannot tell: with `no_path_retry N`, it shows `queue_if_no_path` until multipathd has counted down and removed it. Nor can
 //! `multipath.conf`, because the built-in settings for an array take precedence over its `defaults` section.
 
-use super::mapper::{Number, split_number};
+use luna_sys::mapper::{Number, split_number};
 use parking_lot::Mutex;
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
 use std::io::{self, Read, Write};
@@ -78,7 +78,7 @@ fn connect() -> io::Result<UnixStream> {
     let socket = rustix::net::socket_with(AddressFamily::UNIX, SocketType::STREAM, SocketFlags::CLOEXEC | SocketFlags::NONBLOCK, None)?;
     rustix::net::connect(&socket, &SocketAddrUnix::new_abstract_name(SOCKET_NAME)?)?;
     // Any user can bind an abstract socket while multipathd is not running.
-    if super::peer::Peer::of(&socket)?.uid != 0 {
+    if luna_sys::peer::Peer::of(&socket)?.uid != 0 {
         return Err(io::ErrorKind::PermissionDenied.into());
     }
     let stream = UnixStream::from(socket);

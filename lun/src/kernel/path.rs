@@ -13,9 +13,10 @@ use parking_lot::Mutex;
 
 use super::async_device::{AsyncDevice, Device, Done, MAX_IO_BYTES};
 use super::threads::Threads;
-use crate::aio::collected;
 use crate::space::Shortage;
-use crate::{DataQueue, Disk, Durability, ReadDone, WriteDone, buffers, lane};
+use crate::{DataQueue, Disk, Durability, ReadDone, WriteDone};
+use luna_sys::aio::collected;
+use luna_sys::{buffers, lane};
 
 /// The queue depth for a device that does not report its own.
 const DEFAULT_DEPTH: usize = 128;
@@ -50,7 +51,7 @@ impl PathQueue {
             return !collected::is_completing() && self.disk.is_quick(durability);
         }
         let prefers_aio = lane::has_other_work() && durability == Durability::Plain && self.device(len).is_some();
-        !prefers_aio && lane::may_wait_for(&*self.disk, durability)
+        !prefers_aio && crate::may_wait_for(&*self.disk, durability)
     }
 
     /// The AIO queue, if it can take an I/O of `len` bytes.

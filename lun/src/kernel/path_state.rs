@@ -1,6 +1,7 @@
 //! The state of the paths to a LUN, as sysfs and device-mapper report it. Nothing here sends a command to the LUN, so nothing blocks.
 
-use super::{device, mapper, nvme};
+use super::{device, nvme};
+use luna_sys::mapper;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
@@ -73,4 +74,13 @@ fn refusal(path: &Path, all: &[PathBuf]) -> Option<String> {
 
 fn text(attribute: &Path) -> String {
     std::fs::read_to_string(attribute).unwrap_or_default().trim_end().to_owned()
+}
+
+/// Whether this is a multipath device that fails I/O instead of queuing it while all paths are down.
+pub fn fails_without_paths(device @ (major, minor): mapper::Number) -> bool {
+    if let Some(paths) = nvme::paths(format!("/sys/dev/block/{major}:{minor}").as_ref()) {
+        return nvme::fails_fast(&paths);
+    }
+    let text = mapper::target_table(device);
+    text.contains("multipath\0") && !text.contains("queue_if_no_path")
 }

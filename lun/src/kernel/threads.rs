@@ -4,7 +4,8 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Weak};
 
 use crate::space::{Line, Refused, Resend, Shortage};
-use crate::{AlignedBuf, Disk, Durability, InlineQueue, Workers, WriteDone, buffers, lane};
+use crate::{AlignedBuf, Disk, Durability, InlineQueue, WriteDone};
+use luna_sys::{Workers, buffers, lane};
 
 /// A pool of worker threads for one disk.
 pub(crate) struct Threads {

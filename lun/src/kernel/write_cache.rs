@@ -63,7 +63,7 @@ pub(crate) fn correct_map(device: &Path) -> io::Result<()> {
 
 fn run(program: &str, arguments: &[&str]) -> io::Result<String> {
     let failed = |why: &str| io::Error::other(format!("'{program} {}' failed: {}", arguments[0], why.trim_end()));
-    let output = crate::priority::ordinary(|| Command::new(program).args(arguments).stdin(Stdio::null()).output());
+    let output = luna_sys::priority::ordinary(|| Command::new(program).args(arguments).stdin(Stdio::null()).output());
     let output = output.map_err(|e| failed(&e.to_string()))?;
     if !output.status.success() {
         return Err(failed(&String::from_utf8_lossy(&output.stderr)));

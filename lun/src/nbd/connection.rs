@@ -32,10 +32,10 @@ use super::reconnect::Target;
 use super::redial::Redial;
 use super::table::{Force, Pending, Table};
 use super::wire::{self, REPLY_BYTES, Reply};
-use crate::polling::AdaptivePoll;
 use crate::space::{Line, Refused};
 use crate::stream::{Stream, is_again};
 use crate::{AlignedBuf, Durability, LunError, Result, check_range};
+use luna_sys::polling::AdaptivePoll;
 
 /// With so many unsent requests, `poll_completions` sends even if more will follow.
 pub(super) const BATCH: usize = 24;

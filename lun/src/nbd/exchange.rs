@@ -8,8 +8,8 @@ use luna_format::{Block, BlockNo};
 use super::ending::shutting_down;
 use super::wire::{self, REPLY_BYTES, Reply, Request, cmd};
 use crate::BLOCK_BYTES;
-use crate::polling::AdaptivePoll;
 use crate::stream::Stream;
+use luna_sys::polling::AdaptivePoll;
 
 /// Busy-poll time for a reply before sleeping. A server with a memory cache replies within it; a disk that really flushes does not.
 const SPIN: Duration = Duration::from_micros(40);

@@ -12,8 +12,8 @@ use parking_lot::MutexGuard;
 use smallvec::SmallVec;
 
 use super::connection::{BATCH, Connection, Inner, NAP, Received, Receiving, Sent};
-use crate::polling::{busy_poll, is_readable};
 use crate::stream::Stream;
+use luna_sys::polling::{busy_poll, is_readable};
 
 /// How long to wait for replies after the lease gate is closed permanently. Also, a connection that is silent for this long is checked even
 /// while others answer.

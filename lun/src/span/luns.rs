@@ -4,9 +4,10 @@ use std::cell::Cell;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use crate::Lun;
 use crate::nbd::connection::Inner;
 use crate::nbd::receiver;
-use crate::{Lun, Workers};
+use luna_sys::Workers;
 
 /// The open LUNs.
 pub(super) struct Luns {

@@ -2,8 +2,8 @@
 
 use crate::disks::device_helper::Change;
 use crate::disks::error::AttachError;
-use luna_lun::bare_loop::{self, BareLoop};
-use luna_lun::mapper::{Counters, Device, MapperError, Number, Table};
+use luna_sys::bare_loop::{self, BareLoop};
+use luna_sys::mapper::{Counters, Device, MapperError, Number, Table};
 use std::io;
 use std::path::PathBuf;
 

@@ -1,8 +1,8 @@
 //! Changes to the device of an attached image that can wait for its I/O. A helper process makes them, because a daemon that is blocked on its
 //! own mount cannot exit when it is killed.
 
-use luna_lun::bare_loop::BareLoop;
-use luna_lun::loop_device;
+use luna_sys::bare_loop::BareLoop;
+use luna_sys::loop_device;
 use serde::{Deserialize, Serialize};
 use std::fs::File;
 use std::io;
@@ -28,7 +28,7 @@ impl Change {
     pub(super) fn apply(&self) -> io::Result<()> {
         let mut command = Command::new("/proc/self/exe");
         command.arg0("luna").args([COMMAND, &serde_json::to_string(self)?]);
-        let helper = luna_lun::priority::ordinary(|| command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn());
+        let helper = luna_sys::priority::ordinary(|| command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn());
         match String::from_utf8_lossy(&helper?.wait_with_output()?.stdout).trim().parse() {
             Ok(0) => Ok(()),
             Ok(errno) => Err(io::Error::from_raw_os_error(errno)),

@@ -6,8 +6,8 @@
 use crate::disks::device_helper::Change;
 use crate::disks::error::AttachError;
 use luna_format::Ino;
-use luna_lun::bare_loop::{self, BareLoop};
-use luna_lun::mapper::{MappedDevice, MapperError, Number, stale};
+use luna_sys::bare_loop::{self, BareLoop};
+use luna_sys::mapper::{MappedDevice, MapperError, Number, stale};
 use std::sync::Arc;
 
 /// Whose device is being created.

@@ -3,7 +3,7 @@
 use luna_control::reply::{Failure, FailureKind};
 use luna_dlm::posix::PosixError;
 use luna_fs::error::FsError;
-use luna_lun::mapper::MapperError;
+use luna_sys::mapper::MapperError;
 use std::io;
 use std::path::PathBuf;
 

@@ -8,7 +8,7 @@ use crate::disks::device_helper::Change;
 use crate::disks::device_name::Identity;
 use crate::disks::error::AttachError;
 use crate::disks::route::Bypass;
-use luna_lun::mapper::{self, Device, MappedDevice, MapperError, Segment, Table};
+use luna_sys::mapper::{self, Device, MappedDevice, MapperError, Segment, Table};
 use std::path::PathBuf;
 use std::sync::Arc;
 

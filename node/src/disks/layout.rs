@@ -5,7 +5,7 @@
 
 use crate::disks::placement::{Placement, SECTORS_PER_BLOCK, STRIPE_UNIT_BLOCKS};
 use crate::disks::selection::Extent;
-use luna_lun::mapper::{Number, Segment, Stripe, Table};
+use luna_sys::mapper::{Number, Segment, Stripe, Table};
 
 /// The extents of an image that are mapped directly.
 #[derive(Debug)]

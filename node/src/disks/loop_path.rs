@@ -6,8 +6,8 @@
 use crate::disks::error::AttachError;
 use luna_format::Ino;
 use luna_format::retained::printable;
-use luna_lun::loop_device;
-use luna_lun::mapper::{self, Segment, split_number};
+use luna_sys::loop_device;
+use luna_sys::mapper::{self, Segment, split_number};
 use rustix::fs::{Mode, OFlags};
 use rustix::mount::OpenTreeFlags;
 use std::fs::File;
@@ -54,7 +54,7 @@ impl LoopPath {
         let mut command = Command::new("/proc/self/exe");
         command.arg0("luna").args([COMMAND, "--"]).arg(backing.dir).args([backing.path, backing.file_system]);
         command.args([backing.ino.to_string(), backing.sector_bytes.to_string()]);
-        let child = luna_lun::priority::ordinary(|| command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn());
+        let child = luna_sys::priority::ordinary(|| command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn());
         let mut child = child.map_err(AttachError::HelperSpawn)?;
         let reply = child.stdout.take().and_then(|stdout| BufReader::new(stdout).lines().next()?.ok());
         let loop_path = Self::from_reply(reply.as_deref().unwrap_or("the helper process for the loop device failed"));

@@ -10,8 +10,8 @@ use crate::disks::route::{LunHold, Permit};
 use luna_format::BLOCK_U64;
 use luna_format::map::Map;
 use luna_lun::Reservation;
-use luna_lun::mapper::{self, Number};
 use luna_lun::span::{MapPin, Span};
+use luna_sys::mapper::{self, Number};
 use std::sync::Arc;
 use std::task::Waker;
 

@@ -2,7 +2,7 @@
 
 use luna_format::BLOCK_U64;
 use luna_format::map::{LUN_LEAVING, Map};
-use luna_lun::mapper::{Number, STRIPE_UNIT_SECTORS, Segment, Stripe, Table};
+use luna_sys::mapper::{Number, STRIPE_UNIT_SECTORS, Segment, Stripe, Table};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 

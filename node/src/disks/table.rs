@@ -3,7 +3,7 @@
 use crate::disks::attached_disk::AttachedDisk;
 use crate::disks::doorbell::Doorbell;
 use luna_format::{Ino, VolumeId};
-use luna_lun::mapper::{Number, stale};
+use luna_sys::mapper::{Number, stale};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::fs::File;

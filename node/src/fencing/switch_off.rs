@@ -26,7 +26,7 @@ impl Program {
         use std::os::unix::process::CommandExt;
         let mut command = Command::new("/bin/sh");
         command.args(["-c", WATCHED]).arg(program).args(arguments).process_group(0).stdin(Stdio::piped()).stdout(Stdio::null());
-        luna_lun::priority::ordinary(|| command.spawn()).map(Self)
+        luna_sys::priority::ordinary(|| command.spawn()).map(Self)
     }
 
     fn status(&mut self) -> std::io::Result<Option<ExitStatus>> {

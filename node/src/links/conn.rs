@@ -10,7 +10,7 @@
 use crate::links::noise::{Opener, Sealer, SecureSession};
 use crate::links::polling::poll_briefly;
 use crate::links::wire::{self, Frame, FrameReader, FrameRef};
-use luna_lun::AdaptivePoll;
+use luna_sys::AdaptivePoll;
 use nix::sys::socket::sockopt::TcpMaxSeg;
 use parking_lot::Mutex;
 use rustix::io::Errno;

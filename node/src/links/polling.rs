@@ -3,7 +3,7 @@
 //! Waking a sleeping thread takes as long as handling a message. Polling avoids it if the next message arrives within microseconds, as the
 //! answer of another host does, and if no other program needs the core.
 
-use luna_lun::AdaptivePoll;
+use luna_sys::AdaptivePoll;
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::task::Poll;

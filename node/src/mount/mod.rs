@@ -241,8 +241,8 @@ impl MountedHost {
         self.mount.host.post(RouterInput::Cluster(cluster::Input::EvictWhenCutOff));
     }
 
-    /// The owner in the IDs of this mount's attached devices; see [`luna_lun::mapper::stale`].
-    pub fn device_owner(&self) -> luna_lun::mapper::Number {
+    /// The owner in the IDs of this mount's attached devices; see [`luna_sys::mapper::stale`].
+    pub fn device_owner(&self) -> luna_sys::mapper::Number {
         self.mount.disks.owner()
     }
 

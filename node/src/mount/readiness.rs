@@ -43,7 +43,7 @@ pub(super) fn watch_membership(mount: &Arc<MountState>) {
 /// From now on, this process exits rather than report the loss of the volume. Call it before the first request is served.
 pub(super) fn begin(mount: &Arc<MountState>) {
     let Some((supervision, fs)) = mount.options.supervision.as_ref().zip(mount.fs()) else { return };
-    luna_lun::request_buffers::populate_in_advance();
+    luna_sys::request_buffers::populate_in_advance();
     let _ = mount.disks.inherited_owner.set(supervision.device_owner);
     let _ = mount.resumption.set(Resumption::new(supervision.clone()));
     let witness = Arc::downgrade(mount);

@@ -109,7 +109,7 @@ impl Interrupted<'_> {
         let fuse = session.start(fs, &mount.options.dir).map_err(takeover_error)?;
         let _ = mount.disks.file_system.set(fuse.device().to_owned());
         // Their I/O on the loop path fails now, and no command can attach another image yet.
-        if let Err(error) = luna_lun::mapper::stale::stop_all(mount.disks.owner()) {
+        if let Err(error) = luna_sys::mapper::stale::stop_all(mount.disks.owner()) {
             tracing::warn!(%error, "cannot remove the devices of the images that were attached");
         }
         let control = Control::serve(fuse.device(), listener, commands(mount)).map_err(takeover_error)?;

@@ -118,7 +118,7 @@ impl BareFuse {
                 poll_queue(&*lun.queue, fuse);
             }
         }
-        luna_lun::poll_briefly(fuse.as_fd());
+        luna_sys::poll_briefly(fuse.as_fd());
     }
 
     fn attr(&self, ino: u64) -> FileAttr {

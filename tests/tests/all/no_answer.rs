@@ -162,7 +162,7 @@ fn stop_vms_spares_the_guests_of_another_daemon_that_cannot_be_asked() -> Result
     let moved = socket.with_extension("moved");
     fs::rename(&socket, &moved)?;
     let report_loss = |pid: u32| {
-        let (start_time, pid) = luna_lun::mapper::stale::owner_of_process(pid);
+        let (start_time, pid) = luna_sys::mapper::stale::owner_of_process(pid);
         let mut command = helper(&cluster, "stop-vms")?;
         command.args([&dir, "evicted"]).env("LIBMOUNT_FSTAB", "/dev/null");
         cluster.command(command.env("LUNA_MOUNT_DEVICE", device_of(&dir)?).env("LUNA_DEVICE_OWNER", format!("{start_time}:{pid}")))

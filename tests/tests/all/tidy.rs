@@ -15,30 +15,31 @@ const MAX_FUNCTION_LINES: usize = 100;
 /// Which crates a crate may name among its dependencies (development dependencies are not arrows).
 const ARROWS: &[(&str, &[&str])] = &[
     ("format", &[]),
-    ("lun", &["format"]),
-    ("tools/nbd-server", &["lun"]),
+    ("sys", &[]),
+    ("lun", &["sys", "format"]),
+    ("tools/nbd-server", &["lun", "sys"]),
     ("dlm", &["format"]),
-    ("journal", &["lun", "format"]),
+    ("journal", &["lun", "sys", "format"]),
     ("cluster", &["format"]),
     ("label", &["lun", "format"]),
     ("tools/import/vmfs", &[]),
     ("tools/import/descriptors", &[]),
-    ("tools/import/engine", &["format", "lun", "fsck", "label", "vmfs", "descriptors", "client"]),
+    ("tools/import/engine", &["format", "lun", "sys", "fsck", "label", "vmfs", "descriptors", "client"]),
     ("tools/fsck", &["label", "journal", "lun", "format"]),
     ("tools/certify", &["lun"]),
-    ("fs", &["dlm", "journal", "lun", "format"]),
+    ("fs", &["dlm", "journal", "lun", "sys", "format"]),
     ("control", &[]),
-    ("node", &["control", "cluster", "label", "fs", "dlm", "journal", "lun", "format"]),
+    ("node", &["control", "cluster", "label", "fs", "dlm", "journal", "lun", "sys", "format"]),
     ("tools/protection/protect", &["backup", "schedule", "replication", "guests", "client"]),
     ("tools/protection/backup", &["guests", "export", "client", "format"]),
     ("tools/protection/export", &["client", "format"]),
     ("tools/protection/guests", &["client", "control", "format"]),
     ("tools/protection/schedule", &["guests", "client", "lun", "format"]),
-    ("tools/monitoring/health", &["protect", "client", "control", "replication", "label", "lun", "format"]),
+    ("tools/monitoring/health", &["protect", "client", "control", "replication", "label", "lun", "sys", "format"]),
     ("tools/monitoring/web", &["health", "protect", "client", "control"]),
     ("tools/protection/replication", &["guests", "client", "control", "lun", "format"]),
-    ("tools/csi", &["client", "control", "lun", "format"]),
-    ("tools/client", &["cluster", "control", "fsck", "label", "lun", "format"]),
+    ("tools/csi", &["client", "control", "sys", "format"]),
+    ("tools/client", &["cluster", "control", "fsck", "label", "lun", "sys", "format"]),
     (
         "tools/cli",
         &[
@@ -60,14 +61,15 @@ const ARROWS: &[(&str, &[&str])] = &[
             "journal",
             "serve",
             "lun",
+            "sys",
             "format",
         ],
     ),
-    ("tests/sim", &["node", "cluster", "fsck", "fs", "dlm", "journal", "lun", "format"]),
-    ("tests", &["node", "control", "vmfs", "fs", "journal", "lun", "format", "prerequisite", "wait"]),
+    ("tests/sim", &["node", "cluster", "fsck", "fs", "dlm", "journal", "lun", "sys", "format"]),
+    ("tests", &["node", "control", "vmfs", "fs", "journal", "lun", "sys", "format", "prerequisite", "wait"]),
     ("tests/wait", &[]),
     ("tests/prerequisite", &[]),
-    ("tests/bench", &["tests", "node", "control", "fsck", "label", "fs", "dlm", "journal", "serve", "lun", "format"]),
+    ("tests/bench", &["tests", "node", "control", "fsck", "label", "fs", "dlm", "journal", "serve", "lun", "sys", "format"]),
     (
         "tests/fuzz",
         &[
@@ -382,17 +384,24 @@ fn every_file_opens_with_an_essay() -> Result {
 fn no_unwrap_no_unsafe_no_async() -> Result {
     let mut found = Vec::new();
     for source in sources()?.iter().filter(|s| !s.is_test()) {
-        let shell = ["node/", "tools/monitoring/web/src/http.rs", "tools/csi/src/server.rs", "tools/csi/src/workers.rs", "tests/sim/", "tests/bench/"]
-            .iter()
-            .any(|d| source.path.starts_with(d));
+        let shell = [
+            "node/",
+            "tools/monitoring/web/src/http.rs",
+            "tools/csi/src/server.rs",
+            "tools/csi/src/workers.rs",
+            "tests/sim/",
+            "tests/bench/",
+        ]
+        .iter()
+        .any(|d| source.path.starts_with(d));
+        let may_be_unsafe = source.path.starts_with("lun/") || source.path.starts_with("sys/");
         for (n, line) in source.code.iter().enumerate() {
             let code = line.split("//").next().unwrap_or("");
             let mut bad = |what: &str| found.push(format!("{}:{}: {what}", source.path, n + 1));
             if code.contains(".unwrap()") {
                 bad("unwrap");
             }
-            if (code.contains("unsafe {") || code.contains("unsafe fn") || code.contains("unsafe impl")) && !source.path.starts_with("lun/")
-            {
+            if (code.contains("unsafe {") || code.contains("unsafe fn") || code.contains("unsafe impl")) && !may_be_unsafe {
                 bad("unsafe");
             }
             if code.contains("async fn") && !shell {

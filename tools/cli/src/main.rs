@@ -34,8 +34,8 @@ use cli::{Cli, Command};
 use cmd::replication::exit::exit_status;
 use daemon::{abort, guard, on_evict, restart};
 use luna_health::replication::reader;
-use luna_lun::heap::LazyZeroing;
-use luna_lun::request_buffers::AlignedPayloads;
+use luna_sys::heap::LazyZeroing;
+use luna_sys::request_buffers::AlignedPayloads;
 use output::finish;
 use std::{ffi::OsString, path::Path, process::ExitCode};
 

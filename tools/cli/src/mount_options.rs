@@ -1,8 +1,8 @@
 //! Parses the options of `mount -o`.
 
 use anyhow::{Context, Result, bail, ensure};
-use luna_lun::lane::MAX_LANES;
 use luna_node::options::CacheBudget;
+use luna_sys::lane::MAX_LANES;
 use std::{net::SocketAddr, path::Path, path::PathBuf};
 
 /// Options that fstab, systemd and mount(8) use themselves, or that change nothing here.

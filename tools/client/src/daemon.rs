@@ -375,7 +375,7 @@ pub fn listening_daemons(root: &Path) -> Vec<ListeningDaemon> {
 }
 
 fn peer_pid(stream: &UnixStream) -> Option<i32> {
-    luna_lun::peer::Peer::of(stream).ok()?.pid
+    luna_sys::peer::Peer::of(stream).ok()?.pid
 }
 
 impl Daemon {

@@ -8,7 +8,7 @@
 
 use crate::mounts::{self, Mount};
 use crate::runtime_dir::{DIR, earlier_socket};
-use luna_lun::peer::Peer;
+use luna_sys::peer::Peer;
 use std::{
     fs::remove_file,
     io::{Error, ErrorKind, Result},

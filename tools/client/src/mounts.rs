@@ -240,7 +240,7 @@ pub fn parse(table: &[u8]) -> Vec<Mount> {
 }
 
 /// Parses a device number in the form `MAJOR:MINOR`.
-pub fn parse_number(text: &str) -> Option<luna_lun::mapper::Number> {
+pub fn parse_number(text: &str) -> Option<luna_sys::mapper::Number> {
     let (major, minor) = text.trim().split_once(':')?;
     major.parse().ok().zip(minor.parse().ok())
 }

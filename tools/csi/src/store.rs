@@ -14,7 +14,7 @@ use luna_client::escape::escaped;
 use luna_client::kubernetes::IMAGE_NAME;
 use luna_client::mounts::{self, Mount};
 use luna_control::state::HostState;
-use luna_lun::mapper::split_number;
+use luna_sys::mapper::split_number;
 use rustix::fs::Mode;
 use rustix::io::Errno;
 use std::fs::{File, Metadata};

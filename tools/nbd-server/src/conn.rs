@@ -23,7 +23,8 @@ use crate::late::DelayedReplies;
 use crate::shared::Shared;
 use luna_lun::syscall::{flush_error, is_unsupported, punch, write_once, zero_range};
 use luna_lun::wire::{MAX_REQUEST, REPLY_BYTES, REQUEST_BYTES, Reply, Request, cmd, error_of};
-use luna_lun::{AdaptivePoll, AlignedBuf, Durability, Stream, is_again};
+use luna_lun::{AlignedBuf, Durability, Stream, is_again};
+use luna_sys::AdaptivePoll;
 
 /// Maximum bytes per receive call, unless one request is longer.
 const RECEIVE: usize = 256 << 10;

@@ -9,7 +9,7 @@ pub(crate) mod redo_plan;
 pub(crate) mod ring;
 pub(crate) mod table;
 
-use luna_lun::shared_memory::{self, Record, SharedMemory, record_bytes};
+use luna_sys::shared_memory::{self, Record, SharedMemory, record_bytes};
 use parking_lot::Mutex;
 use ring::{ENTRY_BYTES, Ring};
 use std::fs::File;

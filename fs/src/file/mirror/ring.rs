@@ -5,7 +5,7 @@
 
 use luna_format::Ino;
 use luna_journal::Sequence;
-use luna_lun::shared_memory::{Record, SharedMemory};
+use luna_sys::shared_memory::{Record, SharedMemory};
 use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::io;

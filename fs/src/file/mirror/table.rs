@@ -4,7 +4,7 @@
 //! much, but only for a request that the kernel will send again.
 
 use luna_format::Ino;
-use luna_lun::shared_memory::{Record, SharedMemory, WORDS};
+use luna_sys::shared_memory::{Record, SharedMemory, WORDS};
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::atomic::Ordering::SeqCst;

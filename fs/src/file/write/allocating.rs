@@ -117,12 +117,12 @@ impl FileIo {
         // The write itself still counts.
         let is_alone = self.in_flight.load(Ordering::Acquire) == 1;
         // Moving the blocks of an attached image reloads its direct mapping, which takes a worker.
-        if inode.bypass.attachments.has_any() || !is_alone && !luna_lun::is_completing() {
+        if inode.bypass.attachments.has_any() || !is_alone && !luna_sys::is_completing() {
             return self.pool.spawn_transaction(move || io.run_conversion_worker(&inode));
         }
         // An unmount waits for this counter.
         self.in_flight.fetch_add(1, Ordering::AcqRel);
-        luna_lun::after_completions(move || {
+        luna_sys::after_completions(move || {
             io.convert_here(inode, is_alone);
             io.in_flight.fetch_sub(1, Ordering::AcqRel);
         });

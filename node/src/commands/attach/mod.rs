@@ -29,7 +29,7 @@ use luna_format::Ino;
 use luna_fs::error::FsError;
 use luna_fs::file::OpenFile;
 use luna_fs::mount::Fs;
-use luna_lun::mapper::{self, MapperError};
+use luna_sys::mapper::{self, MapperError};
 use obstacles::Obstacles;
 use std::sync::Arc;
 

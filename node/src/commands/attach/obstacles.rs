@@ -5,7 +5,8 @@ use crate::disks::lun_access::ReservedLun;
 use crate::disks::placement::is_moving;
 use crate::fencing::fencer::FenceCapability;
 use crate::state::MountState;
-use luna_lun::{mapper, multipathd};
+use luna_lun::multipathd;
+use luna_sys::mapper;
 
 const SMALL_SECTOR_BYTES: u32 = 512;
 
@@ -86,7 +87,7 @@ fn reserved_luns(mount: &MountState) -> Result<Vec<ReservedLun>, LunObstacle> {
 }
 
 fn fails_without_paths(lun: &ReservedLun) -> Option<String> {
-    (mapper::fails_without_paths(lun.device()) || multipathd::last_known_to_give_up(lun.device())).then(does_not_queue)
+    (luna_lun::path_state::fails_without_paths(lun.device()) || multipathd::last_known_to_give_up(lun.device())).then(does_not_queue)
 }
 
 fn does_not_queue() -> String {

@@ -18,7 +18,7 @@ pub(super) fn for_each<T: Sync, E: Send>(items: &[T], work: impl Fn(&T) -> Resul
     let next = || rest.lock().next();
     let drain = || std::iter::from_fn(next).filter_map(|item| work(item).err()).for_each(|error| errors.lock().push(error));
     // At the daemon's priority, this many busy threads would starve the kernel threads that carry the heartbeats.
-    let run = || luna_lun::priority::ordinary(drain);
+    let run = || luna_sys::priority::ordinary(drain);
     std::thread::scope(|scope| {
         for _ in 1..items.len().min(MAX_THREADS) {
             // If a thread cannot be started, the other threads take over its items.

@@ -11,10 +11,10 @@ use luna_format::BLOCK_BYTES;
 use luna_fs::file::{FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, OpenFile};
 use luna_fs::metadata::rule::Rule;
 use luna_fs::{Fs, FsError, op};
-use luna_lun::mapper::{Counters, Device, MapperError, Number, Segment, Table};
 use luna_lun::{Disk, Durability, Waiter};
 use luna_node::disks::placement::{LunDevice, Placement};
 use luna_node::disks::route::{Bypass, Permit, Route, StepError};
+use luna_sys::mapper::{Counters, Device, MapperError, Number, Segment, Table};
 use parking_lot::Mutex;
 use std::sync::Arc;
 

@@ -24,9 +24,9 @@ use luna_fs::file::OpenFile;
 use luna_fs::metadata::lock_names;
 use luna_fs::{FsError, op};
 use luna_lun::Waiter;
-use luna_lun::mapper::{MapperError, Number, Segment, Table};
 use luna_node::disks::placement::{LunDevice, Placement};
 use luna_node::disks::route::{Bypass, Flushes, LunHold, Permit, Route, StepError};
+use luna_sys::mapper::{MapperError, Number, Segment, Table};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 

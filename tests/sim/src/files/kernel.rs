@@ -11,7 +11,7 @@ use crate::Broken;
 use fastrand::Rng;
 use luna_fs::FsError;
 use luna_fs::file::{FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, OpenFile};
-use luna_lun::mapper::{Counters, Device, MapperError, Number, Segment, Stripe, Table};
+use luna_sys::mapper::{Counters, Device, MapperError, Number, Segment, Stripe, Table};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -203,7 +203,7 @@ fn run_successor(args: &MountArgs, mut settings: Settings) -> Result<()> {
 fn raise_limits() {
     // Each attached image needs a descriptor.
     luna_client::open_files::raise_limit();
-    if let Err(error) = luna_lun::priority::raise() {
+    if let Err(error) = luna_sys::priority::raise() {
         tracing::info!(%error, "cannot raise the CPU priority of this daemon; I/O will be slower while all cores are busy");
     }
 }
@@ -358,7 +358,7 @@ fn serve_supervised(daemon: FirstDaemon, mut process: Process, runner: Option<&o
     let guard = crate::daemon::guard::start(&process.dir, &daemon.lun);
     process.guard_pid = guard.as_ref().map(Guard::pid);
     if let Some(runner) = runner {
-        runner.report_mount(&daemon.device, luna_lun::mapper::stale::owner_of_process(std::process::id()));
+        runner.report_mount(&daemon.device, luna_sys::mapper::stale::owner_of_process(std::process::id()));
     }
     systemd::mark_as_network(&process.dir);
     daemon.commit()?;

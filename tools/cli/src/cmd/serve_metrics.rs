@@ -25,7 +25,7 @@ pub fn start(listener: &TcpListener, dir: &Path) -> anyhow::Result<u32> {
     let program = std::env::current_exe().ok().filter(|path| path.exists()).unwrap_or_else(|| "/proc/self/exe".into());
     let mut command = Command::new(program);
     command.arg("serve-metrics").arg(dir).stdin(OwnedFd::from(listener.try_clone()?)).stdout(Stdio::null());
-    let child = luna_lun::priority::ordinary(|| command.spawn()).context("cannot start the process that serves metrics")?;
+    let child = luna_sys::priority::ordinary(|| command.spawn()).context("cannot start the process that serves metrics")?;
     share_log_with(&child);
     refuse_after_exit(Pid::from_child(&child), listener.try_clone()?)?;
     Ok(child.id())

@@ -13,7 +13,7 @@
 
 use anyhow::{Context, Result};
 use luna_client::processes::is_alive;
-use luna_lun::mapper::stale;
+use luna_sys::mapper::stale;
 use rustix::fs::OFlags;
 use std::{
     fs::File,
@@ -71,7 +71,7 @@ fn try_start(dir: &Path, lun: &luna_lun::LunSpec) -> Result<Guard> {
     let mut command = Command::new(std::env::current_exe().context("cannot find the luna executable")?);
     command.args(["guard", &std::process::id().to_string(), &lun.to_string()]);
     command.stdin(abort.try_clone()?).stdout(Stdio::null());
-    let process = luna_lun::priority::ordinary(|| command.spawn()).context("cannot start a process")?;
+    let process = luna_sys::priority::ordinary(|| command.spawn()).context("cannot start a process")?;
     crate::daemon::signals::share_log_with(&process);
     Ok(Guard { process, abort })
 }

@@ -96,7 +96,7 @@ impl Runner {
             if let Some(path) = log {
                 command.stderr(log::open(path)?);
             }
-            Self::wait_until_ready(luna_lun::priority::ordinary(|| command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn())?)
+            Self::wait_until_ready(luna_sys::priority::ordinary(|| command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn())?)
         };
         let in_scope = systemd::scope_command(&luna, &format!("Luna's action on eviction from {}", dir.display())).map(start);
         if let Some(Err(error)) = &in_scope {
@@ -127,7 +127,7 @@ impl Runner {
     }
 
     /// The first half of [`Self::arm`], if another process serves the mount.
-    pub fn report_mount(&self, device: &str, (start_time, pid): luna_lun::mapper::Number) {
+    pub fn report_mount(&self, device: &str, (start_time, pid): luna_sys::mapper::Number) {
         share_log_with(&self.process);
         tracing::info!("the on_evict program will run if this host loses the volume");
         send(&self.messages, &Message::Mounted { mount_device: device.into(), device_owner: format!("{start_time}:{pid}") });

@@ -33,7 +33,7 @@ pub fn protect() {
 pub fn start_trimming() {
     let trim_forever = || loop {
         std::thread::sleep(TRIM_INTERVAL);
-        luna_lun::heap::trim();
+        luna_sys::heap::trim();
     };
     if let Err(error) = std::thread::Builder::new().name("memory".into()).spawn(trim_forever) {
         tracing::warn!(%error, "cannot start the thread that returns unused memory");

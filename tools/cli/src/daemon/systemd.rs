@@ -54,7 +54,7 @@ pub fn mark_as_network(dir: &Path) {
     let source = mounts::at(dir).ok().flatten().map_or_else(PathBuf::new, |mount| mount.source.into());
     let mut command = Command::new("mount");
     command.args(["--no-canonicalize", "-i", "-f", "-t", "fuse.luna", "-o", "_netdev"]).arg(source).arg(dir);
-    match luna_lun::priority::ordinary(|| command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).status()) {
+    match luna_sys::priority::ordinary(|| command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).status()) {
         Ok(status) if status.success() => {}
         result => tracing::warn!(?result, "systemd may stop the network before it unmounts this volume: mount(8) failed"),
     }

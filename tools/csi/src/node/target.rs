@@ -8,7 +8,7 @@ use crate::protocol::node::{UNIT_BYTES, UNIT_INODES, Usage};
 use anyhow::{Context, Result, ensure};
 use luna_client::escape::escaped;
 use luna_client::mounts::{self, Mount, parse_number};
-use luna_lun::mapper::{Number, property, split_number};
+use luna_sys::mapper::{Number, property, split_number};
 use rustix::fs::{CWD, FileType, Mode};
 use rustix::io::Errno;
 use rustix::mount::UnmountFlags;

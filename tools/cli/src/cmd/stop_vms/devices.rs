@@ -1,8 +1,8 @@
 //! Finds the block devices whose data is on the lost mount. It uses sysfs, because the ioctls of a loop device query its file.
 
 use luna_client::mounts::{Mount, parse_number};
-use luna_lun::mapper::{Number, UUID_PREFIX, stale};
-use luna_lun::{bare_loop, loop_device};
+use luna_sys::mapper::{Number, UUID_PREFIX, stale};
+use luna_sys::{bare_loop, loop_device};
 use std::{
     collections::BTreeSet,
     ffi::OsStr,

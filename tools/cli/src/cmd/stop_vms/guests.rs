@@ -7,7 +7,7 @@ use super::output::say;
 use anyhow::{Context, Result};
 use luna_client::mounts::{self, Mount, parse_number};
 use luna_client::processes::{open_files, try_process_ids};
-use luna_lun::mapper::Number;
+use luna_sys::mapper::Number;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::fs::{AtFlags, CWD, FileType, Statx, StatxFlags};
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};

@@ -15,7 +15,7 @@ use clap::Parser;
 use devices::Devices;
 use guests::Guest;
 use luna_client::mounts::{self, parse_number};
-use luna_lun::mapper::Number;
+use luna_sys::mapper::Number;
 use output::say;
 use rustix::fs::OFlags;
 use std::{

@@ -8,7 +8,8 @@ use luna_client::daemon::{self, Daemon};
 use luna_client::fstab::{self, FstabEntry};
 use luna_client::mounts::{self, Mount, parse_number};
 use luna_control::state::HostState;
-use luna_lun::mapper::{Number, stale::owner_of_process};
+use luna_sys::mapper::Number;
+use luna_sys::mapper::stale::owner_of_process;
 use std::{
     path::Path,
     process::Command,

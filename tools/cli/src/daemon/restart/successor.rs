@@ -4,11 +4,11 @@ use super::channel::{Channel, EXIT_EVICTED, Incident, METRICS, MIRROR, Message, 
 use super::predecessor::Process;
 use crate::daemon::on_evict;
 use anyhow::{Context, Result};
-use luna_lun::mapper::stale;
 use luna_node::mount::reclaim::Interrupted;
 use luna_node::mount::restart::{Activity, CONTROL, FUSE, Progress, SavedMount, resume};
 use luna_node::options::Supervision;
 use luna_node::{Descriptors, Mirror, MountOptions, MountedHost, NodeError};
+use luna_sys::mapper::stale;
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;

@@ -17,7 +17,7 @@ use anyhow::{Context, Result, bail, ensure};
 use luna_client::paste;
 use luna_client::progress::warn;
 use luna_lun::host::host_name;
-use luna_lun::mapper::view;
+use luna_sys::mapper::view;
 use std::{
     os::unix::fs::MetadataExt,
     time::{Duration, Instant},

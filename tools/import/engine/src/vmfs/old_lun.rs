@@ -2,10 +2,8 @@
 
 use super::text::printable;
 use anyhow::{Context, Result, anyhow, ensure};
-use luna_lun::{
-    AlignedBuf, device,
-    mapper::{Number, split_number},
-};
+use luna_lun::{AlignedBuf, device};
+use luna_sys::mapper::{Number, split_number};
 use luna_vmfs::{Datastore, Error, Lun};
 use std::{
     fs::File,

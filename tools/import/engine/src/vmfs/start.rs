@@ -28,7 +28,7 @@ use anyhow::{Context, Result, bail, ensure};
 use luna_client::progress::warn;
 use luna_client::temporary::Unfinished;
 use luna_lun::host::host_name;
-use luna_lun::mapper::view::{self, Stretch};
+use luna_sys::mapper::view::{self, Stretch};
 use luna_vmfs::Lun;
 use std::{fs::File, io::Write, path::Path, time::Instant};
 

@@ -200,7 +200,7 @@ fn line(f: &Finding) -> String {
 
 fn this_host() -> Result<Scene> {
     let dead = mounts::all_luna()?.into_iter().map(|m| m.dir).filter(|dir| daemon::has_exited(dir));
-    let is_clock_right = luna_lun::clock::is_synchronized();
+    let is_clock_right = luna_sys::clock::is_synchronized();
     Ok(Scene { root: "/".into(), is_clock_right, dead_mounts: dead.collect(), ..Scene::default() })
 }
 

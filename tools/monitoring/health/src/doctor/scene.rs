@@ -50,7 +50,7 @@ pub(super) fn finding(state: State, subject: &str, found: impl Into<String>, why
 pub(super) struct Scene {
     /// `/`; in tests a directory with some files of `sys`, `proc`, `dev`, `run` and `etc`.
     pub(super) root: PathBuf,
-    /// See [`luna_lun::clock`].
+    /// See [`luna_sys::clock`].
     pub(super) is_clock_right: Option<bool>,
     /// Mount points whose daemon has ended.
     pub(super) dead_mounts: Vec<PathBuf>,

@@ -30,25 +30,25 @@ fn pool_for(len: usize) -> &'static Buffers {
 }
 
 /// A buffer of at least `len` bytes.
-pub(crate) fn take(len: usize) -> AlignedBuf {
+pub fn take(len: usize) -> AlignedBuf {
     // A lane's buffers end up in the shared pool when a worker completes their I/O.
     pool_for(len).take_spare(len).unwrap_or_else(|| SHARED.take(len))
 }
 
 /// A buffer that begins with `data`.
-pub(crate) fn copy(data: &[u8]) -> AlignedBuf {
+pub fn copy(data: &[u8]) -> AlignedBuf {
     let mut copy = take(data.len());
     copy.bytes_mut()[..data.len()].copy_from_slice(data);
     copy
 }
 
 /// Keeps a buffer from [`take`] for reuse.
-pub(crate) fn give_back(buffer: AlignedBuf) {
+pub fn give_back(buffer: AlignedBuf) {
     pool_for(buffer.len()).give_back(buffer);
 }
 
 /// Frees the buffers that were not needed since the last call.
-pub(crate) fn trim() {
+pub fn trim() {
     OF_LANES.iter().chain([&SHARED]).for_each(Buffers::trim);
 }
 

@@ -6,7 +6,8 @@ use std::cell::{Cell, RefCell};
 use std::sync::{Arc, Weak};
 
 /// A queue that holds I/O back.
-pub(crate) trait Collector {
+pub trait Collector {
+    /// Submits all that the calling thread has held back.
     fn submit_collected(self: Arc<Self>);
 }
 
@@ -18,7 +19,7 @@ thread_local! {
 }
 
 /// Includes `queue` in this thread's next [`submit`].
-pub(crate) fn add<Q: Collector + 'static>(queue: &Arc<Q>) {
+pub fn add<Q: Collector + 'static>(queue: &Arc<Q>) {
     HAS_GROWN.set(true);
     QUEUES.with_borrow_mut(|queues| {
         if !queues.iter().any(|known| std::ptr::addr_eq(known.as_ptr(), Arc::as_ptr(queue))) {
@@ -28,7 +29,7 @@ pub(crate) fn add<Q: Collector + 'static>(queue: &Arc<Q>) {
 }
 
 /// Submits all that this thread has held back.
-pub(crate) fn submit() {
+pub fn submit() {
     HAS_GROWN.set(false);
     while !is_completing()
         && let Some(queue) = QUEUES.with_borrow_mut(Vec::pop)
@@ -38,7 +39,7 @@ pub(crate) fn submit() {
 }
 
 /// Submits unless something was added since the last call, so that requests for metadata do not delay I/O.
-pub(crate) fn submit_unless_growing() {
+pub fn submit_unless_growing() {
     if !HAS_GROWN.replace(false) {
         submit();
     }

@@ -11,7 +11,7 @@ use crate::lost_turns::LostTurns;
 /// Calls `attempt` until it returns a value, for up to `limit`. Yields the core between two calls (`sched_yield`), because the peer may
 /// need this core to send the data. Calls it only once while the machine has no core to spare.
 #[inline]
-pub(crate) fn busy_poll<T>(limit: Duration, mut attempt: impl FnMut() -> Option<T>) -> Option<T> {
+pub fn busy_poll<T>(limit: Duration, mut attempt: impl FnMut() -> Option<T>) -> Option<T> {
     static START: LazyLock<Instant> = LazyLock::new(Instant::now);
     static LOST: LostTurns = LostTurns::new();
     let mut now = START.elapsed();
@@ -47,7 +47,7 @@ impl AdaptivePoll {
 
     /// Calls [`busy_poll`] if polling recently succeeded, and notes the result. `None`: the caller must sleep.
     #[inline]
-    pub(crate) fn poll<T>(&mut self, limit: Duration, attempt: impl FnMut() -> Option<T>) -> Option<T> {
+    pub fn poll<T>(&mut self, limit: Duration, attempt: impl FnMut() -> Option<T>) -> Option<T> {
         if !self.should_poll() {
             return None;
         }
@@ -84,7 +84,8 @@ impl AdaptivePoll {
     }
 }
 
-pub(crate) fn is_readable(fd: BorrowedFd<'_>) -> bool {
+/// Whether a read of `fd` would return without waiting.
+pub fn is_readable(fd: BorrowedFd<'_>) -> bool {
     let now = Timespec { tv_sec: 0, tv_nsec: 0 };
     matches!(poll(&mut [PollFd::from_borrowed_fd(fd, PollFlags::IN)], Some(&now)), Ok(count) if count > 0)
 }

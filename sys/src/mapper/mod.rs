@@ -18,7 +18,7 @@ pub mod stale;
 mod table;
 pub mod view;
 
-pub use device::{Counters, Device, MappedDevice, Status, UUID_PREFIX, fails_without_paths, property, target_status};
+pub use device::{Counters, Device, MappedDevice, Status, UUID_PREFIX, property, target_status, target_table};
 pub use error::MapperError;
 pub use ioctl::is_missing;
 pub use table::{Number, STRIPE_UNIT_SECTORS, Segment, Stripe, Table, split_number};

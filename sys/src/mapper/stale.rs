@@ -10,7 +10,7 @@ use super::device::{Device, MappedDevice, UUID_PREFIX, property};
 use super::error::MapperError;
 use super::ioctl;
 use super::table::{Number, Table};
-use crate::kernel::bare_loop;
+use crate::bare_loop;
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::io;
@@ -106,7 +106,7 @@ pub fn has_any(owner: Number) -> bool {
 ///
 /// # Errors
 /// I/O is still in flight.
-pub(crate) fn stop_all_on(lun: Number) -> Result<(), MapperError> {
+pub fn stop_all_on(lun: Number) -> Result<(), MapperError> {
     let (major, minor) = lun;
     let holders = entries(Path::new(&format!("/sys/dev/block/{major}:{minor}/holders"))).map_err(MapperError::Sysfs)?;
     // A running daemon whose volume has left the LUN may still have a device on it that is waiting to be removed.

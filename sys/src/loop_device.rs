@@ -2,7 +2,7 @@
 //!
 //! Invariant: the device uses direct I/O, so this host caches nothing that another host may change.
 
-use crate::kernel::mapper::{property, split_number};
+use crate::mapper::{property, split_number};
 use linux_raw_sys::loop_device::{LO_FLAGS_AUTOCLEAR, LO_FLAGS_DIRECT_IO, LOOP_CONFIGURE, LOOP_CTL_GET_FREE, loop_config};
 use std::fs::File;
 use std::io;
@@ -81,7 +81,7 @@ pub fn drop_page_cache(device: &File) -> io::Result<()> {
     ioctl_without_argument(device, linux_raw_sys::ioctl::BLKFLSBUF)
 }
 
-pub(super) fn ioctl_without_argument(device: &File, request: u32) -> io::Result<()> {
+pub(crate) fn ioctl_without_argument(device: &File, request: u32) -> io::Result<()> {
     // SAFETY: the argument is null, so the kernel cannot write to this process's memory.
     let result = unsafe { libc::ioctl(device.as_raw_fd(), request as libc::Ioctl, 0_usize) };
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
@@ -91,6 +91,6 @@ pub(super) fn ioctl_without_argument(device: &File, request: u32) -> io::Result<
 mod tests {
     #[test]
     fn the_udev_rule_has_the_mark() {
-        assert!(include_str!("../../../integrations/udev/56-dm-luna.rules").contains(&format!("ATTR{{loop/sizelimit}}==\"{}|", super::MARK)));
+        assert!(include_str!("../../integrations/udev/56-dm-luna.rules").contains(&format!("ATTR{{loop/sizelimit}}==\"{}|", super::MARK)));
     }
 }

@@ -1,7 +1,7 @@
 //! Makes the allocator of the `luna` binary, mimalloc, return freed memory to the system although the daemon locks its memory.
 //!
 //! mimalloc releases pages with `MADV_DONTNEED`, which the kernel refuses for locked memory. The binary is therefore linked with
-//! `--wrap=madvise`, which routes these calls through this file. It belongs to this crate because no other may contain `unsafe`.
+//! `--wrap=madvise`, which routes these calls through this file.
 //!
 //! Invariant: no mapping is ever unlocked. A released page is locked again at its next use, which takes a zeroed page and never waits for I/O.
 

@@ -8,7 +8,6 @@ use super::ioctl::{
     DM_DEFERRED_REMOVE, DM_INACTIVE_PRESENT_FLAG, DM_SKIP_LOCKFS_FLAG, DM_STATUS_TABLE_FLAG, DM_SUSPEND_FLAG, DmIoctl, UDEV_NO_SCAN,
 };
 use super::table::{Number, Table};
-use crate::kernel::nvme;
 use linux_raw_sys::ioctl::{DM_DEV_CREATE, DM_DEV_REMOVE, DM_DEV_RENAME, DM_DEV_STATUS, DM_DEV_SUSPEND, DM_TABLE_CLEAR, DM_TABLE_STATUS};
 use rustix::fs::{CWD, FileType, Mode};
 use std::fs::File;
@@ -336,13 +335,9 @@ pub fn property(device: Number, name: &str) -> Option<u64> {
     std::fs::read_to_string(sysfs_dir(device).join(name)).ok()?.trim().parse().ok()
 }
 
-/// Whether this is a multipath device that fails I/O instead of queuing it while all paths are down.
-pub fn fails_without_paths(device: Number) -> bool {
-    if let Some(paths) = nvme::paths(&sysfs_dir(device)) {
-        return nvme::fails_fast(&paths);
-    }
-    let text = table_status(device, DM_STATUS_TABLE_FLAG);
-    text.contains("multipath\0") && !text.contains("queue_if_no_path")
+/// Contains what `dmsetup table` prints for a device. Empty if that is not available.
+pub fn target_table(device: Number) -> String {
+    table_status(device, DM_STATUS_TABLE_FLAG)
 }
 
 /// Contains what `dmsetup status` prints for a device. Empty if that is not available.

@@ -53,7 +53,7 @@ pub fn link(name: &str) -> PathBuf {
 }
 
 /// Takes the names from all devices of the chosen owners, and lets the kernel free each at its last close. Their I/O must fail already.
-pub(super) fn release_all(is_chosen: impl Fn(Number) -> bool) {
+pub(crate) fn release_all(is_chosen: impl Fn(Number) -> bool) {
     let entries = fs::read_dir("/sys/block").into_iter().flatten().flatten();
     for entry in entries.filter(|entry| owner(&entry.path()).is_some_and(&is_chosen)) {
         let device = BareLoop::at(&Path::new("/dev").join(entry.file_name())).filter(|device| is_chosen(device.owner));
@@ -181,7 +181,7 @@ mod tests {
 
     #[test]
     fn every_owner_fits_in_a_mark_that_the_udev_rule_matches() {
-        assert!(include_str!("../../../integrations/udev/56-dm-luna.rules").contains(&format!("|56{}\"", "?".repeat(17))));
+        assert!(include_str!("../../integrations/udev/56-dm-luna.rules").contains(&format!("|56{}\"", "?".repeat(17))));
         for owner in [(0, 1), (4096, 77), (u32::MAX, (1 << PID_BITS) - 1)] {
             assert_eq!(owner_in(mark_of(owner)), Some(owner));
             assert_eq!(mark_of(owner) / 10_u64.pow(17), 56);

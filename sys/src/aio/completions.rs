@@ -20,7 +20,8 @@ use crate::signal::Signal;
 /// The worker stays this long after the last result, so that the next I/O need not wake it twice.
 const WORKER_IDLE_TIME: Duration = Duration::from_millis(100);
 
-pub(crate) struct Completions {
+/// The contexts of the lanes or of one device, whose results raise one signal.
+pub struct Completions {
     /// Created at their first use, because the host limits their total size. `None` if that has failed.
     contexts: Box<[OnceLock<Option<Context>>]>,
     max_in_flight: usize,
@@ -34,7 +35,7 @@ pub(crate) struct Completions {
 
 impl Completions {
     /// A group of `count` contexts, each for `max_in_flight` transfers.
-    pub(crate) fn new(count: usize, max_in_flight: usize) -> io::Result<Arc<Self>> {
+    pub fn new(count: usize, max_in_flight: usize) -> io::Result<Arc<Self>> {
         Ok(Arc::new(Self {
             contexts: (0..count).map(|_| OnceLock::new()).collect(),
             max_in_flight,
@@ -47,7 +48,7 @@ impl Completions {
     }
 
     /// The context with this number, if AIO is available and it has room for `count` more transfers.
-    pub(crate) fn context(&self, number: usize, count: usize) -> Option<&Context> {
+    pub fn context(&self, number: usize, count: usize) -> Option<&Context> {
         let create = || {
             let created = Context::new(self.max_in_flight, Arc::clone(&self.signal));
             created.inspect_err(|error| tracing::info!(%error, "no Linux AIO context, so I/O is slower; check fs.aio-max-nr")).ok()
@@ -109,7 +110,7 @@ impl Completions {
     }
 
     /// Makes the worker finish the I/O that is in flight now.
-    pub(crate) fn delegate(self: &Arc<Self>) {
+    pub fn delegate(self: &Arc<Self>) {
         if self.is_idle() {
             return;
         }
@@ -121,7 +122,7 @@ impl Completions {
     }
 
     /// Ends the delegation. The caller is responsible for all I/O in flight.
-    pub(crate) fn take_back(&self) {
+    pub fn take_back(&self) {
         if self.is_delegated.load(SeqCst) {
             self.is_delegated.store(false, SeqCst);
         }

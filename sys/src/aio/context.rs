@@ -21,9 +21,10 @@ const IOCB_CMD_PWRITE: u16 = 1;
 const IOCB_FLAG_RESFD: u32 = 1;
 const AIO_RING_MAGIC: u32 = 0xa10a_10a1;
 /// The most transfers that are submitted, or completed, together.
-pub(crate) const MAX_BATCH: usize = 16;
+pub const MAX_BATCH: usize = 16;
 
-pub(crate) type Batch<T> = SmallVec<[T; MAX_BATCH]>;
+/// At most [`MAX_BATCH`] items, without an allocation.
+pub type Batch<T> = SmallVec<[T; MAX_BATCH]>;
 
 /// `struct io_event`.
 #[repr(C)]
@@ -51,18 +52,22 @@ struct Ring {
 const _: () = assert!(size_of::<libc::iocb>() == 64 && size_of::<IoEvent>() == 32 && size_of::<Ring>() == 32);
 
 /// A read or a write.
-pub(crate) struct Transfer {
-    pub(crate) buffer: AlignedBuf,
-    pub(crate) len: usize,
-    pub(crate) offset: u64,
-    pub(crate) is_write: bool,
+pub struct Transfer {
+    /// Holds the data, or receives it.
+    pub buffer: AlignedBuf,
+    /// How many bytes of the buffer are transferred.
+    pub len: usize,
+    /// The position in the file, in bytes.
+    pub offset: u64,
+    /// Otherwise it is a read.
+    pub is_write: bool,
     /// Gets the buffer back, with the number of bytes transferred.
-    pub(crate) done: Box<dyn FnOnce(AlignedBuf, io::Result<usize>) + Send>,
+    pub done: Box<dyn FnOnce(AlignedBuf, io::Result<usize>) + Send>,
 }
 
 /// An `aio_context_t` with its transfers in flight. Any thread may use it.
 #[repr(align(128))] // The contexts of different lanes share no cache line.
-pub(crate) struct Context {
+pub struct Context {
     /// Also the address of the ring.
     id: libc::c_ulong,
     /// Raised by each result.
@@ -112,7 +117,7 @@ impl Context {
 
     /// Starts transfers. If the device's queue is full, the call blocks with `may_wait`; otherwise a transfer fails with `EAGAIN`. They fail
     /// with `ECANCELED` once `is_allowed` returns false. The callback of a transfer that was not started runs inside this call.
-    pub(crate) fn submit(&self, file: BorrowedFd<'_>, batch: Batch<Transfer>, may_wait: bool, is_allowed: impl Fn() -> bool) {
+    pub fn submit(&self, file: BorrowedFd<'_>, batch: Batch<Transfer>, may_wait: bool, is_allowed: impl Fn() -> bool) {
         let mut iocbs: Batch<libc::iocb> = batch.into_iter().map(|transfer| self.prepare(file, transfer, may_wait)).collect();
         let pointers: Batch<*mut libc::iocb> = iocbs.iter_mut().map(std::ptr::from_mut).collect();
         self.in_flight.fetch_add(pointers.len(), Ordering::SeqCst);

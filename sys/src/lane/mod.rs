@@ -1,7 +1,7 @@
 //! Lanes: the threads that read `/dev/fuse`. Each takes requests, submits their I/O to its own AIO context, and sends the replies.
 //!
 //! Slow work goes to worker threads, so that no request waits behind a slow one. Exception: if the LUN recently completed requests faster
-//! than another thread wakes up ([`Disk::is_quick`]), the lane waits for it. But a quick LUN can stop at any moment: its server hangs, the
+//! than another thread wakes up ([`may_wait`]), the lane waits for it. But a quick LUN can stop at any moment: its server hangs, the
 //! connection breaks, the lease expires. So a lane waits only while there is a standby to replace it (`roster.rs`).
 //!
 //! Invariants:
@@ -14,8 +14,6 @@
 
 mod order;
 mod roster;
-#[cfg(test)]
-mod tests;
 
 use std::cell::{Cell, OnceCell};
 use std::io;
@@ -26,8 +24,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use crate::aio::{Completions, collected};
+use crate::poll_briefly;
 use crate::polling::is_readable;
-use crate::{Disk, Durability, poll_briefly};
 pub use order::Precedence;
 use order::{Order, Whereabouts};
 use roster::{FIRST_LANE, Roster, ThreadNumber};
@@ -42,7 +40,7 @@ const MAX_IN_FLIGHT_PER_LANE: usize = 256;
 const MAX_PHASE_REQUESTS: u32 = 32;
 const MAX_PHASE_TIME: Duration = Duration::from_micros(500);
 /// Copying less data is cheaper than waking a thread.
-const MIN_UNCOPIED_BYTES: usize = 256 << 10;
+pub const MIN_UNCOPIED_BYTES: usize = 256 << 10;
 
 /// The number of lanes for this host: one, and another for every four cores.
 pub fn default_count() -> usize {
@@ -176,6 +174,16 @@ impl Lanes {
         self.roster.suspend_parking(is_suspended);
     }
 
+    /// Whether a parked thread would replace a lane that blocks.
+    pub fn has_standby(&self) -> bool {
+        self.roster.has_standby()
+    }
+
+    /// The AIO contexts of the lanes. A lane itself uses [`with_contexts`].
+    pub fn contexts(&self) -> &Completions {
+        &self.io
+    }
+
     /// The counters since the mount.
     pub fn counts(&self) -> LaneCounts {
         LaneCounts {
@@ -278,12 +286,12 @@ pub fn is_lane() -> bool {
 }
 
 /// The number of the lane whose AIO context and buffers the calling thread uses.
-pub(crate) fn number() -> Option<usize> {
+pub fn number() -> Option<usize> {
     with_reader(|reader| reader.lane().unwrap_or(FIRST_LANE))
 }
 
 /// Calls `submit` with the AIO contexts of the lanes, if the calling thread may use them.
-pub(crate) fn with_contexts(submit: impl FnOnce(Option<&Completions>)) {
+pub fn with_contexts(submit: impl FnOnce(Option<&Completions>)) {
     READER.with(|reader| {
         let lanes = reader.get().filter(|reader| !reader.is_nbd_receiver.get()).map(|reader| &reader.lanes);
         submit(lanes.map(|lanes| &*lanes.io));
@@ -292,22 +300,22 @@ pub(crate) fn with_contexts(submit: impl FnOnce(Option<&Completions>)) {
 }
 
 /// Whether waiting on this thread would delay other requests or their replies.
-pub(crate) fn has_other_work() -> bool {
+pub fn has_other_work() -> bool {
     with_reader(|reader| reader.phase_start.get().is_some() || !reader.lanes.io.is_idle()) == Some(true)
 }
 
 /// Whether results wait for the lanes, so that the CPU is the limit, and not the device.
-pub(crate) fn is_behind() -> bool {
+pub fn is_behind() -> bool {
     with_reader(|reader| reader.lanes.io.has_results()) == Some(true)
 }
 
 /// Whether the calling thread may hold I/O back. It submits that I/O before it waits for the disk or for requests.
-pub(crate) fn may_collect() -> bool {
+pub fn may_collect() -> bool {
     with_reader(|reader| !reader.may_wait.get()) == Some(true)
 }
 
 /// Whether the calling thread is a lane that may risk a system call that rarely blocks.
-pub(crate) fn may_risk_blocking() -> bool {
+pub fn may_risk_blocking() -> bool {
     with_reader(Reader::is_replaceable) == Some(true)
 }
 
@@ -317,10 +325,10 @@ pub fn delegate_io() {
     with_reader(|reader| reader.lanes.io.delegate());
 }
 
-/// Whether the calling thread may wait for `disk`. A lane may if `disk` is quick and there is a standby. It must then wait inside
+/// Whether the calling thread may wait for a disk. A lane may if the disk `is_quick` and there is a standby. It must then wait inside
 /// [`briefly`]. There this function always returns true, so that an operation that has started can finish.
-pub fn may_wait_for(disk: &dyn Disk, durability: Durability) -> bool {
-    with_reader(|reader| reader.may_wait.get() || reader.is_replaceable() && disk.is_quick(durability)).unwrap_or(true)
+pub fn may_wait(is_quick: impl FnOnce() -> bool) -> bool {
+    with_reader(|reader| reader.may_wait.get() || reader.is_replaceable() && is_quick()).unwrap_or(true)
 }
 
 /// Tells that `fuser` may have further calls for the current request.
@@ -337,7 +345,7 @@ pub fn note_payload(data: &[u8]) {
 ///
 /// `fuser` reuses the buffer of a request as soon as the handler returns, so an asynchronous write needs a copy. Only a whole request
 /// qualifies, because the other parts of one would have to wait.
-pub(crate) fn step_aside_for(data: &[u8]) -> bool {
+pub fn step_aside_for(data: &[u8]) -> bool {
     let step_aside = |reader: &Reader| {
         let is_payload = reader.payload.get().is_some_and(|payload| std::ptr::eq(payload, data));
         if !is_payload || !crate::aligned::is_page_aligned(data) {
@@ -352,7 +360,7 @@ pub(crate) fn step_aside_for(data: &[u8]) -> bool {
     data.len() >= MIN_UNCOPIED_BYTES && with_reader(step_aside) == Some(true)
 }
 
-/// Runs `work`, which may wait for the disk. Only after [`may_wait_for`] has returned true.
+/// Runs `work`, which may wait for the disk. Only after [`may_wait`] has returned true.
 pub fn briefly<T>(work: impl FnOnce() -> T) -> T {
     let Some(before) = with_reader(|reader| reader.may_wait.replace(true)) else { return work() };
     collected::submit();

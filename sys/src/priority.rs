@@ -1,4 +1,4 @@
-//! The CPU priority of a mount's daemon. It belongs to this crate because no other may contain `unsafe`.
+//! The CPU priority of a mount's daemon.
 //!
 //! Each I/O of a guest wakes the daemon twice, for a few microseconds. On a busy host, it would wait for the time slice of a vCPU each time.
 //! A negative nice value entitles it to more CPU time, and a short slice lets it preempt the running thread (Linux 6.12 and later).

@@ -1,13 +1,17 @@
-//! A socket with one-byte requests stands in for `/dev/fuse`. The I/O is real AIO on a file.
+//! Tests the lanes with a data queue. A socket with one-byte requests stands in for `/dev/fuse`. The I/O is real AIO on a file.
 
-use super::*;
-use crate::aio::Transfer;
 use crate::kernel::path::PathQueue;
 use crate::memory::MemoryDisk;
 use crate::{AlignedBuf, DataQueue};
+use crate::{Durability, Receivers, may_wait_for};
+use luna_sys::aio::Transfer;
+use luna_sys::lane::{Lanes, MIN_UNCOPIED_BYTES, briefly, is_lane, note_payload, number, waits_for_disk};
 use std::io::{Read, Write};
+use std::os::fd::AsFd;
 use std::os::unix::net::UnixStream;
+use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
+use std::time::Duration;
 
 const LIMIT: Duration = Duration::from_secs(60);
 
@@ -39,7 +43,7 @@ impl Mount {
     }
 
     fn end(&self) {
-        self.lanes.end(&self.queue);
+        self.lanes.end(&Receivers(&*self.queue));
     }
 
     /// A thread that has ended its first request, or is about to. The channel reports when it returns to `fuser`.
@@ -61,7 +65,7 @@ impl Mount {
 
     fn standby(self: &Arc<Self>) -> (Puppet, Receiver<()>) {
         let thread = self.thread("standby");
-        luna_wait::wait_until("a thread stands by", LIMIT, || self.lanes.roster.has_standby()).expect("a standby");
+        luna_wait::wait_until("a thread stands by", LIMIT, || self.lanes.has_standby()).expect("a standby");
         thread
     }
 
@@ -87,7 +91,7 @@ impl Mount {
     fn read(&self, done: impl FnOnce() + Send + 'static) {
         let file = tempfile::tempfile().expect("a file");
         let transfer = Transfer { buffer: AlignedBuf::new(1), len: 1, offset: 0, is_write: false, done: Box::new(|_, _| done()) };
-        let context = self.lanes.io.context(number().unwrap_or(FIRST_LANE), 1).expect("this host has AIO");
+        let context = self.lanes.contexts().context(number().unwrap_or_default(), 1).expect("this host has AIO");
         context.submit(file.as_fd(), [transfer].into_iter().collect(), true, || true);
     }
 }
@@ -112,7 +116,7 @@ fn the_lane_that_wins_a_request_finishes_the_io_of_the_loser() {
     let file = tempfile::tempfile().expect("a file");
     let done = Box::new(move |_, _| finished.send(is_lane()).expect("heard"));
     let transfer = Transfer { buffer: AlignedBuf::new(1), len: 1, offset: 0, is_write: false, done };
-    mount.lanes.io.context(3, 1).expect("AIO").submit(file.as_fd(), [transfer].into_iter().collect(), true, || true);
+    mount.lanes.contexts().context(3, 1).expect("AIO").submit(file.as_fd(), [transfer].into_iter().collect(), true, || true);
     winner.run(|mount| mount.lanes.begin());
     winner.run(Mount::end);
     assert_eq!(finisher.try_recv(), Ok(true), "before the winner sleeps, and without the help of a timer or a worker");

@@ -1,0 +1,30 @@
+//! What Luna needs from Linux besides its LUNs: the threads that read `/dev/fuse` and their AIO, memory, virtual block devices and the watchdog.
+//!
+//! Invariant: each `unsafe` block says why it is sound, and no caller needs one. This crate knows no LUNs, volumes or locks.
+
+pub mod aio;
+mod aligned;
+pub mod bare_loop;
+pub mod buffers;
+pub mod clock;
+pub mod heap;
+pub mod lane;
+pub mod loop_device;
+mod lost_turns;
+pub mod mapper;
+pub mod peer;
+mod poll_briefly;
+pub mod polling;
+pub mod priority;
+pub mod request_buffers;
+pub mod shared_memory;
+mod signal;
+mod watchdog;
+mod workers;
+
+pub use aio::collected::{after_completions, is_completing};
+pub use aligned::AlignedBuf;
+pub use poll_briefly::poll_briefly;
+pub use polling::AdaptivePoll;
+pub use watchdog::Watchdog;
+pub use workers::Workers;
