@@ -3,10 +3,10 @@
 //! Invariant: the locks of the two inodes are never held at the same time. Otherwise two copies in opposite directions would deadlock. So
 //! the copy is not atomic, and may be short. A hole is copied as a hole only past the end of the target file.
 
-use super::io::FileIo;
-use super::pages::InodeAccess;
 use crate::error::FsError;
 use crate::file::OpenFile;
+use crate::file::io::FileIo;
+use crate::file::pages::InodeAccess;
 use crate::volume::Wait;
 use luna_dlm::Mode;
 use luna_format::BLOCK_U64;

@@ -14,11 +14,11 @@
 //! A failure that came before the loss does not count. To know the order, each host flushes once when another one has failed: a connection
 //! without requests does not notice a loss.
 
-use super::OpenFile;
-use super::io::FileIo;
-use super::losses::{HandleCache, KnownLosses};
-use super::open_inode::OpenInode;
 use crate::error::FsError;
+use crate::file::OpenFile;
+use crate::file::io::FileIo;
+use crate::file::open::losses::{HandleCache, KnownLosses};
+use crate::file::open::open_inode::OpenInode;
 use crate::metadata::lock_names;
 use crate::metadata::rule::Rule;
 use crate::volume::{Ticket, Wait};

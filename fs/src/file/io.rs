@@ -3,16 +3,16 @@
 //! Invariant: the data path uses nothing else of the mounted file system. Its entry points are methods of [`FileIo`]; each system call has
 //! its own file.
 
-use super::copy_pool::{Admission, CopyPool};
-use super::counters::Counters;
-use super::limiter::Job;
-use super::losses::{CacheLosses, Losses};
-use super::mirror::Mirror;
-use super::open_inode::{OpenInode, OpenInodes};
-use super::pages::InodeAccess;
-use super::pool::Pool;
-use super::space::SpaceWaiters;
 use crate::error::{FsError, Step};
+use crate::file::allocation::space::SpaceWaiters;
+use crate::file::counters::Counters;
+use crate::file::mirror::Mirror;
+use crate::file::open::losses::{CacheLosses, Losses};
+use crate::file::open::open_inode::{OpenInode, OpenInodes};
+use crate::file::pages::InodeAccess;
+use crate::file::pool::Pool;
+use crate::file::qos::limiter::Job;
+use crate::file::write::copy_pool::{Admission, CopyPool};
 use crate::metadata::rule::DisabledRules;
 use crate::metadata::transaction::Tx;
 use crate::volume::{Needs, RunResult, SPACE_RETRY_INTERVAL, Volume, Wait};

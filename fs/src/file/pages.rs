@@ -11,9 +11,9 @@
 //! 3. A request whose page is being invalidated at this moment is served immediately, under the lock that is about to be released. All
 //!    other page requests wait until the invalidation ends. So an invalidation waits for the LUN, never for another host.
 
-use super::counters::Counters;
-use super::pool::Pool;
 use crate::error::FsError;
+use crate::file::counters::Counters;
+use crate::file::pool::Pool;
 use crate::metadata::transaction::LockModes;
 use luna_dlm::{Handle, Hold, Mode};
 use luna_format::Ino;

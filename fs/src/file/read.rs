@@ -2,16 +2,16 @@
 //!
 //! Invariants: the reply is called exactly once, and the locks are dropped after it. Data past the end of the file is never returned.
 
-use super::blocks_of;
-use super::extent_cache::Coverage;
-use super::io::FileIo;
-use super::io_lock::SharedGuard;
-use super::mapping::FileMapping;
-use super::pages::{InodeAccess, PageUse};
-use super::payload::ZEROES;
 use crate::error::FsError;
 use crate::file::OpenFile;
-use crate::file::open_inode::OpenInode;
+use crate::file::blocks_of;
+use crate::file::extent_cache::Coverage;
+use crate::file::io::FileIo;
+use crate::file::open::io_lock::SharedGuard;
+use crate::file::open::mapping::FileMapping;
+use crate::file::open::open_inode::OpenInode;
+use crate::file::pages::{InodeAccess, PageUse};
+use crate::file::write::payload::ZEROES;
 use crate::metadata::extent::Run;
 use luna_dlm::Mode;
 use luna_format::{BLOCK_U64, Ino};
@@ -142,7 +142,7 @@ impl FileIo {
     fn read_runs(self: &Arc<Self>, (ino, offset, len): (Ino, u64, usize), mapping: &FileMapping, guards: Guards, reply: impl ReadReply) {
         self.counters.slow.fetch_add(1, Ordering::Relaxed);
         let (first, last) = blocks_of(offset, len as u64);
-        let parts: Vec<Run> = mapping.runs().iter().filter_map(|r| super::extent_cache::clip(r, first, last)).collect();
+        let parts: Vec<Run> = mapping.runs().iter().filter_map(|r| crate::file::extent_cache::clip(r, first, last)).collect();
         // A block that defragmentation has moved home lies in order between shared ones, so they need only one request.
         let in_order = parts.chunk_by(|a, b| a.kind.data().is_some_and(|at| b.kind.data() == Some(at + a.len)));
         let merged = in_order.map(|runs| Run { len: runs.iter().map(|run| run.len).sum(), ..runs[0] });

@@ -4,11 +4,11 @@
 //! runs that one transaction reads, and continues at the end of the last one. It holds no lock between steps, so writes can continue on all
 //! hosts.
 
-use super::io::FileIo;
-use super::mapping::FileMapping;
-use super::pages::InodeAccess;
 use crate::error::FsError;
-use crate::file::open_inode::OpenInode;
+use crate::file::io::FileIo;
+use crate::file::open::mapping::FileMapping;
+use crate::file::open::open_inode::OpenInode;
+use crate::file::pages::InodeAccess;
 use crate::volume::Wait;
 use luna_dlm::Mode;
 use luna_format::BLOCK_U64;

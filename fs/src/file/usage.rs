@@ -2,7 +2,7 @@
 //!
 //! Invariant: the data path only adds numbers, after it has sent the reply.
 
-use super::region_counts::RegionCounts;
+use crate::file::attach::region_counts::RegionCounts;
 use luna_lun::latency::Latency;
 use parking_lot::RwLock;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};

@@ -18,7 +18,7 @@
 use super::killable::{Killable, Unsent};
 use super::signals::has_signal;
 use crate::error::FsError;
-use crate::file::open_inode::OpenInode;
+use crate::file::open::open_inode::OpenInode;
 use crate::mount::Fs;
 use fuser::{Errno, ReplyEmpty, ReplyLock};
 use luna_dlm::posix::{Op, PosixError, PosixLock, PosixResult, Space, Token};

@@ -4,7 +4,7 @@ use super::Fs;
 use super::file_identity::{File, require_same};
 use crate::error::FsError;
 use crate::file::OpenFile;
-use crate::file::privileges::Privileges;
+use crate::file::open::privileges::Privileges;
 use crate::metadata::{acl, inode, protection};
 use crate::op::{Cred, S_ISGID};
 use crate::volume::Ticket;

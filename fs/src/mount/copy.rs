@@ -12,7 +12,7 @@
 use super::Fs;
 use super::file_identity::File;
 use crate::error::{FsError, Step};
-use crate::file::fragmentation::survey;
+use crate::file::defrag::fragmentation::survey;
 use crate::file::{OpenFile, Search};
 use crate::metadata::change_time::stamp;
 use crate::metadata::extent;

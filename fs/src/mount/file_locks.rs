@@ -8,7 +8,7 @@
 use super::Fs;
 use crate::error::FsError;
 use crate::file::mirror::table::Lock;
-use crate::file::open_inode::OpenInode;
+use crate::file::open::open_inode::OpenInode;
 use crate::metadata::lock_names;
 use crate::metadata::rule::Rule;
 use crate::volume::{Ticket, Wait};

@@ -10,7 +10,7 @@
 
 use super::Fs;
 use crate::error::FsError;
-use crate::file::open_inode::OpenInode;
+use crate::file::open::open_inode::OpenInode;
 use crate::volume::Wait;
 use luna_dlm::Mode;
 use std::sync::Arc;

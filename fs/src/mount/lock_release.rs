@@ -13,7 +13,7 @@
 
 use crate::error::FsError;
 use crate::file::io::PAUSED_ELSEWHERE;
-use crate::file::open_inode::OpenInode;
+use crate::file::open::open_inode::OpenInode;
 use crate::metadata::lock_names::{self, Class};
 use crate::metadata::rule::Rule;
 use crate::metadata::transaction::LockModes;

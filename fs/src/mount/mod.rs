@@ -52,7 +52,7 @@ pub use writeback::Rounds;
 
 use crate::error::{FsError, Step};
 use crate::file::io::PAUSED_HERE;
-use crate::file::open_inode::OpenInodes;
+use crate::file::open::open_inode::OpenInodes;
 use crate::file::pages::Kernel;
 use crate::file::pool::Pool;
 use crate::file::{Counters, DiskUsage, FileIo, HandleTable, Losses, TransferTimes};

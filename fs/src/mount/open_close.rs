@@ -4,8 +4,8 @@
 
 use super::Fs;
 use crate::error::FsError;
-use crate::file::ahead::has_unused;
-use crate::file::open_inode::OpenInodeRef;
+use crate::file::allocation::ahead::has_unused;
+use crate::file::open::open_inode::OpenInodeRef;
 use crate::file::{OpenFile, OpenMode};
 use crate::metadata::rule::Rule;
 use crate::metadata::transaction::{LockModes, Tx};

@@ -10,7 +10,7 @@ use super::Fs;
 use super::open_disks::is_qemu_lock;
 use super::snapshots::state::TokenKey;
 use crate::error::FsError;
-use crate::file::saved::SavedFiles;
+use crate::file::open::saved::SavedFiles;
 use crate::file::{AttachedFile, OpenFile, OpenMode};
 use crate::metadata::lock_names;
 use crate::volume::{Ticket, Wait, apply_news};

@@ -4,7 +4,7 @@
 
 use super::Fs;
 use crate::error::FsError;
-use crate::file::open_inode::OpenInode;
+use crate::file::open::open_inode::OpenInode;
 use crate::metadata::cache::MAX_DIRTY_BLOCKS;
 use luna_dlm::Mode;
 use std::sync::Arc;

@@ -5,7 +5,7 @@
 use luna_format::Ino;
 use luna_format::cluster::FEATURE_LEVEL;
 
-/// The epochs that writers store in inodes (`file/writer_epoch.rs`). Both are 0 on a volume whose hosts resume no files.
+/// The epochs that writers store in inodes (`file/open/writer_epoch.rs`). Both are 0 on a volume whose hosts resume no files.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct WriterEpochs {
     /// Grows with each eviction of another host, before any of its locks is granted here.

@@ -5,6 +5,8 @@
 //! - The process may be killed between any two instructions, so every change takes effect through a single store.
 //! - `luna restart` passes the memory to another release. A change of its layout needs a new [`MAGIC`].
 
+pub(super) mod recording;
+pub(super) mod redo;
 pub(crate) mod redo_plan;
 pub(crate) mod ring;
 pub(crate) mod table;

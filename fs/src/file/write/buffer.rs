@@ -1,14 +1,14 @@
-//! Copies a write into the append buffer of its file (`file/appends.rs`). Never blocks.
+//! Copies a write into the append buffer of its file (`file/write/appends.rs`). Never blocks.
 
 use super::pending::{PendingWrite, WriteReply};
 use super::plan::is_for_buffer;
 use super::request::WriteRequest;
 use crate::error::FsError;
-use crate::file::append_buffer::PutResult;
 use crate::file::blocks_of;
 use crate::file::io::FileIo;
-use crate::file::open_inode::OpenInode;
+use crate::file::open::open_inode::OpenInode;
 use crate::file::pages::{InodeAccess, PageUse};
+use crate::file::write::append_buffer::PutResult;
 use crate::volume::{Ticket, Wait};
 use luna_dlm::Mode;
 use luna_format::inode::{BODY_BYTES, MAX_SIZE};

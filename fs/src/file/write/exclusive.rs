@@ -5,12 +5,12 @@
 
 use super::request::WriteRequest;
 use crate::error::FsError;
-use crate::file::allocate::{convert_runs, update_inode_after_write};
+use crate::file::allocation::allocate::{convert_runs, update_inode_after_write};
 use crate::file::blocks_of;
 use crate::file::io::FileIo;
-use crate::file::open_inode::OpenInode;
+use crate::file::open::open_inode::OpenInode;
+use crate::file::open::privileges::Privileges;
 use crate::file::pages::InodeAccess;
-use crate::file::privileges::Privileges;
 use crate::metadata::extent::Run;
 use crate::metadata::inode;
 use crate::metadata::version::Version;

@@ -8,7 +8,7 @@ use super::pending::{BoxedReply, WriteReply};
 use super::request::WriteRequest;
 use crate::error::FsError;
 use crate::file::io::FileIo;
-use crate::file::open_inode::OpenInode;
+use crate::file::open::open_inode::OpenInode;
 use crate::file::pages::InodeAccess;
 use crate::metadata::change_time::stamp;
 use crate::metadata::inode;

@@ -12,23 +12,29 @@
 //! - The data is copied only when it leaves the thread of the request.
 
 mod allocating;
+pub(super) mod append_buffer;
+pub(super) mod appends;
 mod buffer;
+pub(super) mod copy_pool;
 mod exclusive;
 mod guest;
+pub(super) mod lease;
 mod overwrite;
+pub(super) mod payload;
 pub(super) mod pending;
 mod plan;
 pub(super) mod request;
+pub(super) mod write_gate;
 mod zeroes;
 
-use super::OpenFile;
-use super::io::FileIo;
-use super::io_lock::SharedGuard;
-use super::mapping::FileMapping;
-use super::open_inode::OpenInode;
-use super::pages::InodeAccess;
-use super::payload::{WriteData, is_zeroes};
 use crate::error::FsError;
+use crate::file::OpenFile;
+use crate::file::io::FileIo;
+use crate::file::open::io_lock::SharedGuard;
+use crate::file::open::mapping::FileMapping;
+use crate::file::open::open_inode::OpenInode;
+use crate::file::pages::InodeAccess;
+use crate::file::write::payload::{WriteData, is_zeroes};
 use crate::volume::{Ticket, Wait};
 use exclusive::Steps;
 use luna_dlm::Mode;

@@ -3,10 +3,10 @@
 
 use super::request::WriteRequest;
 use crate::error::FsError;
-use crate::file::copy_pool::{Admission, CopyPool};
-use crate::file::io_lock::SharedGuard;
+use crate::file::open::io_lock::SharedGuard;
 use crate::file::pages::{DirectWrite, InodeAccess, PageCache};
-use crate::file::payload::WriteData;
+use crate::file::write::copy_pool::{Admission, CopyPool};
+use crate::file::write::payload::WriteData;
 use crate::metadata::extent::Run;
 use crate::volume::{Needs, Ticket};
 use parking_lot::Mutex;

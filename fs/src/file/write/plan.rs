@@ -13,7 +13,7 @@
 
 use super::request::WriteRequest;
 use crate::file::extent_cache::{Coverage, clip};
-use crate::file::mapping::FileMapping;
+use crate::file::open::mapping::FileMapping;
 use crate::metadata::extent::{Run, RunKind};
 use luna_dlm::Mode;
 use luna_format::BLOCK_U64;

@@ -4,8 +4,8 @@ use super::plan::Plan::{AllocatingWrite, Exclusive, FillHoles, Later, Overwrite,
 use super::plan::{Known, Plan, Stage, is_for_buffer, plan};
 use super::request::WriteRequest;
 use crate::file::extent_cache::Coverage;
-use crate::file::mapping::FileMapping;
-use crate::file::privileges::Privileges;
+use crate::file::open::mapping::FileMapping;
+use crate::file::open::privileges::Privileges;
 use crate::metadata::extent::Run;
 use crate::metadata::extent::RunKind::{self, Hole, Inherited, Unwritten, Written};
 use luna_dlm::Mode;

@@ -1,8 +1,8 @@
 //! The parameters of one write request, without its data.
 
 use crate::file::blocks_of;
+use crate::file::open::privileges::Privileges;
 use crate::file::pages::PageUse;
-use crate::file::privileges::Privileges;
 use luna_format::BLOCK_U64;
 use luna_lun::Durability;
 

@@ -2,7 +2,7 @@
 
 use super::Defragmenter;
 use crate::error::FsError;
-use crate::file::open_inode::OpenInode;
+use crate::file::open::open_inode::OpenInode;
 use crate::metadata::extent::Compaction;
 use crate::metadata::inode;
 use crate::metadata::transaction::LockModes;

@@ -1,4 +1,4 @@
-//! The steps of `luna defrag`, and what they share with the daily pass (`pass.rs`). `file/relocate.rs` moves the data.
+//! The steps of `luna defrag`, and what they share with the daily pass (`pass.rs`). `file/defrag/relocate.rs` moves the data.
 
 mod compaction;
 mod pass;
@@ -6,11 +6,11 @@ pub(super) mod state;
 
 use super::Fs;
 use crate::error::{FsError, Step, Stop};
-use crate::file::fragmentation::survey;
-use crate::file::open_inode::OpenInode;
-use crate::file::relocate::{MAX_REWRITES_PER_STEP, MAX_WINDOWS_PER_STEP, Relocated, Relocation};
-use crate::file::relocation_plan::Rewrite;
-use crate::file::relocation_state::WINDOW_BLOCKS;
+use crate::file::defrag::fragmentation::survey;
+use crate::file::defrag::relocate::{MAX_REWRITES_PER_STEP, MAX_WINDOWS_PER_STEP, Relocated, Relocation};
+use crate::file::defrag::relocation_plan::Rewrite;
+use crate::file::defrag::relocation_state::WINDOW_BLOCKS;
+use crate::file::open::open_inode::OpenInode;
 use crate::metadata::transaction::Tx;
 use crate::metadata::{inode, quota, version};
 use crate::volume::{ImageEvent, Wait, statfs};

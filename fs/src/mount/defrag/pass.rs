@@ -9,10 +9,10 @@
 
 use super::{DefragStep, Defragmenter, UNREADABLE, WINDOW_BYTES};
 use crate::error::FsError;
-use crate::file::fragmentation::{Survey, survey};
-use crate::file::open_inode::OpenInode;
-use crate::file::relocate::{MAX_WINDOWS_PER_STEP, Relocated, Relocation};
-use crate::file::relocation_state::WINDOW_BLOCKS;
+use crate::file::defrag::fragmentation::{Survey, survey};
+use crate::file::defrag::relocate::{MAX_WINDOWS_PER_STEP, Relocated, Relocation};
+use crate::file::defrag::relocation_state::WINDOW_BLOCKS;
+use crate::file::open::open_inode::OpenInode;
 use crate::metadata::{inode, version};
 use crate::volume::Wait;
 use luna_dlm::Mode;

@@ -14,7 +14,7 @@ mod tests;
 
 use super::Fs;
 use crate::error::FsError;
-use crate::file::open_inode::OpenInodeRef;
+use crate::file::open::open_inode::OpenInodeRef;
 use crate::metadata::cache::MAX_DIRTY_BLOCKS;
 use crate::metadata::orphan::Reaping;
 use crate::volume::reaper::{self, Reaped};

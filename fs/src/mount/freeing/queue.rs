@@ -3,7 +3,7 @@
 //! Invariant: one worker has a job at a time, and only the current worker gets further turns.
 
 use super::progress::{Sweep, TurnEnd};
-use crate::file::open_inode::OpenInodeRef;
+use crate::file::open::open_inode::OpenInodeRef;
 use crate::metadata::orphan::Reaping;
 use luna_format::{BlockNo, Ino};
 use std::collections::{BTreeMap, BTreeSet};

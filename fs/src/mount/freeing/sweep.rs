@@ -9,7 +9,7 @@
 use super::batch::{Cursor, Progress};
 use super::progress::{Sweep, TurnEnd};
 use crate::error::{FsError, Step, Stop};
-use crate::file::open_inode::OpenInode;
+use crate::file::open::open_inode::OpenInode;
 use crate::metadata::inode;
 use crate::metadata::list_state::ListState;
 use crate::metadata::sweep_order::{MAX_BLOCKS_PER_BATCH, MAX_BLOCKS_PER_SORT};

@@ -1,8 +1,8 @@
 //! Sweeps and deletions of images whose deadlists span many blocks.
 
 use super::progress::{Sweep, TurnEnd};
+use crate::file::tests::versions_tests::assert_no_errors;
 use crate::file::tests::{make, mounted_slowly, replayed};
-use crate::file::versions_tests::assert_no_errors;
 use crate::metadata::{dir, extent, inode, sweep_marker, version};
 use crate::mount::Fs;
 use crate::op;

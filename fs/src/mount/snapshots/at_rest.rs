@@ -9,7 +9,7 @@
 
 use super::Snapshots;
 use crate::error::{FsError, Step};
-use crate::file::open_inode::OpenInodeRef;
+use crate::file::open::open_inode::OpenInodeRef;
 use crate::file::pages::InodeAccess;
 use crate::metadata::lock_names::{self, Class};
 use crate::metadata::rule::Rule;

@@ -1,0 +1,306 @@
+//! fallocate(2): preallocate blocks, punch holes, zero ranges.
+//!
+//! Invariant: all of this runs with an EX lock and the exclusive I/O lock, because it changes the block mapping.
+
+use crate::error::{FsError, Step};
+use crate::file::allocation::ahead::PUNCH_STEP;
+use crate::file::blocks_of;
+use crate::file::extent_cache::clip;
+use crate::file::io::FileIo;
+use crate::file::open::open_inode::OpenInode;
+use crate::file::pages::InodeAccess;
+use crate::metadata::change_time::stamp;
+use crate::metadata::extent::{self, Run, RunKind};
+use crate::metadata::inode;
+use crate::metadata::retained::MIN_IMAGE_BYTES;
+use crate::metadata::transaction::{Effect, Tx};
+use crate::metadata::version::Version;
+use crate::volume::{Purpose, SPACE_RETRY_INTERVAL, Ticket, Wait};
+use luna_dlm::Mode;
+use luna_format::inode::{BODY_BYTES, FLAG_PREALLOCATED, Layout, MAX_SIZE};
+use luna_format::{BLOCK_U64, Ino};
+use luna_lun::AlignedBuf;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+/// Do not change the file size.
+pub const FALLOC_KEEP_SIZE: i32 = 1;
+/// Make a hole. Needs [`FALLOC_KEEP_SIZE`].
+pub const FALLOC_PUNCH_HOLE: i32 = 2;
+/// Zero the range and keep or allocate its blocks.
+pub const FALLOC_ZERO_RANGE: i32 = 16;
+
+/// A request that fails undoes its allocations in at most this many holes.
+const MAX_UNDONE_HOLES: usize = 1 << 16;
+
+/// The blocks that a range of a file lacks to be fully allocated.
+#[derive(Default)]
+struct Holes {
+    /// Not more than [`MAX_UNDONE_HOLES`].
+    holes: Vec<Run>,
+    /// Blocks in all holes.
+    blocks: u64,
+    /// Blocks with inherited data.
+    inherited: u64,
+}
+
+impl FileIo {
+    /// fallocate(2). `None`: it would have to wait, but `wait` is [`Wait::No`].
+    pub(crate) fn fallocate(&self, inode: &Arc<OpenInode>, mode: i32, offset: u64, len: u64, wait: Wait) -> Result<Option<()>, FsError> {
+        self.fallocate_for(&Ticket::default(), inode, mode, offset, len, wait)
+    }
+
+    /// Like [`Self::fallocate`], for a request that can be abandoned until it has its locks.
+    pub(crate) fn fallocate_for(
+        &self,
+        ticket: &Ticket,
+        inode: &Arc<OpenInode>,
+        mode: i32,
+        offset: u64,
+        len: u64,
+        wait: Wait,
+    ) -> Result<Option<()>, FsError> {
+        let end = offset.checked_add(len).filter(|e| *e <= MAX_SIZE).ok_or(FsError::TooBig)?;
+        if len == 0 {
+            return Err(FsError::Invalid("length of fallocate"));
+        }
+        if wait == Wait::Yes {
+            self.wait_at_gate();
+        }
+        // The wait of `with_ex` would keep its thread after the request was abandoned.
+        if wait == Wait::Yes && ticket.may_be_abandoned() && inode.handle.available_mode() != Mode::Ex {
+            drop(self.volume.hold_for(ticket, inode.handle.name(), Mode::Ex)?);
+        }
+        let keep = mode & FALLOC_KEEP_SIZE != 0;
+        let bypass = &inode.bypass;
+        (if mode & FALLOC_PUNCH_HOLE != 0 { &bypass.discards } else { &bypass.changes }).fetch_add(1, Ordering::Relaxed);
+        let begin = |access: &InodeAccess| {
+            ticket.pin()?;
+            Ok::<_, FsError>(self.is_marked_for_write(inode) || self.mark_for_resize(inode, access, wait)?)
+        };
+        let record = |zeroed: Option<()>| zeroed.map(|()| self.record_zeroes(inode, offset..end, mode)).transpose();
+        let done = match mode & !FALLOC_KEEP_SIZE {
+            0 => loop {
+                let preallocate = |access: &InodeAccess| {
+                    if !begin(access)? {
+                        return Ok(None);
+                    }
+                    self.preallocate(inode, access, offset, end, keep, wait)?.map(|()| self.empty_ring()).transpose()
+                };
+                match self.with_ex(inode, wait, preallocate) {
+                    Err(FsError::SpaceComing) => self.volume.sleep(SPACE_RETRY_INTERVAL),
+                    result => break result,
+                }
+            },
+            FALLOC_PUNCH_HOLE if keep => self.change_with_ex(inode, wait, |access| {
+                let size = self.map_range(inode, access, 0, 1)?.size;
+                if !begin(access)? {
+                    return Ok(None);
+                }
+                record(self.zero_range(inode, access, offset, end.min(size.next_multiple_of(BLOCK_U64).max(offset)), false, wait)?)
+            }),
+            FALLOC_ZERO_RANGE => self.change_with_ex(inode, wait, |access| {
+                if !begin(access)? || self.zero_range(inode, access, offset, end, true, wait)?.is_none() {
+                    return Ok(None);
+                }
+                record(if keep { self.update_times(inode, access, end, wait) } else { self.grow(inode, access, end, wait) }?)
+            }),
+            _ => Err(FsError::NotSupported("this kind of fallocate")),
+        }?;
+        // Guests use fallocate(2) to write zeroes, so it needs the same durability as their writes.
+        done.and(self.awaited_for_guest(inode)).map_or(Ok(()), |seq| self.volume.sync_records_to(seq))?;
+        Ok(done)
+    }
+
+    fn preallocate(
+        &self,
+        inode: &Arc<OpenInode>,
+        access: &InodeAccess,
+        offset: u64,
+        end: u64,
+        keep: bool,
+        wait: Wait,
+    ) -> Result<Option<()>, FsError> {
+        if self.map_range(inode, access, 0, 1)?.is_inline && !self.inline_to_extents(inode, access, wait)? {
+            return Ok(None);
+        }
+        if !self.allocate_all(inode, access, (offset / BLOCK_U64, end.div_ceil(BLOCK_U64)), false, wait)? {
+            return Ok(None);
+        }
+        let grows = !keep && end > self.map_range(inode, access, 0, 1)?.size;
+        if grows { self.grow(inode, access, end, wait) } else { self.update_times(inode, access, end, wait) }
+    }
+
+    /// Allocates all holes in `from..to`, or none if there is too little space: a request for too much must not take what other files need.
+    /// With `replaces_inherited`, it also stages copy-on-write destinations for inherited data, without changing that data. Returns `false`
+    /// if it would have to wait, but `wait` is [`Wait::No`].
+    fn allocate_all(
+        &self,
+        inode: &Arc<OpenInode>,
+        access: &InodeAccess,
+        (from, to): (u64, u64),
+        replaces_inherited: bool,
+        wait: Wait,
+    ) -> Result<bool, FsError> {
+        if wait == Wait::No {
+            return Ok(false);
+        }
+        self.free_all_ahead(inode, access)?;
+        let found = self.find_holes(inode, access, (from, to))?;
+        let inherited = if replaces_inherited { found.inherited } else { 0 };
+        let purpose = if replaces_inherited { Purpose::GuestWrite } else { Purpose::Request };
+        if self.exceeds_quota_anyway(inode, access, found.blocks + inherited, purpose)? {
+            return Err(FsError::NoSpace);
+        }
+        if !self.volume.has_room(found.blocks + inherited, purpose)? {
+            return Err(self.volume.refuse());
+        }
+        let mut got = self.allocate_holes(inode, access, (from, to), to, wait);
+        if inherited > 0 && matches!(got, Ok(true)) {
+            // The last close frees what an error leaves behind.
+            inode.allocated_ahead.store(true, Ordering::Release);
+            got = self.run_in_steps(inode, access, wait, from, |tx, at| extent::stage_all(tx, inode.ino, at, to));
+        }
+        if matches!(&got, Err(e) if matches!(e, FsError::NoSpace | FsError::SpaceComing) || e.is_lun_full()) {
+            // A quota was exceeded, another host took the space first, or the LUN has no space for metadata.
+            if inherited > 0 {
+                self.free_all_staged(inode, access)?;
+            }
+            for Run { logical, len, .. } in found.holes {
+                self.run_in_steps(inode, access, wait, logical, |tx, at| extent::punch(tx, inode.ino, at, logical + len, PUNCH_STEP))?;
+            }
+        }
+        got
+    }
+
+    /// Whether a request would exceed its quota even after it has cost all retained images there. A small one is checked only if this host
+    /// knows of such images, because the check disturbs the other hosts.
+    fn exceeds_quota_anyway(&self, inode: &OpenInode, access: &InodeAccess, blocks: u64, purpose: Purpose) -> Result<bool, FsError> {
+        if blocks == 0 || !self.volume.retention().may_have_images() {
+            return Ok(false);
+        }
+        let quota = self.transact(inode, access, Wait::Yes, |tx| Ok(inode::get(tx, inode.ino)?.quota))?;
+        let quota = quota.map_or(0, |(quota, _)| quota);
+        if blocks < MIN_IMAGE_BYTES / BLOCK_U64 && self.volume.retention().retained_in_quota(quota).files == 0 {
+            return Ok(false);
+        }
+        self.volume.retention().exceeds_quota_anyway(quota, blocks, purpose)
+    }
+
+    fn find_holes(&self, inode: &OpenInode, access: &InodeAccess, (from, to): (u64, u64)) -> Result<Holes, FsError> {
+        let mut found = Holes::default();
+        let mut at = from;
+        while at < to {
+            let runs = self.map_from(inode, access, at)?.runs();
+            at = runs.last().map_or(to, |r| r.logical + r.len);
+            for run in runs.iter().filter_map(|r| clip(r, from, to)) {
+                match run.kind {
+                    RunKind::Hole => {
+                        found.blocks += run.len;
+                        if found.holes.len() < MAX_UNDONE_HOLES {
+                            found.holes.push(run);
+                        }
+                    }
+                    RunKind::Inherited(_) => found.inherited += run.len,
+                    RunKind::Written(_) | RunKind::Unwritten(_) | RunKind::Staged(_) | RunKind::Spare { .. } => {}
+                }
+            }
+        }
+        Ok(found)
+    }
+
+    /// Zeroes a range. Whole blocks become holes, or unwritten blocks if `keep_space`; partial blocks at both ends are overwritten.
+    ///
+    /// Invariant: the data changes only when the file has all the blocks that this needs. So a request for which there is too little space
+    /// changes no data. With `keep_space`, the file keeps its blocks, so a preallocated image does not lose its space on a full volume.
+    pub(in crate::file) fn zero_range(
+        &self,
+        inode: &Arc<OpenInode>,
+        access: &InodeAccess,
+        offset: u64,
+        end: u64,
+        keep_space: bool,
+        wait: Wait,
+    ) -> Result<Option<()>, FsError> {
+        if self.map_range(inode, access, 0, 1)?.is_inline {
+            // Space beyond the body of the inode requires extents.
+            if !keep_space || end <= BODY_BYTES as u64 {
+                return self.zero_inline(inode, access, offset, end, wait);
+            }
+            if !self.inline_to_extents(inode, access, wait)? {
+                return Ok(None);
+            }
+        }
+        if keep_space && !self.allocate_all(inode, access, blocks_of(offset, end - offset), true, wait)? {
+            return Ok(None);
+        }
+        let from = offset.div_ceil(BLOCK_U64);
+        let to = end / BLOCK_U64;
+        let parts = if from > to { [(offset, end), (0, 0)] } else { [(offset, from * BLOCK_U64), (to * BLOCK_U64, end)] };
+        for (start, end) in parts.into_iter().filter(|(start, end)| start < end) {
+            if !self.copy_inherited(inode, access, blocks_of(start, end - start), wait)? {
+                return Ok(None);
+            }
+        }
+        parts.into_iter().try_for_each(|part| self.zero_part_of_block(inode, access, part))?;
+        let ino = inode.ino;
+        let run = |step: fn(&mut Tx<'_>, Ino, u64, u64, usize) -> Step<Option<u64>>| {
+            self.run_in_steps(inode, access, wait, from, |tx, at| step(tx, ino, at, to, PUNCH_STEP))
+        };
+        let is_zeroed = match (from < to, keep_space) {
+            (false, _) => true,
+            (true, false) => run(extent::punch)?,
+            (true, true) => run(extent::blank)? && run(extent::blank_inherited)?,
+        };
+        if !is_zeroed {
+            return Ok(None);
+        }
+        self.update_times(inode, access, 0, wait)
+    }
+
+    /// Updates the times of a file. If `upto` is past its end, an application has requested blocks there, and the last close keeps them.
+    fn update_times(&self, inode: &OpenInode, access: &InodeAccess, upto: u64, wait: Wait) -> Result<Option<()>, FsError> {
+        let ran = self.transact(inode, access, wait, |tx| {
+            let now = tx.now_ns;
+            // The zeroes in the blocks at both ends of a hole must survive if any later change survives.
+            tx.reveal_data();
+            inode::update(tx, inode.ino, |i| {
+                i.mtime_ns = stamp(i, now);
+                i.flags |= if upto > i.size { FLAG_PREALLOCATED } else { 0 };
+            })
+        })?;
+        Ok(ran.map(drop))
+    }
+
+    /// Zeroes `from..to`, which lies inside one block. Its data is not inherited.
+    fn zero_part_of_block(&self, inode: &OpenInode, access: &InodeAccess, (from, to): (u64, u64)) -> Result<(), FsError> {
+        if from >= to {
+            return Ok(());
+        }
+        let b = from / BLOCK_U64;
+        let runs = self.map_range(inode, access, b, b + 1)?.runs();
+        let [Run { kind: RunKind::Written(at), .. }] = runs[..] else { return Ok(()) };
+        let mut buf = AlignedBuf::new(BLOCK_U64 as usize);
+        self.volume.disk.read_at(buf.bytes_mut(), at * BLOCK_U64)?;
+        buf.bytes_mut()[(from - b * BLOCK_U64) as usize..(to - b * BLOCK_U64) as usize].fill(0);
+        self.write_runs(inode.ino, &runs, buf.bytes(), luna_lun::Durability::Plain)
+    }
+
+    fn zero_inline(&self, inode: &OpenInode, access: &InodeAccess, offset: u64, end: u64, wait: Wait) -> Result<Option<()>, FsError> {
+        let ino = inode.ino;
+        let ran = self.transact(inode, access, wait, |tx| {
+            let i = inode::get(tx, ino)?;
+            Version::of(ino, &i).check_writable()?;
+            let have = if i.layout == Layout::Inline as u8 { u64::from(i.inline_len) } else { 0 };
+            let from = offset.min(have) as usize;
+            let to = end.min(have) as usize;
+            if from < to {
+                inode::body_mut(tx, ino)?[from..to].fill(0);
+                tx.effect(Effect::Inode(ino));
+            }
+            let now = tx.now_ns;
+            inode::update(tx, ino, |i| i.mtime_ns = stamp(i, now))
+        })?;
+        Ok(ran.map(drop))
+    }
+}

@@ -1,0 +1,131 @@
+//! Data that was lost after the reply: appended data that the LUN rejected, and the cache of the target (`fsync.rs`).
+//!
+//! As in Linux, every handle that was open reports lost appends at its next fsync(2). If none has done so, the next handle that is opened
+//! does. So an application that opens a file only to sync it learns about data that another one has written.
+
+use crate::error::FsError;
+use luna_format::Ino;
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+#[derive(Clone, Copy, Default, serde::Deserialize, serde::Serialize)]
+struct Loss {
+    /// The generation of the inode. Another host may delete the file and reuse its number.
+    generation: u64,
+    /// The sequence number of the file's last loss. All files share one sequence.
+    last: u64,
+    /// The last loss that was reported to an application.
+    reported: u64,
+    /// Whether the last error was a lack of space.
+    no_space: bool,
+}
+
+#[derive(Clone, Default, serde::Deserialize, serde::Serialize)]
+pub(in crate::file) struct Files {
+    /// Number of losses since the mount.
+    count: u64,
+    lost: BTreeMap<Ino, Loss>,
+}
+
+/// The files that have lost data since the mount, except for those that are closed and whose loss was reported.
+#[derive(Default)]
+pub(crate) struct Losses(pub(in crate::file) Mutex<Files>);
+
+impl Losses {
+    /// The number of losses since the mount.
+    pub(crate) fn count(&self) -> u64 {
+        self.0.lock().count
+    }
+
+    pub(in crate::file) fn add(&self, ino: Ino, generation: u64, e: &FsError) {
+        let mut files = self.0.lock();
+        files.count += 1;
+        let last = files.count;
+        let loss = files.lost.entry(ino).or_default();
+        loss.generation = generation;
+        loss.last = last;
+        loss.no_space = e.errno() == libc::ENOSPC;
+    }
+
+    /// Forgets the losses of earlier files that had this inode number.
+    pub(crate) fn forget_earlier(&self, ino: Ino, generation: u64) {
+        let lost = &mut self.0.lock().lost;
+        if lost.get(&ino).is_some_and(|loss| loss.generation != generation) {
+            lost.remove(&ino);
+        }
+    }
+
+    /// The loss that a new handle counts as known.
+    pub(crate) fn reported(&self, ino: Ino) -> u64 {
+        self.0.lock().lost.get(&ino).map_or(0, |loss| loss.reported)
+    }
+
+    /// Fails if data was lost since `known`. With `remember`, the caller reports it to an application, and no later handle will.
+    pub(in crate::file) fn check(&self, ino: Ino, known: &AtomicU64, remember: bool) -> Result<(), FsError> {
+        let mut files = self.0.lock();
+        let Some(loss) = files.lost.get_mut(&ino).filter(|loss| loss.last > known.load(Ordering::Acquire)) else { return Ok(()) };
+        if remember {
+            loss.reported = loss.last;
+            known.store(loss.last, Ordering::Release);
+        }
+        Err(if loss.no_space { FsError::NoSpace } else { FsError::Lost })
+    }
+
+    /// No application of this host has the file open any more. With `is_freed`, it does not exist any more.
+    pub(crate) fn forget(&self, ino: Ino, is_freed: bool) {
+        let lost = &mut self.0.lock().lost;
+        if lost.get(&ino).is_some_and(|loss| is_freed || loss.reported == loss.last) {
+            lost.remove(&ino);
+        }
+    }
+}
+
+/// What this host knows of the losses of the target's cache.
+#[derive(Clone, Copy, Default)]
+pub(in crate::file) struct KnownLosses {
+    /// See [`luna_lun::Disk::cache_losses`].
+    pub(in crate::file) count: u64,
+    /// See `Cluster::newest_failure`.
+    pub(in crate::file) newest_failure: u64,
+    /// The newest host failure that was known before the last loss was noticed.
+    pub(in crate::file) failure_before: u64,
+    /// When this host noticed the last loss.
+    pub(in crate::file) noticed: Duration,
+}
+
+#[derive(Default)]
+pub(in crate::file) struct CacheLosses(pub(in crate::file) Mutex<KnownLosses>);
+
+/// What an open handle knows of the losses of the target's cache.
+#[derive(Debug)]
+pub(crate) struct HandleCache {
+    /// The number of losses at its last fsync, or when it was opened, if all hosts had settled them by then.
+    pub(in crate::file) losses: AtomicU64,
+    /// The newest failure of a host when it was opened.
+    pub(in crate::file) failure: u64,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_loss_is_forgotten_before_a_program_knows_it() {
+        let losses = Losses::default();
+        let handles: Vec<AtomicU64> = (0..5000).map(|ino| losses.reported(ino).into()).collect();
+        (0..5000).for_each(|ino| losses.add(ino, 1, &FsError::Lost));
+        for (ino, known) in handles.iter().enumerate() {
+            losses.forget(ino as Ino, false);
+            assert!(losses.check(ino as Ino, known, true).is_err() && losses.check(ino as Ino, known, true).is_ok(), "file {ino}");
+            losses.forget(ino as Ino, false);
+        }
+        assert!(losses.0.lock().lost.is_empty());
+        // a handle that was opened before knows the earlier one only
+        losses.add(7, 1, &FsError::NoSpace);
+        assert!(matches!(losses.check(7, &handles[7], false), Err(FsError::NoSpace)));
+        losses.forget(7, true);
+        assert!(losses.check(7, &AtomicU64::new(0), false).is_ok(), "the number has a new file");
+    }
+}

@@ -1,0 +1,232 @@
+//! The data that applications have appended to one file, and that is not on the LUN yet. `appends.rs` has the rules.
+
+use crate::error::FsError;
+use crate::file::open::io_lock::IoLock;
+use crate::volume::waiter;
+use luna_dlm::Threads;
+use luna_format::{BLOCK_BYTES, BLOCK_U64};
+use luna_lun::{AlignedBuf, Turn};
+use parking_lot::Mutex;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+
+/// With this much data, the next chunk is written.
+const CHUNK_BYTES: usize = 1 << 20;
+/// With this much data, the replies wait until a chunk is written.
+const MAX_BUFFER_BYTES: usize = 8 << 20;
+
+/// A reply that waits until a chunk is written, or until it is clear that none will be.
+pub(in crate::file) type Delayed = Box<dyn FnOnce(Result<(), FsError>) + Send>;
+
+/// Data at the end of a file that is not on the LUN. Starts at a block boundary.
+#[derive(Default)]
+pub(in crate::file) struct Chunk {
+    /// Offset of the buffer in the file.
+    pub(in crate::file) at: u64,
+    pub(in crate::file) data: AlignedBuf,
+    /// The bytes before this one are unknown: the file did not end at a block boundary.
+    pub(in crate::file) from: usize,
+    /// The bytes before this one are on the LUN.
+    pub(in crate::file) clean: usize,
+    pub(in crate::file) len: usize,
+}
+
+impl Chunk {
+    fn new(end: u64, data: AlignedBuf) -> Self {
+        let from = (end % BLOCK_U64) as usize;
+        Self { at: end - from as u64, data, from, clean: from, len: from }
+    }
+
+    pub(in crate::file) fn end(&self) -> u64 {
+        self.at + self.len as u64
+    }
+
+    /// Number of bytes to write.
+    pub(in crate::file) fn dirty(&self) -> u64 {
+        (self.len - self.clean) as u64
+    }
+
+    /// Copies `data` to offset `pos`, which is inside the buffer or at its end. Returns how many more bytes are to be written.
+    fn put(&mut self, pos: u64, data: &[u8]) -> u64 {
+        let from = (pos - self.at) as usize;
+        let before = self.dirty();
+        self.data.grow(from + data.len());
+        self.data.bytes_mut()[from..from + data.len()].copy_from_slice(data);
+        self.clean = self.clean.min(from);
+        self.len = self.len.max(from + data.len());
+        self.dirty() - before
+    }
+
+    /// Splits off the data to write next: all of it, or only whole blocks. `next` is the buffer for what follows. The last block, if it is
+    /// not full, stays here too: the next chunk begins with it.
+    fn split(&mut self, all: bool, next: &mut AlignedBuf) -> Option<Self> {
+        let whole = self.len - self.len % BLOCK_BYTES;
+        let len = if all { self.len } else { whole };
+        if len <= self.clean {
+            return None;
+        }
+        let rest = whole.max(self.from)..self.len;
+        next.grow(BLOCK_BYTES);
+        next.bytes_mut()[rest.start - whole..rest.end - whole].copy_from_slice(&self.data.bytes()[rest.clone()]);
+        let clean = if all { self.len } else { self.clean.max(whole) } - whole;
+        let left = Self { at: self.at + whole as u64, data: std::mem::take(next), from: rest.start - whole, clean, len: self.len - whole };
+        let mut chunk = std::mem::replace(self, left);
+        chunk.len = len;
+        Some(chunk)
+    }
+}
+
+#[derive(Default)]
+pub(in crate::file) struct State {
+    /// `None`: the buffer is closed.
+    pub(in crate::file) open: Option<Chunk>,
+    /// A worker thread writes full chunks.
+    is_writing: bool,
+    /// Replies that wait until a chunk is written.
+    pub(in crate::file) replies: Vec<Delayed>,
+}
+
+/// What the thread that writes the buffer needs.
+#[derive(Default)]
+pub(in crate::file) struct Writer {
+    /// Not completely written yet.
+    pub(in crate::file) chunk: Option<Chunk>,
+    /// The memory of the last chunk.
+    pub(in crate::file) spare: AlignedBuf,
+}
+
+/// The append buffer of one file.
+#[derive(Default)]
+pub(crate) struct AppendBuffer {
+    pub(in crate::file) state: Mutex<State>,
+    pub(in crate::file) writer: Turn<Writer>,
+    /// End of the buffered data; 0: the buffer is closed.
+    end: AtomicU64,
+    /// The number of threads that need the I/O lock. Nothing is buffered until they have it, or a continuous writer could starve them.
+    suspensions: AtomicU32,
+}
+
+/// Suspends buffering until it is dropped.
+pub(in crate::file) struct Suspension<'a>(&'a AppendBuffer);
+
+impl Drop for Suspension<'_> {
+    fn drop(&mut self) {
+        self.0.suspensions.fetch_sub(1, Ordering::AcqRel);
+    }
+}
+
+impl AppendBuffer {
+    /// With `threads`, callers wait through it instead of blocking their thread.
+    pub(crate) fn with_runtime(threads: Option<Arc<dyn Threads>>) -> Self {
+        let waiter = waiter(threads);
+        Self { writer: Turn::new(Writer::default(), waiter), ..Self::default() }
+    }
+
+    /// End of the buffered data; 0: the buffer is closed. The file is at least this long.
+    pub(crate) fn end(&self) -> u64 {
+        self.end.load(Ordering::Acquire)
+    }
+
+    pub(in crate::file) fn suspend(&self) -> Suspension<'_> {
+        self.suspensions.fetch_add(1, Ordering::AcqRel);
+        // A concurrent `put` may have checked the counter already, so wait for it to finish.
+        drop(self.state.lock());
+        Suspension(self)
+    }
+
+    /// Copies data to the buffer and opens it if necessary. `appended` counts the bytes to write. `size` returns the file size while the
+    /// buffer is closed. Returns `None` if the data is not an append. The caller has shared access to `io_lock`.
+    pub(in crate::file) fn put(
+        &self,
+        io_lock: &IoLock,
+        appended: &AtomicU64,
+        (pos, append): (u64, bool),
+        data: &[u8],
+        size: impl Fn() -> Option<u64>,
+    ) -> Option<PutResult> {
+        let mut s = self.state.lock();
+        if self.suspensions.load(Ordering::Acquire) > 0 {
+            return None;
+        }
+        if s.open.is_none() {
+            if !io_lock.begin_appends() {
+                return None;
+            }
+            // Now no other thread changes the size.
+            if size() != Some(pos) {
+                io_lock.end_appends();
+                return None;
+            }
+            s.open = Some(Chunk::new(pos, AlignedBuf::empty()));
+        }
+        let open = s.open.as_mut()?;
+        if pos > open.end() || pos < open.at + open.from as u64 || append && pos != open.end() {
+            return None;
+        }
+        // Count the bytes before another thread can write them and subtract them.
+        appended.fetch_add(open.put(pos, data), Ordering::AcqRel);
+        let len = open.len;
+        self.end.store(open.end(), Ordering::Release);
+        let starts = len >= CHUNK_BYTES && !std::mem::replace(&mut s.is_writing, true);
+        Some(PutResult { starts, is_full: len >= MAX_BUFFER_BYTES })
+    }
+
+    /// The data to write next: everything, or only whole blocks of a full chunk.
+    pub(in crate::file) fn next_chunk(&self, all: bool, spare: &mut AlignedBuf) -> Option<Chunk> {
+        let mut s = self.state.lock();
+        let chunk = s.open.as_mut().filter(|open| all || open.len >= CHUNK_BYTES).and_then(|open| open.split(all, spare));
+        s.is_writing &= all || chunk.is_some();
+        chunk
+    }
+
+    /// Keeps a reply until the next chunk is written. Returns it if one was written in the meantime.
+    pub(in crate::file) fn delay<R: FnOnce(Result<(), FsError>) + Send + 'static>(&self, reply: R) -> Option<R> {
+        let mut s = self.state.lock();
+        if s.open.as_ref().is_none_or(|open| open.len < MAX_BUFFER_BYTES) {
+            return Some(reply);
+        }
+        s.replies.push(Box::new(reply));
+        None
+    }
+
+    /// A chunk is on the LUN. Returns the replies that waited for it.
+    pub(in crate::file) fn chunk_written(&self, chunk: &Chunk) -> Vec<Delayed> {
+        let mut s = self.state.lock();
+        if let Some(open) = s.open.as_mut().filter(|open| open.at == chunk.at && open.from > 0) {
+            // The beginning of this block was read from the LUN.
+            open.data.bytes_mut()[..open.from].copy_from_slice(&chunk.data.bytes()[..open.from]);
+            open.from = 0;
+        }
+        std::mem::take(&mut s.replies)
+    }
+
+    /// Closes the buffer if everything is written.
+    pub(in crate::file) fn close_if_clean(&self, io_lock: &IoLock) -> bool {
+        // Keep the writer lock throughout. Otherwise another thread could start to write the remaining data, and the buffer would look
+        // clean.
+        let Some(mut writer) = self.writer.try_take().filter(|writer| writer.chunk.is_none()) else { return false };
+        let mut s = self.state.lock();
+        let is_clean = s.open.as_ref().is_none_or(|open| open.dirty() == 0);
+        if is_clean {
+            self.close(&mut s, io_lock);
+            writer.spare = AlignedBuf::empty();
+        }
+        is_clean
+    }
+
+    /// Closes the buffer. Returns how much data was not written.
+    pub(in crate::file) fn close(&self, s: &mut State, io_lock: &IoLock) -> u64 {
+        let Some(open) = s.open.take() else { return 0 };
+        self.end.store(0, Ordering::Release);
+        io_lock.end_appends();
+        open.dirty()
+    }
+}
+
+/// Result of [`AppendBuffer::put`].
+pub(in crate::file) struct PutResult {
+    /// The caller must start the thread that writes full chunks.
+    pub(in crate::file) starts: bool,
+    /// The reply should wait.
+    pub(in crate::file) is_full: bool,
+}
