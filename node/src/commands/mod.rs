@@ -1,10 +1,12 @@
 //! The control socket of a mount, and its commands.
 //!
-//! [`control`] receives a command, [`status`] answers it or calls a file of this folder. `luna volume` is in `luns::changes`.
+//! [`control`] receives a command, and `dispatch` passes it to a file of this folder. `luna volume` is in `luns::changes`.
 
+mod administration;
 pub(crate) mod attach;
 pub mod control;
 mod defrag;
+pub(crate) mod dispatch;
 mod error;
 pub(crate) mod freeze;
 mod grow;
@@ -12,6 +14,6 @@ pub(crate) mod image_users;
 mod label;
 pub(crate) mod open_files;
 mod processes;
-pub mod status;
+mod status;
 mod undelete;
 pub(crate) mod writer_reports;

@@ -1,153 +1,25 @@
-//! Executes the commands of the control socket. The crate `luna_control` declares them and their replies.
+//! The replies to `status`, `locks` and `contested`.
 //!
-//! `status`, `locks`, `contested`, `disks` and `manager` only read: they change nothing and wait for no other host. `confirm-dead` confirms that a failed host is
-//! off, `freeze` stops metadata changes for a check, `set` changes a setting of the volume, `label` its label, `forget` ends the note about a
-//! failed host, `trim` gives the space of free blocks back, and `grow` grows the volume. `attach` and `detach` are for disks that the kernel serves (`attach`). `await-leave` is answered
-//! after the unmount (`departure`).
-//!
-//! Invariant: a metadata pause ends by itself after its time limit.
+//! Invariant: these only read. They change nothing, and wait for no other host.
 
 use crate::cluster::host::now_ms;
-use crate::commands::error::CommandError;
 use crate::commands::undelete;
-use crate::disks::error::AttachError;
-use crate::reports::deletions::follow_retention;
-use crate::reports::history::tell;
 use crate::state::MountState;
 use crate::state::activity::VERSION;
 use crate::state::health::{full_luns, has_waiting_data, silent_luns};
-use luna_control::command::Command;
 use luna_control::counters::{self, Counters, FileCounters, Times};
-use luna_control::disks::Disks;
-use luna_control::locks::{Contested, ContestedLock, Lock, Locks, Manager};
-use luna_control::reply::{self, Confirmed, Forgotten, MetadataPaused, MetadataResumed, Trimmed};
+use luna_control::locks::{Contested, ContestedLock, Lock, Locks};
 use luna_control::state::{FenceState, HostState, Link, MemberState};
 use luna_control::status::{self, Fencing, Journal, Lease, LockCounts, LostHost, Member, Space, Status, Timing};
-use luna_format::cluster::{EVENT_FORGET, RETENTION_KEY, Settings};
-use luna_format::{Incarnation, Slot};
+use luna_format::cluster::{RETENTION_KEY, Settings};
 use luna_fs::error::FsError;
 use luna_fs::metadata::lock_names;
 use luna_lun::latency::Latency;
 use serde_json::json;
 use std::collections::BTreeSet;
-use std::ffi::OsString;
-use std::io::{Read, Write};
-use std::os::unix::ffi::OsStringExt;
-use std::os::unix::net::UnixStream;
-use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 /// Locks that `contested` lists.
 const MAX_CONTESTED: usize = 200;
-
-/// Time limit until a new setting, or an event, is in a record.
-const SETTING: Duration = Duration::from_secs(8);
-
-/// Executes one request and returns the reply. `client` is the connection, for commands that last.
-pub(crate) fn answer(mount: &Arc<MountState>, line: &str, client: &UnixStream) -> String {
-    let command = match line.parse() {
-        Ok(command) => command,
-        Err(error) => return reply::failure(error),
-    };
-    match command {
-        Command::Status => reply::success(status(mount).json_of_daemon()),
-        Command::Locks => reply::success(locks(mount)),
-        Command::Contested => reply::success(contested(mount)),
-        Command::Disks => reply::success(Disks { disks: mount.activity.disks() }),
-        Command::Manager => reply::success(Manager { manager: mount.host.inspect(|_, d, _| format!("{d:#?}")) }),
-        Command::Grow => reply::line(crate::commands::grow::grow(mount)),
-        Command::AwaitLeave => {
-            // its answers come later
-            mount.departure.ask(client, mount.volume().is_none_or(|v| v.check_active().is_err()));
-            String::new()
-        }
-        Command::ConfirmDead { slot, accepts_data_loss } => reply::line(confirm_dead(mount, &slot, accepts_data_loss)),
-        Command::PauseMetadata { ms } => reply::line(pause_metadata(mount, Duration::from_millis(ms), client)),
-        Command::FreezeVolume { ms } => reply::line(crate::commands::freeze::freeze(mount, Duration::from_millis(ms), client)),
-        Command::Restart(program) => {
-            mount.restarts.request(OsString::from_vec(program).into(), client).err().map(reply::failure).unwrap_or_default()
-        }
-        Command::Sync => reply::line(crate::commands::freeze::sync(mount, client)),
-        Command::Set { key, value } => reply::line(set(mount, &key, value)),
-        Command::Label(label) => reply::line(crate::commands::label::set(mount, &label)),
-        Command::Forget(host) => reply::line(forget(mount, &host)),
-        Command::Trim { group, segment } => reply::line(trim(mount, group, segment)),
-        Command::Defrag { ino, offset } => {
-            reply::line(crate::commands::defrag::step(mount, |fs| fs.defragmenter().defragment(ino, offset)))
-        }
-        Command::DefragInPlace { ino, offset } => {
-            reply::line(crate::commands::defrag::step(mount, |fs| fs.defragmenter().defragment_in_place(ino, offset)))
-        }
-        Command::DefragPass { ino, changed_bytes } => {
-            reply::line(crate::commands::defrag::step(mount, |fs| fs.defragmenter().defragment_within_budget(ino, changed_bytes)))
-        }
-        Command::Attach { ino, path, options } => {
-            crate::commands::attach::attach(mount, ino, &path, &options).map_or_else(AttachError::line, reply::success)
-        }
-        Command::Detach(ino) => crate::commands::attach::detach(mount, Some(ino)).map_or_else(AttachError::line, reply::success),
-        Command::DetachAll => crate::commands::attach::detach(mount, None).map_or_else(AttachError::line, reply::success),
-        Command::ImageUsers { ino, detach_here } => reply::line(crate::commands::image_users::find(mount, ino, detach_here)),
-        Command::Openers(ino) => reply::line(crate::commands::open_files::openers(mount, ino)),
-        Command::Retained => reply::line(undelete::list(mount)),
-        Command::Undelete { ino, generation, to } => reply::line(undelete::restore(mount, ino, generation, to.as_deref())),
-        Command::Purge { ino, generation } => reply::line(undelete::purge(mount, ino, generation)),
-        Command::Volume(command) => crate::luns::changes::answer(mount, &command),
-    }
-}
-
-/// Pauses metadata changes on all hosts. The pause ends when the client sends a byte or disconnects, or after `limit`.
-fn pause_metadata(mount: &MountState, limit: Duration, client: &UnixStream) -> Result<MetadataResumed, CommandError> {
-    let Some(fs) = mount.fs() else { return Err(CommandError::Mounting) };
-    let pause = fs.pause_metadata().map_err(CommandError::PauseMetadata)?;
-    let begun = Instant::now();
-    let replied = client.set_read_timeout(Some(limit)).is_ok()
-        && (&*client).write_all(reply::success(MetadataPaused { frozen: true }).as_bytes()).is_ok();
-    let expired = replied && (&*client).read(&mut [0]).is_err();
-    drop(pause);
-    let ms = u64::try_from(begun.elapsed().as_millis()).unwrap_or(u64::MAX);
-    tracing::info!(ms, expired, "metadata was frozen for a check");
-    Ok(MetadataResumed { frozen_ms: ms, expired })
-}
-
-/// Gives the space of free blocks back to the LUN, for a part of the volume. The reply has the place for the next request.
-fn trim(mount: &MountState, group: u64, segment: u64) -> Result<Trimmed, CommandError> {
-    let Some(volume) = mount.volume() else { return Err(CommandError::Mounting) };
-    if mount.options.read_only {
-        return Err(CommandError::ReadOnly);
-    }
-    if !volume.disk.geometry().can_trim {
-        return Err(CommandError::NoDiscard);
-    }
-    let _step = mount.maintenance_io.lock();
-    if mount.is_leaving() {
-        return Err(CommandError::Unmounting);
-    }
-    let done = volume.trim((group, segment)).map_err(CommandError::Trim)?;
-    Ok(Trimmed { bytes: done.bytes, next: done.next, groups: volume.sb().ag_count })
-}
-
-/// The operator confirms that an evicted host is off. The FENCED record then has the method Operator. Refused while a request of the host
-/// may still take effect in the storage: the host is off, but its write would replace newer data.
-fn confirm_dead(mount: &MountState, slot: &str, accepts_data_loss: bool) -> Result<Confirmed, CommandError> {
-    let unfenced = |view: Option<&luna_cluster::View>| -> Vec<(Slot, Incarnation)> {
-        view.iter().flat_map(|v| &v.dead).filter(|d| !d.fenced).map(|d| (d.slot, d.incarnation)).collect()
-    };
-    let waiting = mount.host.inspect(|_, _, view| unfenced(view));
-    let Some(&(slot, incarnation)) = waiting.iter().find(|(s, _)| s.to_string() == slot.trim()) else {
-        return Err(CommandError::NotWaitingForFence { slot: slot.into(), waiting });
-    };
-    if let Err(why) = mount.fencer.check_confirmation(slot, incarnation)
-        && !accepts_data_loss
-    {
-        return Err(why.into());
-    }
-    tracing::warn!(slot, incarnation, accepts_data_loss, "the operator has confirmed that the failed host is powered off");
-    // requests that the target received before the host was switched off may take effect for up to D
-    std::thread::sleep(Duration::from_millis(mount.fencer.timing.request_ms));
-    let result = Ok(luna_cluster::FenceMethod::Operator);
-    mount.host.post(crate::cluster::host::RouterInput::Cluster(luna_cluster::Input::FenceDone { slot, incarnation, result }));
-    Ok(Confirmed { slot, incarnation })
-}
 
 fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|b| format!("{b:02x}")).collect()
@@ -227,7 +99,7 @@ fn members(mount: &MountState) -> Vec<Member> {
     })
 }
 
-fn status(mount: &MountState) -> Status {
+pub(super) fn status(mount: &MountState) -> Status {
     let t = mount.host.inspect(|c, _, _| *c.timing());
     let members = members(mount);
     let (epoch, leader, gate, lost) = mount.host.inspect(|c, _, _| (c.epoch(), c.coordinator(), c.lease_state(), c.lost_hosts()));
@@ -302,67 +174,10 @@ fn add_volume(mount: &MountState, v: &luna_fs::Volume, out: &mut Status) {
 }
 
 /// The settings of the volume, for a reply.
-fn by_name(mount: &MountState) -> status::Settings {
+pub(super) fn by_name(mount: &MountState) -> status::Settings {
     let (settings, retention_seconds) = mount.host.inspect(|c, _, _| (*c.settings(), c.retention_seconds()));
     let others = Settings::KEYS.iter().map(|(key, ..)| ((*key).to_owned(), json!(settings.get(key))));
     others.chain([(RETENTION_KEY.to_owned(), json!(retention_seconds))]).collect()
-}
-
-/// Changes a setting of the volume for all hosts, and waits until this host has read it.
-fn set(mount: &MountState, key: &str, value: u32) -> Result<status::Settings, CommandError> {
-    if key == "level" {
-        let all = mount.host.inspect(|c, _, _| c.member_reports());
-        let old: Vec<String> = all.iter().filter(|m| m.2 < value).map(|m| format!("{} ({})", m.0, m.2)).collect();
-        if !old.is_empty() {
-            let hosts = old.join(", ");
-            return Err(CommandError::HostsTooOld { value, hosts });
-        }
-        let now = mount.host.inspect(|c, _, _| c.settings().level).max(1);
-        // it is never lowered, because files may use it; what the caller wants to allow is allowed
-        if value <= now {
-            return Ok(by_name(mount));
-        }
-    }
-    let settings = || mount.host.inspect(|c, _, _| *c.settings());
-    let key = if key == RETENTION_KEY {
-        undelete::check_setting(mount, value)?;
-        RETENTION_KEY
-    } else {
-        let valid = Settings::KEYS.iter().map(|k| k.0).find(|k| *k == key && settings().set(k, u64::from(value)));
-        valid.ok_or_else(|| CommandError::InvalidSetting { key: key.into(), value })?
-    };
-    mount.host.post(crate::cluster::host::RouterInput::Cluster(luna_cluster::Input::Set { key, value }));
-    if !is_soon(&|| by_name(mount).get(key) == Some(&json!(value))) {
-        return Err(CommandError::SettingTimeout);
-    }
-    follow_retention(mount);
-    Ok(by_name(mount))
-}
-
-/// Waits until a record has changed what `is_done` looks at. `false`: not in time.
-fn is_soon(is_done: &dyn Fn() -> bool) -> bool {
-    let begun = Instant::now();
-    while !is_done() {
-        if begun.elapsed() > SETTING {
-            return false;
-        }
-        std::thread::sleep(Duration::from_millis(10));
-    }
-    true
-}
-
-/// An administrator knows that a failed host will not return: no host mentions it any more.
-fn forget(mount: &MountState, host: &str) -> Result<Forgotten, CommandError> {
-    let lost = || mount.host.inspect(|c, _, _| c.lost_hosts()).into_iter().map(|(name, _)| name).collect::<Vec<_>>();
-    let known = lost();
-    if !known.iter().any(|name| name == host) {
-        return Err(CommandError::NotMissing { host: host.into(), missing: known });
-    }
-    tell(mount, EVENT_FORGET, 0, host, "a failed host will not return");
-    if !is_soon(&|| !lost().iter().any(|name| name == host)) {
-        return Err(CommandError::ForgetTimeout);
-    }
-    Ok(Forgotten { forgotten: host.into() })
 }
 
 /// How this host would fence a failed host.
@@ -471,7 +286,7 @@ fn counters(mount: &MountState, v: &luna_fs::Volume, blocks: usize, dirty: usize
     }
 }
 
-fn locks(mount: &MountState) -> Locks {
+pub(super) fn locks(mount: &MountState) -> Locks {
     let lines = mount.volume().map(|v| v.locks.dump()).unwrap_or_default();
     let shown = lines.iter().filter(|l| l.granted != luna_dlm::Mode::Nl || l.waiters > 0).take(10_000).map(lock);
     Locks { locks: shown.collect() }
@@ -483,7 +298,7 @@ fn lock(l: &luna_dlm::CacheDump) -> Lock {
 }
 
 /// The locks for which callers here or other hosts had to wait most often.
-fn contested(mount: &MountState) -> Contested {
+pub(super) fn contested(mount: &MountState) -> Contested {
     let mut lines = mount.volume().map(|v| v.locks.dump()).unwrap_or_default();
     lines.retain(|l| l.contests > 0);
     lines.sort_by_key(|l| std::cmp::Reverse(l.contests));

@@ -41,7 +41,7 @@ pub(super) fn mount_fs(mount: &Arc<MountState>, fs: &Arc<Fs>) -> Result<(FuseMou
 
 pub(super) fn commands(mount: &Arc<MountState>) -> Arc<Answer> {
     let mount = Arc::clone(mount);
-    Arc::new(move |line: &str, client: &UnixStream| crate::commands::status::answer(&mount, line, client))
+    Arc::new(move |line: &str, client: &UnixStream| crate::commands::dispatch::answer(&mount, line, client))
 }
 
 /// Creates the journal, the lock cache, the file system and its reaper. A successor passes what it has `inherited`.
