@@ -5,8 +5,22 @@ use std::path::Path;
 use std::process::Command;
 
 /// What the binary is built from, relative to the root of the tree. Uncommitted changes to it add `-dirty` to the commit.
-const PRODUCT: [&str; 13] =
-    ["Cargo.lock", "Cargo.toml", "cluster", "control", "dlm", "format", "fs", "journal", "label", "lun", "node", "sys", "tools"];
+const PRODUCT: [&str; 14] = [
+    "Cargo.lock",
+    "Cargo.toml",
+    "cluster",
+    "control",
+    "dlm",
+    "format",
+    "fs",
+    "journal",
+    "label",
+    "lun",
+    "node",
+    "supervisor",
+    "sys",
+    "tools",
+];
 
 /// `git archive` replaces this with the commit (see `.gitattributes`).
 const ARCHIVED_COMMIT: &str = "$Format:%H$";

@@ -24,7 +24,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("label", &["lun", "format"]),
     ("tools/import/vmfs", &[]),
     ("tools/import/descriptors", &[]),
-    ("tools/import/engine", &["format", "lun", "sys", "fsck", "label", "vmfs", "descriptors", "client"]),
+    ("tools/import/engine", &["format", "lun", "sys", "fsck", "label", "vmfs", "descriptors", "exclusive", "client"]),
     ("tools/fsck", &["label", "journal", "lun", "format"]),
     ("tools/certify", &["lun"]),
     ("fs", &["dlm", "journal", "lun", "sys", "format"]),
@@ -39,7 +39,9 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("tools/monitoring/web", &["health", "protect", "client", "control"]),
     ("tools/protection/replication", &["guests", "client", "control", "lun", "format"]),
     ("tools/csi", &["client", "control", "sys", "format"]),
-    ("tools/client", &["cluster", "control", "fsck", "label", "lun", "sys", "format"]),
+    ("tools/exclusive", &["client", "cluster", "fsck", "label", "lun", "format"]),
+    ("supervisor", &["client", "node", "control", "lun", "sys"]),
+    ("tools/client", &["control", "label", "lun", "sys", "format"]),
     (
         "tools/cli",
         &[
@@ -50,6 +52,8 @@ const ARROWS: &[(&str, &[&str])] = &[
             "backup",
             "guests",
             "export",
+            "supervisor",
+            "exclusive",
             "client",
             "node",
             "control",
@@ -113,7 +117,17 @@ const ROOMS: &[(&str, &[&str])] = &[
     ("fuser", &["fs/src/fuse", "tests/bench/", "tools/protection/backup/src/view.rs"]),
     ("raft", &["cluster/src", "tests/sim/src"]),
     ("tokio", &["node/src", "tools/monitoring/web/src/http.rs", "tools/csi/src/server.rs", "tools/csi/src/workers.rs"]),
-    ("clap", &["tools/cli/src", "tools/csi/src/config.rs", "tools/csi/src/interface_tests.rs", "tools/csi/src/main.rs", "tests/"]),
+    (
+        "clap",
+        &[
+            "supervisor/src",
+            "tools/cli/src",
+            "tools/csi/src/config.rs",
+            "tools/csi/src/interface_tests.rs",
+            "tools/csi/src/main.rs",
+            "tests/",
+        ],
+    ),
     ("indicatif", &["tools/cli/src"]),
     ("hyper", &["tools/cli/src", "tools/monitoring/web/src", "tools/csi/src/server.rs"]),
     ("maud", &["tools/monitoring/web/src/pages"]),
@@ -277,7 +291,7 @@ fn rooms() -> Result {
 /// A service that links these libraries has no terminal. They report through `luna_client::progress`.
 #[test]
 fn the_libraries_of_the_commands_do_not_print() -> Result {
-    let dirs = ["client", "import", "monitoring", "protection"].map(|name| format!("tools/{name}/"));
+    let dirs = ["client", "exclusive", "import", "monitoring", "protection"].map(|name| format!("tools/{name}/"));
     let is_library = |source: &Source| !source.is_test() && dirs.iter().any(|dir| source.path.starts_with(dir));
     let prints = |source: &Source| source.code.iter().any(|line| line.contains("println!(") || line.contains("print!("));
     none("libraries that print", sources()?.into_iter().filter(is_library).filter(prints).map(|source| source.path).collect())

@@ -3,9 +3,9 @@
 //! Invariant: scripts and tests rely on these options. Add options, never change or remove them.
 //! [`crate::helper`] translates the conventions of mount(8), fsck(8) and mkfs(8) into the same structs.
 
-use crate::daemon::restart::{check, supervisor};
 use crate::{cmd, demo};
 use clap::{Parser, Subcommand};
+use luna_supervisor::restart::{check, supervisor};
 use std::path::PathBuf;
 
 /// Luna is a cluster file system for VM disk images on shared storage.
@@ -161,8 +161,8 @@ pub enum Command {
         order: String,
     },
     /// Wait until a mount is lost, then run its on_evict program
-    #[command(hide = true, name = crate::daemon::on_evict::COMMAND)]
-    OnEvict(crate::daemon::on_evict::RunnerArgs),
+    #[command(hide = true, name = luna_supervisor::on_evict::COMMAND)]
+    OnEvict(luna_supervisor::on_evict::RunnerArgs),
     /// Create the loop device of an attached image, on behalf of the daemon
     #[command(hide = true, name = luna_node::disks::loop_path::COMMAND)]
     LoopDevice(cmd::attach::LoopDeviceArgs),

@@ -1,4 +1,4 @@
-//! The `luna` binary: all commands for the administrator, and the daemon of a mount.
+//! The `luna` binary: all commands for the administrator, and the entry points of the processes of a mount.
 //!
 //! Each command is one file in [`cmd`] with a function `run`; the other crates do the work. The binary can also be called as
 //! `mkfs.luna`, `fsck.luna`, `mount.luna`, `mount.fuse.luna` and `umount.fuse.luna`, so `mkfs -t luna`, `fsck -t luna`, `mount -t luna`, lines in fstab and
@@ -11,7 +11,6 @@
 
 mod cli;
 mod cmd;
-mod daemon;
 mod demo;
 mod help;
 mod helper;
@@ -32,8 +31,8 @@ static ALLOCATOR: AlignedPayloads<LazyZeroing<mimalloc::MiMalloc>> = AlignedPayl
 use clap::{CommandFactory, FromArgMatches};
 use cli::{Cli, Command};
 use cmd::replication::exit::exit_status;
-use daemon::{abort, guard, on_evict, restart};
 use luna_health::replication::reader;
+use luna_supervisor::{abort, guard, on_evict, restart};
 use luna_sys::heap::LazyZeroing;
 use luna_sys::request_buffers::AlignedPayloads;
 use output::finish;

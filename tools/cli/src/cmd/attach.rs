@@ -83,13 +83,13 @@ pub struct LoopDeviceArgs {
 /// Runs as the child process of the daemon.
 pub fn make_loop_device(args: &LoopDeviceArgs) {
     let LoopDeviceArgs { dir, path, file_system, ino, sector_bytes } = args;
-    let _ = crate::daemon::signals::act_as_daemon(None);
+    let _ = luna_supervisor::signals::act_as_daemon(None);
     loop_path::serve(&loop_path::BackingFile { dir, path, file_system, ino: *ino, sector_bytes: *sector_bytes });
 }
 
 /// Runs as the child process of the daemon.
 pub fn change_device(change: &str) {
-    let _ = crate::daemon::signals::act_as_daemon(None);
+    let _ = luna_supervisor::signals::act_as_daemon(None);
     device_helper::serve(change);
 }
 

@@ -15,7 +15,6 @@ use super::fsck_rescue;
 use crate::output::terminal::bar_style;
 use anyhow::{Context, Result};
 use luna_client::escape::json_line;
-use luna_client::luns::exclusive;
 use luna_client::luns::open;
 use luna_client::size::human;
 use luna_client::{daemon, mounts};
@@ -134,7 +133,7 @@ fn check(args: &FsckArgs) -> Result<u8> {
         return repair_when_free(args, disk, &rescued);
     }
     let (id, sb) = luna_label::superblock::read_superblock(disk)?;
-    let Some(usage) = exclusive::in_use(disk, id, &sb)? else {
+    let Some(usage) = luna_exclusive::in_use(disk, id, &sb)? else {
         if sb.is_under_repair() {
             eprintln!("luna: {}: a repair was interrupted; no host can mount the volume until `luna fsck -y` has finished it", args.lun);
         }
@@ -183,7 +182,7 @@ fn take_back(args: &FsckArgs, rescue: &Rescue, found: &[Finding]) -> Result<Opti
         }
         let (summary, findings) = check_volume(args, &*rescue.preview, !args.json)?;
         let summary = with_found(summary);
-        let preview = match exclusive::in_use(&*rescue.preview, rescue.volume, &rescue.sb) {
+        let preview = match luna_exclusive::in_use(&*rescue.preview, rescue.volume, &rescue.sb) {
             Ok(Some(usage)) => {
                 eprintln!("luna: {} is {usage}, so some findings may be changes in progress; unmount it and check again", args.lun);
                 None
@@ -209,17 +208,18 @@ fn take_back(args: &FsckArgs, rescue: &Rescue, found: &[Finding]) -> Result<Opti
 
 /// Repairs the volume. With `-p`, waits while another host repairs it, and then starts again with the quick check. `disk` is read-only.
 fn repair_when_free(args: &FsckArgs, disk: &dyn Disk, rescued: &Rescued) -> Result<u8> {
-    let repairer = || luna_label::superblock::read_superblock(disk).map_err(Into::into).and_then(|(id, _)| exclusive::repairer(disk, id));
+    let repairer =
+        || luna_label::superblock::read_superblock(disk).map_err(Into::into).and_then(|(id, _)| luna_exclusive::repairer(disk, id));
     loop {
         if args.preen
             && let Some(code) = check_quickly(args, disk)?
         {
             return Ok(code);
         }
-        let own = open::open_volume(&args.lun, &args.more_luns)?;
-        match exclusive::run_exclusively(&own, &args.lun, |disk| repair_volume(args, disk, rescued)) {
+        let own = luna_exclusive::open_volume(&args.lun, &args.more_luns)?;
+        match luna_exclusive::run_exclusively(&own, &args.lun, |disk| repair_volume(args, disk, rescued)) {
             // when several hosts boot at the same time, one repairs and the others wait
-            Err(e) if args.preen && (exclusive::is_busy(&e) || repairer()?.is_some()) => {
+            Err(e) if args.preen && (luna_exclusive::is_busy(&e) || repairer()?.is_some()) => {
                 eprintln!("luna: {}; waiting until that is done", luna_client::failure::one_line(&e));
                 drop(own);
                 while repairer()?.is_some() {
@@ -309,8 +309,8 @@ fn repair_volume(args: &FsckArgs, disk: &dyn Disk, rescued: &Rescued) -> Result<
     };
     rescued.repairs.iter().cloned().for_each(&mut note);
     let warn = |text: &str| bar.suspend(|| eprintln!("luna: {}: {text}", args.lun));
-    let target = exclusive::Target { name: &args.lun, specs: &addresses(args)?, is_copy: false };
-    let was_marked = exclusive::mark_under_repair(disk, &target, &warn, &mut note)?;
+    let target = luna_exclusive::Target { name: &args.lun, specs: &addresses(args)?, is_copy: false };
+    let was_marked = luna_exclusive::mark_under_repair(disk, &target, &warn, &mut note)?;
     let progress = |p: Progress| show_progress(&bar, p);
     let now_ns = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).map_or(0, |d| d.as_nanos() as i64);
     let level = if args.yes { Level::All } else { Level::Safe };
@@ -332,7 +332,7 @@ fn repair_volume(args: &FsckArgs, disk: &dyn Disk, rescued: &Rescued) -> Result<
         repair::mark::free_slots(disk)?;
     }
     if !is_incomplete {
-        exclusive::clear_mark(disk, &mut note)?;
+        luna_exclusive::clear_mark(disk, &mut note)?;
     }
     bar.finish_and_clear();
     let out = result.with_context(|| format!("cannot repair {}", args.lun))?;

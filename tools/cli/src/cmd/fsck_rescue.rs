@@ -6,7 +6,7 @@
 use super::mkfs::random;
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use luna_client::luns::open;
-use luna_client::luns::{exclusive, find, slots};
+use luna_client::luns::{find, slots};
 use luna_format::VolumeId;
 use luna_format::cluster::untext;
 use luna_fsck::repair::log::are_journals_clean;
@@ -73,14 +73,14 @@ pub(super) fn write(rescue: &Rescue, name: &str) -> Result<()> {
     require_silence(rescue, name)?;
     let luns = rescue.luns.iter().map(|draft| open::open_one(&draft.name, false)).collect::<Result<Vec<_>>>()?;
     let front = luns.first().context("the volume has no LUN")?;
-    exclusive::run_exclusively_on(front, rescue.volume, name, |guarded_front| {
+    luna_exclusive::run_exclusively_on(front, rescue.volume, name, |guarded_front| {
         for draft in &rescue.luns {
             ensure!(draft.is_unchanged()?, "{} has changed since it was examined, so it was not repaired; try again", draft.name);
         }
         for (index, (draft, lun)) in rescue.luns.iter().zip(&luns).enumerate() {
             let disk = if index == 0 { guarded_front } else { &*lun.disk };
             // On a reserved LUN, only a write that follows the fence is certain not to be replaced by one that a failed host still holds.
-            exclusive::fence_others_here(disk, &draft.name)?;
+            luna_exclusive::fence_others_here(disk, &draft.name)?;
             draft.write_to(disk).with_context(|| format!("cannot write to {}; run luna fsck -y again", draft.name))?;
         }
         Ok(())
@@ -96,7 +96,7 @@ fn require_silence(rescue: &Rescue, name: &str) -> Result<()> {
         let on_each = rescue.luns.iter().map(|draft| slots::beats(&*draft.actual, rescue.volume, &rescue.sb));
         Ok(on_each.collect::<Result<Vec<_>>>()?.concat())
     };
-    let wait = Duration::from_millis(exclusive::silence_ms(&*rescue.preview)?);
+    let wait = Duration::from_millis(luna_exclusive::silence_ms(&*rescue.preview)?);
     eprintln!("luna: {name}: hosts may still have the volume mounted; waiting {:.1} s until they can no longer write", wait.as_secs_f64());
     let first = heartbeats()?;
     let began = Instant::now();

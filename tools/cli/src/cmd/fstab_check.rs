@@ -3,7 +3,6 @@
 //! Invariant: nothing is mounted or written, and a LUN or directory that does not respond delays the answer only by [`TIMEOUT`].
 
 use super::{mount_args::MountArgs, mount_checks};
-use crate::daemon::on_evict;
 use crate::mount_options::{self, Settings};
 use anyhow::{Context, Result, bail, ensure};
 use luna_client::fstab::{self, FstabEntry};
@@ -13,6 +12,7 @@ use luna_control::{Status, state::MemberState};
 use luna_format::cluster::FENCE_EXACT;
 use luna_health::doctor::{Finding, State};
 use luna_lun::{LunSpec, device};
+use luna_supervisor::on_evict;
 use std::io::ErrorKind;
 use std::net::{SocketAddr, TcpListener};
 use std::path::Path;

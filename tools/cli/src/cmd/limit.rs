@@ -1,5 +1,5 @@
 //! `luna limit`: the IOPS and throughput limits of an image (QoS). The limit is an extended attribute of the file, and the
-//! daemon of each host follows it (`fs/src/file/limit.rs`).
+//! daemon of each host follows it (`fs/src/file/qos/limit.rs`).
 
 use crate::output::print_json;
 use anyhow::{Context, Result, bail, ensure};

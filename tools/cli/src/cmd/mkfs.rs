@@ -9,7 +9,7 @@ use anyhow::{Context, Result, bail, ensure};
 use luna_client::luns::content::{existing_content, require_unused_here};
 use luna_client::luns::find::uuid;
 use luna_client::luns::open;
-use luna_client::luns::{exclusive, slots};
+use luna_client::luns::slots;
 use luna_client::size::human;
 use luna_format::cluster::{BEAT_FREE, untext};
 use luna_format::superblock::Superblock;
@@ -71,9 +71,9 @@ pub fn run(args: &MkfsArgs) -> Result<()> {
     let began = Instant::now();
     for (name, usage) in &found.used {
         let lun = open::open(name, false)?;
-        let seconds = exclusive::silence_ms(&*lun.disk)?.div_ceil(1000);
+        let seconds = luna_exclusive::silence_ms(&*lun.disk)?.div_ceil(1000);
         eprintln!("LUN {name} is {usage}; evicting these hosts, which takes {seconds} s or more");
-        exclusive::evict_all(&*lun.disk, name)?;
+        luna_exclusive::evict_all(&*lun.disk, name)?;
     }
     found = examine_again(args, &names, found, began)?;
     let mut luns = Vec::new();
@@ -81,7 +81,7 @@ pub fn run(args: &MkfsArgs) -> Result<()> {
         let lun = open::open_one(name, false)?;
         // the hosts of a volume that has given up this LUN may use it again later
         if !found.unused.iter().any(|unused| unused == name) {
-            exclusive::fence_others_here(&*lun.disk, name)?;
+            luna_exclusive::fence_others_here(&*lun.disk, name)?;
         }
         luns.push((lun, name.to_owned()));
     }
@@ -182,7 +182,7 @@ fn users(lun: &str, disk: &dyn Disk) -> Result<Users> {
 fn require_force_alone(args: &MkfsArgs, (lun, content): (&str, &str), disk: &dyn Disk, why: &LunsError) -> Result<()> {
     let refused = |usage: &str| format!("LUN {lun} holds part of {content}{usage}; nothing was written");
     if let Ok((id, sb)) = superblock::read_superblock(disk) {
-        if let Some(usage) = exclusive::in_use(disk, id, &sb)? {
+        if let Some(usage) = luna_exclusive::in_use(disk, id, &sb)? {
             bail!("{}. Unmount it there first", refused(&format!(", {usage}")));
         }
         // without one of its LUNs, a volume waits, and then its hosts write no heartbeats to the others
@@ -213,7 +213,7 @@ fn require_force(args: &MkfsArgs, lun: &str, disk: &dyn Disk, content: &str) -> 
         Err(e @ SuperblockError::Lun(_)) => return Err(e.into()),
         Err(e @ SuperblockError::Format0 { .. }) => {
             // this version cannot evict its hosts; if it needs a repair, none can mount it
-            let usage = format0::Volume::open(disk).map_or(Ok(None), |volume| exclusive::mounted_format0(&volume))?;
+            let usage = format0::Volume::open(disk).map_or(Ok(None), |volume| luna_exclusive::mounted_format0(&volume))?;
             if let Some(usage) = usage {
                 bail!("{}. Unmount it there first", refused(&format!(", {usage}")));
             }
@@ -226,16 +226,16 @@ fn require_force(args: &MkfsArgs, lun: &str, disk: &dyn Disk, content: &str) -> 
             return Ok(None);
         }
     };
-    let repairer = exclusive::repairer(disk, id)?;
+    let repairer = luna_exclusive::repairer(disk, id)?;
     let host = repairer.as_deref().unwrap_or_default();
     ensure!(repairer.is_none(), "{}; wait for the repair or stop it", refused(&format!(", being repaired right now by {host}")));
-    let in_use = exclusive::mounted(disk, id, &sb)?;
+    let in_use = luna_exclusive::mounted(disk, id, &sb)?;
     if let Some(usage) = &in_use {
         let advice = "unmount it there, or evict these hosts and overwrite it with --force --force";
         ensure!(args.force > 1, "{}; {advice}", refused(&format!(", {usage}")));
     }
     ensure!(args.force > 0, "{}; use --force to overwrite it", refused(""));
-    let suspended = exclusive::not_unmounted(disk)?;
+    let suspended = luna_exclusive::not_unmounted(disk)?;
     Ok(in_use.or_else(|| (!suspended.is_empty()).then(|| format!("not unmounted by {}", suspended.join(", ")))))
 }
 

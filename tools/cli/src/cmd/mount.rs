@@ -8,20 +8,21 @@
 //! The work of the daemon is in the crate `node`.
 
 use super::{mount_args::MountArgs, mount_checks, predecessor, remount};
-use crate::daemon::guard::Guard;
-use crate::daemon::log::LogFile;
-use crate::daemon::restart::first_daemon::FirstDaemon;
-use crate::daemon::restart::predecessor::{Process, Restartable};
-use crate::daemon::restart::successor;
-use crate::daemon::signals::act_as_daemon;
-use crate::daemon::{journald, log, on_evict, systemd};
 use crate::mount_options::{Settings, supported_security_options};
+use crate::version::VERSION;
 use anyhow::{Context, Result, bail, ensure};
 use luna_client::paste::path;
 use luna_client::{earlier_sockets, hidden_files, mount_copies, mounts, runtime_dir, signals};
 use luna_lun::LunSpec;
 use luna_node::mount::{standalone, writable::require_writable};
 use luna_node::{FuseMount, MountOptions, MountedHost, NodeError};
+use luna_supervisor::guard::Guard;
+use luna_supervisor::log::LogFile;
+use luna_supervisor::restart::first_daemon::FirstDaemon;
+use luna_supervisor::restart::predecessor::{Process, Restartable};
+use luna_supervisor::restart::successor;
+use luna_supervisor::signals::act_as_daemon;
+use luna_supervisor::{journald, log, on_evict, systemd};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use std::{
     io::{BufRead, BufReader, ErrorKind, Write},
@@ -189,10 +190,10 @@ fn run_successor(args: &MountArgs, mut settings: Settings) -> Result<()> {
     let _log = log::start(None, ("LUNA_MOUNT", &args.dir));
     act_as_daemon(LogFile::of_stderr())?;
     raise_limits();
-    crate::daemon::oom::protect();
+    luna_supervisor::oom::protect();
     let more_luns = std::mem::take(&mut settings.more_luns);
     let options = mount_options(args, &settings, |why| tracing::info!(why, "the restart takes longer"))?;
-    let mut process = Process { arguments: args.for_daemon(&settings)?, dir: args.dir.clone(), ..Process::default() };
+    let mut process = Process { version: VERSION, arguments: args.for_daemon(&settings)?, dir: args.dir.clone(), ..Process::default() };
     let host = successor::take_over(options, &more_luns, &mut process)?;
     if let Some(pipe) = &process.on_evict {
         on_evict::report_ending(&host, pipe.try_clone()?, None);
@@ -269,7 +270,7 @@ fn mount(args: &MountArgs, settings: &Settings, report: fn(&str)) -> Result<Moun
         report(&format!("{cause}, so this is a standalone mount: it joins no cluster and never writes"));
     }
     let mounted = standalone::mount(&options).with_context(|| cannot_mount(args))?;
-    let guard = crate::daemon::guard::start(&args.dir, &options.lun);
+    let guard = luna_supervisor::guard::start(&args.dir, &options.lun);
     systemd::mark_as_network(&args.dir);
     Ok(Mounted { file_system: Some(mounted.file_system()), kind: MountKind::Standalone(mounted), guard })
 }
@@ -315,12 +316,13 @@ fn mount_options(args: &MountArgs, settings: &Settings, report: fn(&str)) -> Res
 fn mount_as_member(args: &MountArgs, settings: &Settings, options: MountOptions) -> Result<Mounted> {
     // This comes first, because the original of a read-only snapshot may be mounted here with the same ports.
     require_writable(&options.lun, options.report).with_context(|| cannot_mount(args))?;
-    crate::daemon::oom::protect();
+    luna_supervisor::oom::protect();
     let metrics = settings.metrics.map(super::serve_metrics::listen).transpose()?;
     // The stderr of a background daemon is already its log.
     let log = settings.log.as_deref().filter(|_| !args.daemon);
     let runner = settings.on_evict.as_deref().map(|program| on_evict::Runner::start(program, &args.dir, log)).transpose()?;
     let process = Process {
+        version: VERSION,
         dir: args.dir.clone(),
         arguments: args.for_daemon(settings)?,
         is_in_foreground: !args.daemon,
@@ -339,7 +341,7 @@ fn mount_as_member(args: &MountArgs, settings: &Settings, options: MountOptions)
         Ok(host) => host,
         Err(error) => return give_up(args, error.into(), process, runner),
     };
-    let guard = crate::daemon::guard::start(&args.dir, host.lun());
+    let guard = luna_supervisor::guard::start(&args.dir, host.lun());
     if let Some(runner) = runner {
         runner.arm(&host);
     }
@@ -355,7 +357,7 @@ fn give_up(args: &MountArgs, error: anyhow::Error, process: Process, runner: Opt
 }
 
 fn serve_supervised(daemon: FirstDaemon, mut process: Process, runner: Option<&on_evict::Runner>) -> Result<Mounted> {
-    let guard = crate::daemon::guard::start(&process.dir, &daemon.lun);
+    let guard = luna_supervisor::guard::start(&process.dir, &daemon.lun);
     process.guard_pid = guard.as_ref().map(Guard::pid);
     if let Some(runner) = runner {
         runner.report_mount(&daemon.device, luna_sys::mapper::stale::owner_of_process(std::process::id()));
@@ -392,7 +394,7 @@ fn unmount_on_signal(mounted: Mounted, dir: &Path) -> Result<Mounted> {
 
 /// Serves the mount until it is unmounted: by umount(8), `luna umount` or a signal.
 fn wait_for_unmount(args: &MountArgs, Mounted { kind, guard, .. }: Mounted) -> Result<()> {
-    crate::daemon::oom::start_trimming();
+    luna_supervisor::oom::start_trimming();
     let ended = match kind {
         MountKind::Member(host, _link) => host.wait(),
         MountKind::Supervised(daemon, process) => return daemon.supervise(&process),

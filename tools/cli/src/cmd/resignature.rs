@@ -6,9 +6,9 @@
 use crate::output::print_json;
 use crate::output::terminal::bar_style;
 use anyhow::{Context, Result, bail, ensure};
-use luna_client::luns::exclusive::{self, Target};
 use luna_client::luns::find::{self, uuid};
 use luna_client::luns::open;
+use luna_exclusive::Target;
 use luna_format::VolumeId;
 use luna_format::superblock::Superblock;
 use luna_fsck::check::{self, CheckOptions};
@@ -131,7 +131,7 @@ fn start(args: &ResignatureArgs, specs: &[LunSpec], names: &str, read_only: &[De
     ensure!(found.specs.iter().flatten().count() == specs.len(), "{names} are not different LUNs of one volume; nothing was written");
     let (volume, sb) = superblock::read_superblock_to_write(&*disk)?;
     let origins: Vec<Origin> = specs.iter().map(devices::origin).collect();
-    let require_unused = || match exclusive::in_use(&*disk, volume, &sb)? {
+    let require_unused = || match luna_exclusive::in_use(&*disk, volume, &sb)? {
         Some(usage) => bail!("{names} is {usage}; nothing was written. Check that this is the copy, and unmount it first"),
         None => Ok(()),
     };
@@ -152,7 +152,7 @@ fn start(args: &ResignatureArgs, specs: &[LunSpec], names: &str, read_only: &[De
     let (devices, luns) = open(specs, false)?;
     let lock = Lun { reservation: luns[0].reservation.clone(), ..span(&found, &devices)?.as_lun() };
     let target = Target { name: names, specs, is_copy: origins.iter().all(Origin::is_copy) };
-    exclusive::with_repair_lock(&lock, volume, names, |gate| {
+    luna_exclusive::with_repair_lock(&lock, volume, names, |gate| {
         let devices = guarded(&devices, gate);
         let disk = span(&found, &devices)?;
         take_over(&*disk, &target, args.original)?;
@@ -160,7 +160,7 @@ fn start(args: &ResignatureArgs, specs: &[LunSpec], names: &str, read_only: &[De
             for (device, spec) in devices.iter().zip(specs) {
                 devices::record_original(&*device.disk, spec)?;
             }
-            exclusive::clear_mark(&*disk, &mut |_| {})?;
+            luna_exclusive::clear_mark(&*disk, &mut |_| {})?;
             return Ok(Outcome { old_volume: volume, volume, label: sb.label_text() });
         }
         let new_volume = super::mkfs::random()?;
@@ -211,7 +211,7 @@ fn confirm(args: &ResignatureArgs, names: &str, sb: &Superblock) -> Result<bool>
 /// Sets the repair mark, removes any reservation keys that the array has copied, and drops the members.
 fn take_over(disk: &dyn Disk, target: &Target<'_>, is_declared_original: bool) -> Result<()> {
     let warn = |text: &str| eprintln!("luna: {}: {text}", target.name);
-    let was_marked = exclusive::mark_under_repair(disk, target, &warn, &mut |_| {})?;
+    let was_marked = luna_exclusive::mark_under_repair(disk, target, &warn, &mut |_| {})?;
     resignature::drop_members(disk, is_declared_original)?;
     // The mark may be that of an interrupted run of this command, or that of a repair that still has work to do.
     ensure!(
@@ -224,13 +224,13 @@ fn take_over(disk: &dyn Disk, target: &Target<'_>, is_declared_original: bool) -
 
 fn resume(args: &ResignatureArgs, specs: &[LunSpec], names: &str, unfinished: &Unfinished) -> Result<Outcome> {
     let (read_only, _) = open(specs, true)?;
-    if let Some(host) = exclusive::repairer(&*unfinished.span(&read_only), unfinished.old_volume)? {
+    if let Some(host) = luna_exclusive::repairer(&*unfinished.span(&read_only), unfinished.old_volume)? {
         bail!("{names}: {host} is running luna resignature right now; wait for it");
     }
     eprintln!("luna: {names}: continuing an interrupted resignature");
     let (devices, luns) = open(specs, false)?;
     let lock = Lun { reservation: luns[0].reservation.clone(), ..unfinished.span(&devices).as_lun() };
-    exclusive::with_repair_lock(&lock, unfinished.old_volume, names, |gate| {
+    luna_exclusive::with_repair_lock(&lock, unfinished.old_volume, names, |gate| {
         // The kernel of the interrupted host may still hold writes.
         if let FenceOutcome::MayStillRun(why) = lock.disk.fence_others() {
             bail!("{names}: hosts that may still hold writes cannot be fenced: {why}; try again");

@@ -1,4 +1,4 @@
-//! `luna restart`: replaces the daemon of a mount by this executable. The daemon does the work ([`crate::daemon::restart`]).
+//! `luna restart`: replaces the daemon of a mount by this executable. The daemon does the work ([`luna_supervisor::restart`]).
 
 use anyhow::{Context, Result, bail};
 use luna_client::earlier_daemons::UnknownCommand;

@@ -3,10 +3,10 @@
 //! Prints `listening on LUN` on stdout when clients can connect; LUN is the address for `luna mount`. Runs until SIGTERM, SIGINT or
 //! SIGQUIT. The server itself is the crate `luna-serve`.
 
-use crate::daemon::log;
 use anyhow::{Context, Result, bail, ensure};
 use luna_client::temporary::take_left;
 use luna_serve::{Listen, ServeOptions};
+use luna_supervisor::log;
 use std::time::Duration;
 use std::{
     fs::File,
@@ -74,7 +74,7 @@ pub fn run(args: &ServeArgs) -> Result<()> {
     options.delay = args.delay;
     options.flush_delay = args.flush_delay.unwrap_or(args.delay);
     let _log = log::start(None, ("LUNA_FILE", &args.file));
-    crate::daemon::signals::act_as_daemon(log::LogFile::of_stderr())?;
+    luna_supervisor::signals::act_as_daemon(log::LogFile::of_stderr())?;
     let mut made: Vec<PathBuf> = BESIDE.iter().map(|end| beside(&args.file, end)).filter(|file| !file.exists()).collect();
     let is_new = args.create.map_or(Ok(false), |bytes| create(&args.file, bytes))?;
     let server = luna_serve::start(options).inspect_err(|_| {

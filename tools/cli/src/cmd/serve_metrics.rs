@@ -1,10 +1,10 @@
 //! `luna serve-metrics`: the hidden helper process that serves the metrics of a mount over HTTP (mount option `metrics=ADDR:PORT`).
 
-use crate::daemon::signals::{act_as_daemon_helper, share_log_with};
 use anyhow::{Context, ensure};
 use hyper::StatusCode;
 use hyper::http::request::Parts;
 use luna_client::{daemon, mounts};
+use luna_supervisor::signals::{act_as_daemon_helper, share_log_with};
 use luna_web::http;
 use rustix::process::{Pid, WaitId, WaitIdOptions, waitid};
 use std::net::{SocketAddr, TcpListener};

@@ -3,8 +3,6 @@
 //! Invariant: rejects a volume that a host has mounted or did not unmount.
 
 use anyhow::{Result, bail};
-use luna_client::luns::exclusive;
-use luna_client::luns::open;
 use luna_client::manual::page;
 use luna_fsck::check::{Code, Quick, quick};
 
@@ -31,9 +29,9 @@ pub fn run(args: &WreckArgs) -> Result<()> {
     if !args.yes {
         bail!("this damages the volume on {}; confirm with --yes", args.lun);
     }
-    let lun = open::open_volume(&args.lun, &[])?;
+    let lun = luna_exclusive::open_volume(&args.lun, &[])?;
     let (id, sb) = luna_label::superblock::read_superblock(&*lun.disk)?;
-    if let Some(usage) = exclusive::in_use(&*lun.disk, id, &sb)? {
+    if let Some(usage) = luna_exclusive::in_use(&*lun.disk, id, &sb)? {
         bail!("{} is {usage}; unmount it or let the repair finish first", args.lun);
     }
     if let Quick::InUse(_) = quick(&*lun.disk)? {

@@ -8,6 +8,9 @@ use luna_lun::reserve::{Keys, NoReservation, Policy};
 use luna_lun::{Claim, Lun, LunSpec, OpenOptions, Reminder, Reservation, device};
 use std::sync::Arc;
 
+/// The reservation key of this process.
+pub static KEY: std::sync::LazyLock<u64> = std::sync::LazyLock::new(|| fastrand::u64(1..));
+
 /// Opens the volume on a LUN given on the command line, with all its LUNs. To write to a block device, claims it first.
 pub fn open(text: &str, read_only: bool) -> Result<Lun> {
     open_with(text, &[], read_only)
@@ -61,21 +64,6 @@ pub fn open_one(text: &str, read_only: bool) -> Result<Lun> {
     Ok(lun)
 }
 
-/// Opens a volume for writing; fails if a host has it mounted. The check must come first: on a SAN disk, opening for writing makes the LUN
-/// reject the writes of all other hosts.
-pub fn open_volume(text: &str, more: &[LunSpec]) -> Result<Lun> {
-    let text = &crate::luns::find::lun(text)?;
-    if let LunSpec::Path(path) = text.parse()?
-        && device::is_shared_disk(&path)
-    {
-        device::check_not_single_path(&path)?;
-        let lun = open_with(text, more, true)?;
-        let (id, sb) = luna_label::superblock::read_superblock(&*lun.disk)?;
-        crate::luns::exclusive::require_unmounted(&*lun.disk, text, (id, &sb))?;
-    }
-    open_with(text, more, false)
-}
-
 /// Registers this process with a LUN that other hosts may write to. The LUN then rejects the writes of all other hosts, so the caller
 /// must know that no host uses it. The reservation stays until hosts have mounted the volume and the last one unmounts, because the
 /// kernels of fenced hosts may still hold writes.
@@ -87,7 +75,7 @@ fn register(spec: &LunSpec) -> Result<Option<Arc<Reservation>>> {
     let claim = Claim::take(path).with_context(|| format!("cannot claim {}", path.display()))?;
     let claim = claim.with_context(|| format!("{} is in use on this host; see lsblk", path.display()))?;
     let policy = Policy { removes_stray_keys: true, ..Policy::default() };
-    match Reservation::take_with(path, Arc::new(claim), *crate::luns::exclusive::KEY, &Keys::default(), policy) {
+    match Reservation::take_with(path, Arc::new(claim), *KEY, &Keys::default(), policy) {
         Ok(reservation) => Ok(Some(reservation)),
         Err(NoReservation::Unable(_)) => Ok(None),
         Err(NoReservation::Refused(why) | NoReservation::Shared(why, _)) => bail!(why),

@@ -5,7 +5,7 @@
 //! not know it reject the volume too. An interrupted repair leaves the mark set, and the next repair continues.
 //!
 //! Invariant: after a crash, the superblock copy with the highest version says whether the mark is set ([`luna_label::copies`]). The
-//! caller checks that no host is running (`tools/client/src/luns/exclusive.rs`).
+//! caller checks that no host is running (`tools/exclusive/src/lib.rs`).
 
 use super::block_io::BlockIo;
 use super::report::{Did, RepairError};

@@ -7,7 +7,6 @@ use crate::output::terminal::bar_style;
 use anyhow::{Context, Result, bail, ensure};
 use luna_certify::mark;
 use luna_client::luns::content::{existing_content, require_unused_here};
-use luna_client::luns::exclusive;
 use luna_client::luns::open;
 use luna_label::superblock::{SuperblockError, read_superblock};
 use luna_lun::Disk;
@@ -70,10 +69,10 @@ fn require_no_users(name: &str, disk: &dyn Disk) -> Result<()> {
     // Open the whole volume, because its membership log may be on another LUN.
     let volume = open::open(name, true).map_err(|error| anyhow::anyhow!("{}; {by_mkfs}", luna_client::failure::one_line(&error)))?;
     let (id, sb) = read_superblock(&*volume.disk)?;
-    if let Some(usage) = exclusive::in_use(&*volume.disk, id, &sb)? {
+    if let Some(usage) = luna_exclusive::in_use(&*volume.disk, id, &sb)? {
         bail!("it is {usage}; unmount it or let the repair finish first");
     }
-    let hosts = exclusive::not_unmounted(&*volume.disk)?;
+    let hosts = luna_exclusive::not_unmounted(&*volume.disk)?;
     ensure!(hosts.is_empty(), "{} did not unmount it and may resume writing; {by_mkfs}", hosts.join(", "));
     Ok(())
 }

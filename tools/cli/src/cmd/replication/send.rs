@@ -1,6 +1,5 @@
 //! `luna send`: its arguments, signals and output.
 
-use crate::daemon::signals::act_as_daemon;
 use crate::values;
 use anyhow::{Result, anyhow};
 use luna_client::escape::{escaped, json_line};
@@ -10,6 +9,7 @@ use luna_client::signals;
 use luna_client::size::human;
 use luna_replication::rules::retention::MAX_KEEP_DAYS;
 use luna_replication::send::{Delivered, Event, NextStep, SendOptions, Target, send};
+use luna_supervisor::signals::act_as_daemon;
 use std::{io::Write, path::PathBuf, time::Duration};
 
 /// Arguments of `luna send`.

@@ -9,12 +9,12 @@ mod guests;
 mod output;
 mod remount;
 
-use crate::daemon::on_evict;
 use anyhow::{Context, Result, ensure};
 use clap::Parser;
 use devices::Devices;
 use guests::Guest;
 use luna_client::mounts::{self, parse_number};
+use luna_supervisor::on_evict;
 use luna_sys::mapper::Number;
 use output::say;
 use rustix::fs::OFlags;

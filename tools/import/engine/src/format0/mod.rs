@@ -12,7 +12,7 @@ use super::target::{on_luna, require_space};
 use crate::event::{Event, Report};
 use anyhow::{Context, Result, bail, ensure};
 use luna_client::escape::escaped;
-use luna_client::luns::{exclusive, find};
+use luna_client::luns::find;
 use luna_client::progress::{Progress, notice};
 use luna_format::inode::{Extent, S_IFDIR, S_IFLNK, S_IFMT, S_IFREG, is_dir};
 use luna_format::{BLOCK_BYTES, BLOCK_U64, Block, CheckError, Ino};
@@ -94,7 +94,7 @@ pub fn import(source: &Path, target: &Path, force: bool, report: Report<'_>) -> 
     let context = || format!("cannot import {source}");
     let mut volume = Volume::open(&*disk).with_context(context)?;
     let first = volume.usage()?;
-    if let Some(usage) = exclusive::mounted_format0(&volume)? {
+    if let Some(usage) = luna_exclusive::mounted_format0(&volume)? {
         bail!("{source} is {usage}; unmount it there first");
     }
     volume.replay().with_context(context)?;

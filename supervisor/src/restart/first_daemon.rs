@@ -3,7 +3,7 @@
 use super::channel::{Channel, DAEMON, MIRROR, Message};
 use super::child::{Daemon, OWN_PROGRAM};
 use super::predecessor::Process;
-use crate::daemon::log;
+use crate::log;
 use anyhow::{Context, Result, bail};
 use luna_client::signals::{STOP, on_signal};
 use luna_lun::LunSpec;
@@ -17,6 +17,7 @@ pub struct FirstDaemon {
     kept: Descriptors,
     /// The device number of the file system.
     pub device: String,
+    /// The LUN through which it has mounted the volume.
     pub lun: LunSpec,
 }
 

@@ -184,7 +184,7 @@ impl Channel {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::daemon::golden_tests::unchanged_messages;
+    use crate::golden_tests::unchanged_messages;
 
     #[test]
     fn golden_messages_keep_their_bytes() {

@@ -57,7 +57,7 @@ mod tests {
             std::process::exit(0);
         }
         let me = std::env::current_exe().expect("this program");
-        let name = "daemon::abort::tests::a_panic_of_one_thread_ends_the_process";
+        let name = "abort::tests::a_panic_of_one_thread_ends_the_process";
         let mut child = Command::new(me);
         let ended = child.args(["--exact", name, "--nocapture"]).env(CHILD, "1").env("RUST_BACKTRACE", "0").output().expect("a child");
         let out = String::from_utf8_lossy(&ended.stdout);
@@ -66,7 +66,7 @@ mod tests {
         assert!(!ended.status.core_dumped() && !out.contains("went on"), "{out}{err}");
         assert_eq!(err.lines().count(), 1, "{err}");
         assert!(
-            err.starts_with("luna: internal error, aborting: two different; records (thread luna-beats, tools/cli/src/daemon/abort.rs:"),
+            err.starts_with("luna: internal error, aborting: two different; records (thread luna-beats, supervisor/src/abort.rs:"),
             "{err}"
         );
     }

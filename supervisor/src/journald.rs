@@ -6,7 +6,7 @@
 //! Invariant: a write never waits for journald. Its socket is full while the disk of `/var/log` is slow. A heartbeat thread that waits
 //! there would lose the lease of this host. Entries that do not fit are dropped and counted. The crate tracing-journald waits.
 
-use crate::daemon::log_rate::{Admission, RateLimit};
+use crate::log_rate::{Admission, RateLimit};
 use rustix::fs::fstat;
 use std::{
     fmt::{Debug, Write as _},

@@ -1,4 +1,4 @@
-//! The rate limit of each log statement, for the [`log`](crate::daemon::log) in all its places.
+//! The rate limit of each log statement, for the [`log`](crate::log) in all its places.
 //!
 //! Invariant: of each log statement, the first [`LINES`] lines in a [`WINDOW`] are written. Further lines are counted, and the count is
 //! written before the next line of this statement.
@@ -12,6 +12,7 @@ use tracing::{Metadata, callsite::Identifier};
 
 /// With [`WINDOW`] ten lines per second: about 100 MB per day.
 const LINES: u32 = 100;
+/// The time in which lines are counted.
 pub const WINDOW: Duration = Duration::from_secs(10);
 
 /// Number of lines of one log statement since `begun`.

@@ -96,7 +96,7 @@ impl Rescuer {
             let reason = luna_client::failure::one_line(error);
             tracing::error!(reason, "this host has lost the volume; stop its VMs, unmount the volume and mount it again");
             if let Some(Ok(pipe)) = self.kept.0.get(ON_EVICT).map(OwnedFd::try_clone) {
-                crate::daemon::on_evict::report_loss(&pipe.into(), &reason);
+                crate::on_evict::report_loss(&pipe.into(), &reason);
             }
         })
     }

@@ -1,11 +1,11 @@
-//! The log of a daemon, in a file, on stderr or in the [`journal`](crate::daemon::journald), with a rate limit for each log statement. An error in
+//! The log of a daemon, in a file, on stderr or in the [`journal`](crate::journald), with a rate limit for each log statement. An error in
 //! a loop cannot fill the disk or hide earlier lines.
 //!
 //! Invariant: no thread waits for the log, and no error of it ends the process. Threads that log may hold locks which heartbeats need. A thread
 //! of its own writes the lines; those that do not fit into its queue, or that cannot be written, are counted.
 
-use crate::daemon::journald::Journal;
-use crate::daemon::log_rate::{Admission, RateLimit};
+use crate::journald::Journal;
+use crate::log_rate::{Admission, RateLimit};
 use anyhow::{Context, ensure};
 use luna_client::escape::escaped;
 use luna_client::mounts;
@@ -63,6 +63,7 @@ pub struct LogFile {
 }
 
 impl LogFile {
+    /// Appends to the file, and creates it if it is missing.
     pub fn open(path: &Path) -> anyhow::Result<Self> {
         let file = Arc::new(Mutex::new(open(path)?));
         Ok(Self { path: std::path::absolute(path)?, file: Some(file), volume: volume_holding(path) })
@@ -225,7 +226,7 @@ impl<'a> MakeWriter<'a> for RateLimited {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::daemon::log_rate::WINDOW;
+    use crate::log_rate::WINDOW;
     use std::sync::{
         Arc,
         atomic::{AtomicBool, AtomicUsize, Ordering},

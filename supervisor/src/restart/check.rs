@@ -77,7 +77,7 @@ mod tests {
 
     #[test]
     fn golden_requirements_are_met() -> Result<()> {
-        for line in crate::daemon::golden_tests::lines("check.jsonl") {
+        for line in crate::golden_tests::lines("check.jsonl") {
             serde_json::from_str::<Question>(&line)?;
             // The LUN that it would open is gone.
             let mut fields: serde_json::Map<String, serde_json::Value> = serde_json::from_str(&line)?;

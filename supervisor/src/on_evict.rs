@@ -7,8 +7,8 @@
 //! Invariants: only the runner starts the program, at most once for the whole mount, and once for each time that the mount
 //! has resumed without some disks. It never accesses the mount.
 
-use crate::daemon::signals::{act_as_daemon_helper, share_log_with};
-use crate::daemon::{log, systemd};
+use crate::signals::{act_as_daemon_helper, share_log_with};
+use crate::{log, systemd};
 use anyhow::{Context, Result, ensure};
 use luna_client::processes::is_alive;
 use luna_node::{Ending, MountedHost};
@@ -208,7 +208,7 @@ pub fn run(args: &RunnerArgs) -> Result<()> {
             }
             Ok(Message::Lost(reason)) => {
                 tracing::warn!(%program, reason, "this host has lost the volume; running the on_evict program");
-                crate::daemon::oom::unprotect();
+                crate::oom::unprotect();
                 run_program(command(&reason));
                 return Ok(());
             }
@@ -247,7 +247,7 @@ mod tests {
 
     #[test]
     fn golden_messages_keep_their_bytes() {
-        let messages = crate::daemon::golden_tests::unchanged_messages("on_evict.jsonl");
+        let messages = crate::golden_tests::unchanged_messages("on_evict.jsonl");
         assert!(matches!(messages[..], [Message::Unmounted, Message::Lost(_), Message::Mounted { .. }, ..]), "{messages:?}");
     }
 }

@@ -8,8 +8,8 @@
 use super::channel::{CLIENT, Channel, DAEMON, Message, NEW_PROGRAM, OLD_PROGRAM, Order, TimeLimits};
 use super::child::{Daemon, LIVENESS_INTERVAL, OWN_PROGRAM};
 use super::rescue::Rescuer;
-use crate::daemon::log::{self, LogFile};
-use crate::daemon::{oom, signals, systemd};
+use crate::log::{self, LogFile};
+use crate::{oom, signals, systemd};
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use luna_client::signals::{STOP, on_signal};
 use luna_control::reply::{self, Restarted};

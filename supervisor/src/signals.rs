@@ -2,7 +2,7 @@
 //!
 //! Invariant: a signal that nobody sends to stop a daemon never stops it, because VMs would lose their disks.
 
-use crate::daemon::log::LogFile;
+use crate::log::LogFile;
 use libc::SIGHUP;
 use luna_client::signals::{STOP, STRAY, disarm, is_caught_by, on_signal};
 use parking_lot::Mutex;

@@ -2,7 +2,7 @@
 
 use super::channel::{Channel, EXIT_EVICTED, Incident, METRICS, MIRROR, Message, ON_EVICT, PROTOCOL_VARIABLE, STATE, TimeLimits};
 use super::predecessor::Process;
-use crate::daemon::on_evict;
+use crate::on_evict;
 use anyhow::{Context, Result};
 use luna_node::mount::reclaim::Interrupted;
 use luna_node::mount::restart::{Activity, CONTROL, FUSE, Progress, SavedMount, resume};

@@ -35,6 +35,7 @@ pub struct Guard {
 }
 
 impl Guard {
+    /// That of the guard, not of its daemon.
     pub fn pid(&self) -> u32 {
         self.process.id()
     }
@@ -72,18 +73,18 @@ fn try_start(dir: &Path, lun: &luna_lun::LunSpec) -> Result<Guard> {
     command.args(["guard", &std::process::id().to_string(), &lun.to_string()]);
     command.stdin(abort.try_clone()?).stdout(Stdio::null());
     let process = luna_sys::priority::ordinary(|| command.spawn()).context("cannot start a process")?;
-    crate::daemon::signals::share_log_with(&process);
+    crate::signals::share_log_with(&process);
     Ok(Guard { process, abort })
 }
 
 /// Runs as the guard process; stdin is the control file that aborts the connection.
 pub fn run(daemon: u32, lun: &Path) -> Result<()> {
-    crate::daemon::signals::act_as_daemon_helper()?;
+    crate::signals::act_as_daemon_helper()?;
     let mut signals = signal_hook::iterator::Signals::new([libc::SIGUSR1])?;
     rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::USR1))?;
     let owner = stale::owner_of_process(daemon);
     // a guest may lose its disk below. The log needs a thread, and a daemon often ends when there is no memory for one
-    let _log = crate::daemon::log::start(None, ("LUNA_LUN", lun));
+    let _log = crate::log::start(None, ("LUNA_LUN", lun));
     while is_alive(daemon) {
         signals.wait();
     }

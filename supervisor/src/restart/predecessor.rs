@@ -3,8 +3,7 @@
 use super::channel::{CLIENT, Channel, METRICS, Message, NEW_PROGRAM, OLD_PROGRAM, ON_EVICT, Order, STATE};
 use super::child::OWN_PROGRAM;
 use super::{check, supervisor};
-use crate::daemon::{log, signals};
-use crate::version::VERSION;
+use crate::{log, signals};
 use anyhow::{Context, Result, ensure};
 use luna_client::escape::escaped;
 use luna_client::failure::one_line;
@@ -27,17 +26,25 @@ use std::sync::mpsc::{self, Receiver};
 /// What a daemon passes on besides its mount.
 #[derive(Default)]
 pub struct Process {
+    /// That of this executable.
+    pub version: &'static str,
+    /// The mount point.
     pub dir: PathBuf,
     /// The command line of a daemon of this mount.
     pub arguments: Vec<OsString>,
+    /// It was started with `--foreground`.
     pub is_in_foreground: bool,
     /// The log, unless it is stderr.
     pub log: Option<PathBuf>,
+    /// The socket of the mount option `metrics`.
     pub metrics: Option<TcpListener>,
+    /// The process that aborts the FUSE connection if the daemon dies.
     pub guard_pid: Option<u32>,
+    /// The process that serves the metrics.
     pub metrics_pid: Option<u32>,
     /// The pipe to the `on_evict` runner.
     pub on_evict: Option<File>,
+    /// `None` unless a supervisor has started this daemon.
     pub supervisor: Option<Channel>,
 }
 
@@ -55,6 +62,7 @@ pub struct Restartable {
 }
 
 impl Restartable {
+    /// From now on, the mount accepts requests for a restart.
     pub fn new(host: MountedHost, process: Process) -> io::Result<Self> {
         let (sender, events) = mpsc::channel();
         let requests = sender.clone();
@@ -67,7 +75,7 @@ impl Restartable {
     /// Waits for the unmount. Call it from the main thread: if another one called exec, the guard would take the daemon for dead.
     pub fn wait(self) -> Result<()> {
         if let Some(supervisor) = &self.process.supervisor {
-            supervisor.send(&Message::Serving { version: VERSION.into() })?;
+            supervisor.send(&Message::Serving { version: self.process.version.into() })?;
         }
         loop {
             match self.events.recv()? {
@@ -122,7 +130,7 @@ impl Process {
         descriptors.put(STATE, state);
         descriptors.put(OLD_PROGRAM, File::open(OWN_PROGRAM)?);
         self.pass_on(&mut descriptors)?;
-        let order = Order { arguments: self.arguments.clone(), previous_version: VERSION.into(), paused_at_ms: saved.paused_at_ms };
+        let order = Order { arguments: self.arguments.clone(), previous_version: self.version.into(), paused_at_ms: saved.paused_at_ms };
         if let Some(supervisor) = &self.supervisor {
             supervisor.send_with(&Message::HandOver(order), &descriptors)?;
             signal_hook::low_level::exit(0);

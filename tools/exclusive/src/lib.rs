@@ -11,9 +11,11 @@
 //! 6. Read the heartbeats again. If one differs from step 2, a host came in between: wait again until all were unchanged for W.
 //!
 //! Invariant: a repair and a mounting host both write first and then read, so at least one of them sees the other.
+#![forbid(unsafe_code)]
 
-use crate::luns::slots;
 use anyhow::{Context, Result, bail, ensure};
+use luna_client::luns::open::{KEY, open_with};
+use luna_client::luns::{find, slots};
 use luna_format::VolumeId;
 use luna_format::cluster::{Beat, FEATURE_LEVEL, SLOT_EVICTED, SLOT_FREE, SLOT_JOINED, SLOT_MEMBER, Settings, SlotState, untext};
 use luna_format::superblock::Superblock;
@@ -40,8 +42,20 @@ const CHECK: Duration = Duration::from_secs(5);
 /// If no heartbeat of the repair reaches the LUN for this time, the repair fails.
 const LUN_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The reservation key of this process.
-pub static KEY: std::sync::LazyLock<u64> = std::sync::LazyLock::new(|| fastrand::u64(1..));
+/// Opens a volume for writing; fails if a host has it mounted. The check must come first: on a SAN disk, opening for writing makes the LUN
+/// reject the writes of all other hosts.
+pub fn open_volume(text: &str, more: &[LunSpec]) -> Result<Lun> {
+    let text = &find::lun(text)?;
+    if let LunSpec::Path(path) = text.parse()?
+        && luna_lun::device::is_shared_disk(&path)
+    {
+        luna_lun::device::check_not_single_path(&path)?;
+        let lun = open_with(text, more, true)?;
+        let (id, sb) = luna_label::superblock::read_superblock(&*lun.disk)?;
+        require_unmounted(&*lun.disk, text, (id, &sb))?;
+    }
+    open_with(text, more, false)
+}
 
 /// The clock of this host (CLOCK_BOOTTIME).
 struct Time;
