@@ -1,4 +1,4 @@
-//! The recoveries of `docs/recovery.md`: a file, a disk, a VM in place, and a whole volume.
+//! The recoveries of `docs/restore.md`: a file, a disk, a VM in place, and a whole volume.
 
 use super::lab::{DISK_BYTES, Lab, scribble, text};
 use anyhow::{Context, ensure};
