@@ -70,7 +70,8 @@ fn ovirt() -> Result {
 #[test]
 fn kubevirt() -> Result {
     let prepare = format!("{MOUNT}\nqemu-img create -q -f qcow2 debian.qcow2 64M");
-    let guide = Page { path: "docs/use/kubevirt.md", sections: &["Prepare the nodes", "Create the volume and the virtual machine"] };
+    let guide =
+        Page { path: "docs/kubernetes.md", sections: &["Create a directory for each disk", "Create the volume and the virtual machine"] };
     run(&[guide], &prepare, "/srv/vms", FITS)
 }
 
