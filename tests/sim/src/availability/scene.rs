@@ -1,4 +1,4 @@
-//! Draws one or two tolerable faults, and an operation beside them. The limits are those of the table in `docs/outages.md`.
+//! Draws one or two tolerable faults, and an operation beside them. The limits are those of the table in `docs/failures.md`.
 
 use fastrand::Rng;
 use luna_cluster::Timing;

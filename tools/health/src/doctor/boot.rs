@@ -213,6 +213,6 @@ pub(super) fn on_evict(scene: &Scene) -> Vec<Finding> {
     };
     let why = "if this host is evicted, its VMs keep running without disks, and nothing restarts them on another host";
     let advice =
-        format!("add the mount option on_evict=/usr/libexec/luna/stop-vms ({}); it applies from the next mount", page("eviction.md"));
+        format!("add the mount option on_evict=/usr/libexec/luna/stop-vms ({}); it applies from the next mount", page("failures.md"));
     vec![finding(State::Warn, &mount.dir.display().to_string(), format!("{place} lacks on_evict"), why, advice)]
 }
