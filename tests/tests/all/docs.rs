@@ -152,8 +152,6 @@ fn the_page_for_troubles_explains_what_luna_status_says() -> Result {
     Ok(())
 }
 
-const CRATE_PARENTS: [&str; 6] = ["", "tools/", "tools/import/", "tools/monitoring/", "tools/protection/", "tests/"];
-
 fn without_ignore(test: &str) -> &str {
     test.strip_prefix("#[ignore").and_then(|rest| rest.split_once('\n')).map_or(test, |(_, function)| function)
 }
@@ -170,7 +168,7 @@ fn assumptions_have_their_tests() -> Result {
         let (place, test) = name.rsplit_once("::").unwrap_or((name, ""));
         let place = place.replace("::", "/");
         let (module, part) = (format!("tests/tests/all/{place}.rs"), format!("{place}/"));
-        let is_in_crate = |path: &str| CRATE_PARENTS.iter().any(|parent| path.starts_with(&format!("{parent}{part}")));
+        let is_in_crate = |path: &str| ["", "tools/", "tests/"].iter().any(|parent| path.starts_with(&format!("{parent}{part}")));
         let is_test = |after: &str| after.trim_start().trim_start_matches("async ").starts_with(&format!("fn {test}()"));
         let files = sources.iter().filter(|s| s.path == module || is_in_crate(&s.path));
         files.into_iter().any(|s| s.text.split("test]\n").skip(1).map(without_ignore).any(is_test))
