@@ -4,7 +4,7 @@
 #   make install       builds Luna and installs the same files as the package
 #   make deb           builds the Debian packages luna and luna-proxmox in target/packages; make repo makes a signed apt repository of them
 #   make csi-image     builds the container image of the Kubernetes CSI driver in target/packages
-#   make test          all tests without a real mount, and one or two with real mounts for each promise of the README
+#   make test          all tests without a real mount, and one or two with real mounts for each promise in tests/promises
 #   make test-all      also the other real mounts, the SAN guests, the CSI calls, the previous release, packages, linters and the manual
 #   make test-release  everything: also the slow tests, make test-kubernetes, make model-large and make san. Takes three to four hours on two cores
 #   make bench         measures Luna, and for comparison the bare LUN and ext4 on it
@@ -19,12 +19,17 @@ export PATH := $(HOME)/.cargo/bin:$(PATH)
 setup-%:
 	@tests/setup.sh $*
 
-build: setup-build
-	cargo build -p luna
-
+# A first build is a quarter faster with these settings. Plain Cargo commands are faster after an edit.
+export CARGO_INCREMENTAL ?= 0
+export CARGO_PROFILE_DEV_CODEGEN_UNITS ?= 1
 # With --workspace, the dependencies get the same features as for the tests, which then reuse this build.
+BUILD_LUNA := cargo build --workspace --exclude luna-csi --bin luna
+
+build: setup-build
+	$(BUILD_LUNA)
+
 demo: setup-demo
-	cargo build --workspace --exclude luna-csi --bin luna --locked
+	$(BUILD_LUNA) --locked
 	./target/debug/luna demo $(DEMO)
 
 lint: setup-lint
@@ -32,7 +37,7 @@ lint: setup-lint
 
 fix: setup-build
 	cargo fmt --all
-	cargo clippy --workspace --all-targets --fix --allow-dirty --allow-staged
+	cargo clippy --workspace --all-targets --test all --fix --allow-dirty --allow-staged
 
 # Each step notes how long it takes; `tests/timed.sh` prints the list.
 TIMED := tests/timed.sh
@@ -43,7 +48,7 @@ SUMMARY := tests/summary.sh
 test:
 	$(TIMED) "packages for the quick tests" tests/setup.sh test
 	+$(SUBMAKE) built
-	$(SUMMARY) $(TIMED) "quick tests" tests/nextest.sh quick
+	$(SUMMARY) bash -c '$(TIMED) "quick tests" tests/nextest.sh quick; quick=$$?; $(TIMED) "unit tests that need root or programs" tests/nextest.sh ignored test && exit $$quick'
 
 built:
 	$(TIMED) "build" tests/nextest.sh build
@@ -68,7 +73,7 @@ test-proxmox: setup-test built
 
 # Tests the calls of the CSI driver on real mounts, without Kubernetes.
 test-csi: setup-test-all
-	cargo build --workspace --exclude luna-csi --bin luna --locked
+	$(BUILD_LUNA) --locked
 	$(TIMED) "build of the CSI driver" tests/nextest.sh build-csi
 	cargo test --workspace --bin luna-csi --locked
 	$(TIMED) "CSI calls" tests/csi/run.sh
@@ -76,7 +81,7 @@ test-csi: setup-test-all
 
 # Runs the CSI driver under two real kubelets (tests/kubernetes/README.md). LUNA_BIN and LUNA_CSI_BIN name other binaries.
 test-kubernetes: setup-kubernetes
-	[ -n "$(LUNA_BIN)" ] || cargo build --workspace --exclude luna-csi --bin luna --locked
+	[ -n "$(LUNA_BIN)" ] || $(BUILD_LUNA) --locked
 	[ -n "$(LUNA_CSI_BIN)" ] || tests/nextest.sh build-csi
 	tests/kubernetes/run.sh
 
@@ -84,7 +89,8 @@ packages:
 	$(TIMED) "other packages" nice tests/setup.sh test-all
 
 tests:
-	$(TIMED) "quick tests" tests/nextest.sh quick; quick=$$?; $(TIMED) "all other tests" tests/nextest.sh rest && exit $$quick
+	$(TIMED) "quick tests" tests/nextest.sh quick; quick=$$?; $(TIMED) "unit tests that need root or programs" tests/nextest.sh ignored test || quick=$$?; \
+		$(TIMED) "all other tests" tests/nextest.sh rest && exit $$quick
 
 # CI runs these two side by side (.ci/steps).
 safety:
@@ -122,7 +128,7 @@ bench-micro: setup-test built
 
 # Prints the times of the CSI driver's calls, and its memory with 1,000 claims, with the build of the tests.
 bench-csi: setup-test-all
-	cargo build --workspace --exclude luna-csi --bin luna --locked
+	$(BUILD_LUNA) --locked
 	tests/nextest.sh build-csi
 	tests/csi/run.sh --bench
 

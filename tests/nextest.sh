@@ -13,11 +13,13 @@
 set -euo pipefail
 cd "$(dirname "$0")/.."
 lists=target/nextest
+# The same settings as in the Makefile, so that each reuses the build of the other.
+export CARGO_INCREMENTAL=${CARGO_INCREMENTAL:-0} CARGO_PROFILE_DEV_CODEGEN_UNITS=${CARGO_PROFILE_DEV_CODEGEN_UNITS:-1}
 
 build() {
-    cargo build --workspace --exclude luna-csi --tests --bin luna --locked
+    cargo build --workspace --exclude luna-csi --tests --test all --bin luna --locked
     mkdir -p $lists
-    cargo nextest list --workspace --exclude luna-csi --locked --list-type binaries-only --message-format json >$lists/binaries.json
+    cargo nextest list --workspace --exclude luna-csi --tests --test all --locked --list-type binaries-only --message-format json >$lists/binaries.json
     cargo metadata --format-version 1 --locked --filter-platform "$(rustc -vV | sed -n 's/^host: //p')" >$lists/cargo.json
 }
 

@@ -16,6 +16,7 @@ fn open(m: &Mounted, name: &str, flags: i32) -> File {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn what_one_host_writes_the_other_reads() {
     let Some(h) = hosts(2, 1 << 30) else { return };
     let (a, b) = (open(&h[0], "f", 0), open(&h[1], "f", 0));
@@ -39,6 +40,7 @@ fn what_one_host_writes_the_other_reads() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn mapped_pages_follow_the_lock() {
     let Some(h) = hosts(2, 1 << 30) else { return };
     let script = "import mmap,os,sys,fcntl\n\
@@ -57,6 +59,7 @@ fn mapped_pages_follow_the_lock() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn a_reader_with_a_mapping_sees_a_direct_overwrite() {
     let Some(h) = hosts(2, 1 << 30) else { return };
     let a = open(&h[0], "f", libc::O_DIRECT);
@@ -85,6 +88,7 @@ fn a_reader_with_a_mapping_sees_a_direct_overwrite() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn appends_of_all_hosts_are_all_there() {
     let Some(h) = hosts(3, 1 << 30) else { return };
     std::thread::scope(|s| {
@@ -107,6 +111,7 @@ fn appends_of_all_hosts_are_all_there() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn direct_writers_of_one_file_send_no_messages() {
     let Some(h) = hosts(2, 1 << 30) else { return };
     let files: Vec<File> = h.iter().map(|m| open(m, "image", libc::O_DIRECT)).collect();
@@ -155,6 +160,7 @@ fn direct_writers_of_one_file_send_no_messages() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn a_file_unlinked_elsewhere_lives_until_its_close() {
     let Some(h) = hosts(2, 1 << 30) else { return };
     fs::write(h[0].dir.join("f"), vec![3; 50_000]).expect("write");
@@ -168,6 +174,7 @@ fn a_file_unlinked_elsewhere_lives_until_its_close() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn byte_ranges_exclude_across_hosts() {
     let Some(h) = hosts(2, 1 << 30) else { return };
     fs::write(h[0].dir.join("f"), b"x").expect("write");
@@ -194,6 +201,7 @@ fn byte_ranges_exclude_across_hosts() {
 /// Two hosts use one file in all ways at the same time: buffered, mapped, direct and partial writes. Every block must contain the data of
 /// one writer at a time, and no program may hang.
 #[test]
+#[ignore = "needs root: make test"]
 fn mixed_access_to_one_file_does_not_hang() {
     let Some(h) = hosts(2, 1 << 30) else { return };
     fs::write(h[0].dir.join("f"), vec![b'0'; 1 << 20]).expect("fill");
@@ -228,6 +236,7 @@ fn mixed_access_to_one_file_does_not_hang() {
 /// flock(2) releases the old lock before it waits for the new one. So a program that is interrupted during an upgrade has no lock left.
 /// Luna must behave like a local file system.
 #[test]
+#[ignore = "needs root: make test"]
 fn an_interrupted_upgrade_of_flock_loses_the_old_lock() {
     let Some(h) = hosts(2, 1 << 30) else { return };
     let script = "import fcntl,os,platform,signal,sys,threading\n\
@@ -258,6 +267,7 @@ fn an_interrupted_upgrade_of_flock_loses_the_old_lock() {
 
 /// While the size of a file changes, the kernel writes back no dirty page of it. Another host that wants the file must still get it.
 #[test]
+#[ignore = "needs root: make test"]
 fn the_size_of_a_mapped_file_changes_while_another_host_writes_it() {
     let Some(h) = hosts(2, 1 << 30) else { return };
     fs::write(h[0].dir.join("f"), vec![0; 1 << 16]).expect("fill");
@@ -277,6 +287,7 @@ fn the_size_of_a_mapped_file_changes_while_another_host_writes_it() {
 
 /// Another host lists a directory with the disk files of running virtual machines all the time. The machines must keep their locks.
 #[test]
+#[ignore = "needs root: make test"]
 fn listings_take_no_locks_from_running_machines() {
     let Some(h) = hosts(2, 1 << 30) else { return };
     let disks: Vec<File> = (0..3).map(|n| open(&h[0], &format!("disk{n}"), libc::O_DIRECT)).collect();

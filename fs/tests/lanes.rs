@@ -192,16 +192,19 @@ fn run_with_delays(pace: Pace) {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn a_slow_disk_does_not_delay_cached_requests() {
     run_with_delays(Pace::Slow);
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn a_disk_that_was_quick_does_not_delay_cached_requests() {
     run_with_delays(Pace::Quick);
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn a_disk_of_changing_speed_does_not_delay_cached_requests() {
     run_with_delays(Pace::Changing);
 }

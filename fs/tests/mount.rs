@@ -12,6 +12,7 @@ use std::path::Path;
 use std::time::Duration;
 
 #[test]
+#[ignore = "needs root: make test"]
 fn names_links_and_attributes() {
     let Some(m) = Mounted::memory(1 << 30) else { return };
     let d = m.dir.clone();
@@ -45,6 +46,7 @@ fn names_links_and_attributes() {
 
 /// A thread that receives a request while the kernel ends the connection must not see an error: the host would skip its last write-back.
 #[test]
+#[ignore = "needs root: make test"]
 fn a_connection_that_ends_during_a_request_is_not_an_error() {
     let Some(mut m) = Mounted::memory(1 << 30) else { return };
     let control = "/sys/fs/fuse/connections";
@@ -64,6 +66,7 @@ fn a_connection_that_ends_during_a_request_is_not_an_error() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn bytes_of_every_shape_survive() {
     let Some(m) = Mounted::memory(1 << 30) else { return };
     let d = m.dir.display().to_string();
@@ -91,6 +94,7 @@ fn bytes_of_every_shape_survive() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn mapped_pages_are_written_back() {
     let Some(m) = Mounted::memory(1 << 30) else { return };
     let script = "import mmap,os,sys\n\
@@ -118,6 +122,7 @@ fn mapped_pages_are_written_back() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn an_unlinked_open_file_lives_until_its_close() {
     let Some(m) = Mounted::memory(1 << 30) else { return };
     let p = m.dir.join("gone");
@@ -135,6 +140,7 @@ fn an_unlinked_open_file_lives_until_its_close() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn a_steady_overwrite_runs_no_transaction() {
     let Some(m) = Mounted::memory(1 << 30) else { return };
     let p = m.dir.join("image");
@@ -165,6 +171,7 @@ fn a_steady_overwrite_runs_no_transaction() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn holes_and_space() {
     let Some(m) = Mounted::memory(1 << 30) else { return };
     let d = m.dir.display().to_string();
@@ -194,6 +201,7 @@ fn holes_and_space() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn programs_locks_and_interruption() {
     let Some(m) = Mounted::memory(1 << 30) else { return };
     let script = "import fcntl,os,sys,signal,time\n\
@@ -227,6 +235,7 @@ fn programs_locks_and_interruption() {
 /// Two threads of a program wait for locks. A signal for the program interrupts only one of them: the other one would get an error that the kernel
 /// keeps for itself.
 #[test]
+#[ignore = "needs root: make test"]
 fn a_signal_interrupts_one_thread_of_a_program() {
     const SCRIPT: &str = r#"
 import fcntl, os, signal, sys, threading, time
@@ -259,6 +268,7 @@ os.waitpid(pid, 0)
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn xattrs_setuid_and_tmpfile() {
     let Some(m) = Mounted::memory(1 << 30) else { return };
     let script = "import os,sys\n\
@@ -281,6 +291,7 @@ fn xattrs_setuid_and_tmpfile() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn a_program_tree_is_built_and_verified() {
     let Some(m) = Mounted::file(2 << 30) else { return };
     let d = m.dir.display().to_string();
@@ -310,6 +321,7 @@ fn a_program_tree_is_built_and_verified() {
 
 /// With the mount option `dirsync`, the journal on the disk has each change of a directory when the call returns.
 #[test]
+#[ignore = "needs root: make test"]
 fn changes_of_directories_are_durable_with_dirsync() {
     let Some(m) = Mounted::memory(1 << 30) else { return };
     m.fs.sync_names();
@@ -340,6 +352,7 @@ fn changes_of_directories_are_durable_with_dirsync() {
 /// With the mount option `dirsync`, the reply of link(2) waits for the journal. Until then another host may change the file, so the kernel must not
 /// answer stat(2) with the attributes in this reply.
 #[test]
+#[ignore = "needs root: make test"]
 fn attributes_are_not_cached_from_a_late_reply() {
     let Some(m) = Mounted::memory(1 << 30) else { return };
     m.fs.sync_names();
@@ -357,6 +370,7 @@ fn attributes_are_not_cached_from_a_late_reply() {
 /// After an unlink, the kernel decrements its cached link count. A lookup just before had already stored the new count, so it became 0 for
 /// a file that still had a name, and link(2) failed with ENOENT (once in 9,000 calls). See `fuse/attr_ttl.rs`.
 #[test]
+#[ignore = "needs root: make test"]
 fn a_file_that_has_a_name_can_be_linked() {
     const ROUNDS: u32 = 8000;
     let Some(m) = Mounted::memory(1 << 30) else { return };
@@ -378,6 +392,7 @@ fn a_file_that_has_a_name_can_be_linked() {
 
 /// When `rm` has returned, the next program can use the space.
 #[test]
+#[ignore = "needs root: make test"]
 fn the_space_of_a_removed_file_is_there_for_the_next_one() {
     let Some(m) = Mounted::memory(1 << 30) else { return };
     sh(&format!(

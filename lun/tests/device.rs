@@ -18,6 +18,7 @@ fn flushes_of(device: &str, work: impl FnOnce()) -> u64 {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn a_loop_device_is_a_lun() {
     let scratch = tempfile::tempdir().expect("a temporary directory");
     let path = scratch.path().join("lun");
@@ -75,6 +76,7 @@ fn a_loop_device_is_a_lun() {
 
 /// With the page cache, a host would read old data after another host has written.
 #[test]
+#[ignore = "needs root: make test"]
 fn a_shared_lun_needs_direct_io() {
     let scratch = tempfile::tempdir().expect("a temporary directory");
     let dir = scratch.path();

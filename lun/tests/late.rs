@@ -166,6 +166,7 @@ fn start_nbdkit(dir: &Path) -> Option<Child> {
 
 /// Other servers cannot end a broken connection. There the write is sent again only when its first copy must have taken effect.
 #[test]
+#[ignore = "needs nbdkit: make test"]
 fn with_other_servers_a_write_is_sent_again_after_a_delay() {
     let dir = scratch("foreign");
     let Some(mut server) = start_nbdkit(&dir) else { return };

@@ -173,6 +173,7 @@ impl Drop for ThinDisk {
 
 /// The page cache of Linux reports an error once. It may do so to a request of another host, or while no server runs.
 #[test]
+#[ignore = "needs root: make test"]
 fn an_error_of_the_page_cache_reaches_every_host() {
     let scratch = Scratch::new("thin");
     let Some(disk) = ThinDisk::new(&scratch) else { return luna_prerequisite::missing("a loop device", luna_prerequisite::RUN_AS_ROOT) };
@@ -199,6 +200,7 @@ fn an_error_of_the_page_cache_reaches_every_host() {
 
 /// nbdkit opens the file for each connection, and qemu-nbd remembers the error. So each host gets it, too.
 #[test]
+#[ignore = "needs root: make test"]
 fn an_error_of_the_page_cache_reaches_every_host_of_other_servers() {
     for (program, arguments) in [("nbdkit", &["-f", "file", "-U"][..]), ("qemu-nbd", &["-t", "-f", "raw", "--shared=16", "-k"])] {
         let scratch = Scratch::new(program);

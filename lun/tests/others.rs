@@ -116,6 +116,7 @@ fn exercise(lun: &Lun) {
 }
 
 #[test]
+#[ignore = "needs nbdkit: make test"]
 fn nbdkit_over_unix_and_tcp() {
     if missing("nbdkit") {
         return;
@@ -136,6 +137,7 @@ fn nbdkit_over_unix_and_tcp() {
 }
 
 #[test]
+#[ignore = "needs nbdkit: make test"]
 fn nbdkit_without_coherence_or_read_only_is_refused() {
     if missing("nbdkit") {
         return;
@@ -157,6 +159,7 @@ fn nbdkit_without_coherence_or_read_only_is_refused() {
 
 /// The server cannot store its cache, and reports that once.
 #[test]
+#[ignore = "needs nbdkit: make test"]
 fn after_a_refused_flush_none_succeeds() {
     if missing("nbdkit") {
         return;
@@ -184,6 +187,7 @@ fn after_a_refused_flush_none_succeeds() {
 
 /// The error of the cache may meet a forced write of another opening of the same host, for example a heartbeat.
 #[test]
+#[ignore = "needs nbdkit: make test"]
 fn after_a_refused_forced_write_the_file_system_confirms_nothing() {
     if missing("nbdkit") {
         return;
@@ -208,6 +212,7 @@ fn after_a_refused_forced_write_the_file_system_confirms_nothing() {
 }
 
 #[test]
+#[ignore = "needs QEMU: make test"]
 fn qemu_nbd_shared_and_not_shared() {
     if missing("qemu-nbd") {
         return;
@@ -240,6 +245,7 @@ fn output(command: &mut Command) -> String {
 }
 
 #[test]
+#[ignore = "needs QEMU: make test"]
 fn qemu_clients_with_luna_serve() {
     if missing("qemu-img") || missing("qemu-io") {
         return;

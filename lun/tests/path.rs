@@ -114,6 +114,7 @@ fn load(lun: &Lun) {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
 fn a_block_device_under_load_keeps_the_data() {
     let scratch = tempfile::tempdir().expect("a temporary directory");
     let path = scratch.path().join("lun");
