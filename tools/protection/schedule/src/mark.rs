@@ -127,7 +127,7 @@ mod tests {
 
     #[test]
     fn golden_terms_lose_no_value_in_decoding() {
-        let releases = std::fs::read_dir("../../tests/golden/protection").expect("the golden copies").flatten();
+        let releases = std::fs::read_dir("../../../tests/golden/protection").expect("the golden copies").flatten();
         let mut keys = std::collections::BTreeSet::new();
         for release in releases.map(|entry| entry.path()).filter(|path| path.is_dir()) {
             for line in std::fs::read_to_string(release.join("terms.jsonl")).expect("the golden terms").lines() {

@@ -31,7 +31,7 @@ fn compare(field: &str, stored: &Value, encoded: &Value, in_use: &mut BTreeMap<S
 
 fn check<T: Serialize + DeserializeOwned>(file: &str) -> Result<()> {
     let mut in_use = BTreeMap::new();
-    for release in fs::read_dir("../tests/golden/protection")?.flatten().filter(|entry| entry.path().is_dir()) {
+    for release in fs::read_dir("../../tests/golden/protection")?.flatten().filter(|entry| entry.path().is_dir()) {
         let path = release.path().join(file);
         // Earlier releases have stored fewer kinds of documents.
         if !path.exists() {
