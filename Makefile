@@ -37,7 +37,7 @@ lint: setup-lint
 
 fix: setup-build
 	cargo fmt --all
-	cargo clippy --workspace --all-targets --test all --fix --allow-dirty --allow-staged
+	cargo clippy --workspace --all-targets --features luna-tests/mounts --fix --allow-dirty --allow-staged
 
 # Each step notes how long it takes; `tests/timed.sh` prints the list.
 TIMED := tests/timed.sh

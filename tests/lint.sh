@@ -17,7 +17,7 @@ for part in $parts; do
 done
 [[ $parts != *format* ]] || cargo fmt --all --check
 if [[ $parts = *clippy* ]]; then
-    cargo clippy --workspace --all-targets --test all --locked -- -D warnings
+    cargo clippy --workspace --all-targets --features luna-tests/mounts --locked -- -D warnings
     # The simulator enables fault injection for the whole workspace, so the configuration that is shipped needs its own check.
     # With "-p luna", the dependencies would get other features, and be checked again.
     cargo clippy --bin luna --locked -- -D warnings

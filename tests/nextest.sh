@@ -17,9 +17,9 @@ lists=target/nextest
 export CARGO_INCREMENTAL=${CARGO_INCREMENTAL:-0} CARGO_PROFILE_DEV_CODEGEN_UNITS=${CARGO_PROFILE_DEV_CODEGEN_UNITS:-1}
 
 build() {
-    cargo build --workspace --exclude luna-csi --tests --test all --bin luna --locked
+    cargo build --workspace --exclude luna-csi --features luna-tests/mounts --tests --bin luna --locked
     mkdir -p $lists
-    cargo nextest list --workspace --exclude luna-csi --tests --test all --locked --list-type binaries-only --message-format json >$lists/binaries.json
+    cargo nextest list --workspace --exclude luna-csi --features luna-tests/mounts --locked --list-type binaries-only --message-format json >$lists/binaries.json
     cargo metadata --format-version 1 --locked --filter-platform "$(rustc -vV | sed -n 's/^host: //p')" >$lists/cargo.json
 }
 

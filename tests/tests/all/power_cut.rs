@@ -1,7 +1,7 @@
 //! Power failures of the target under load. Data that was not flushed is lost, torn or kept. Then all hosts are killed. After a new
 //! mount, every host must find all synced changes.
 //!
-//! More rounds: `LUNA_SEEDS=10 cargo nextest run -p luna-tests --test all power_cut`. Each round needs the time in which a mount waits for the
+//! More rounds: `LUNA_SEEDS=10 cargo nextest run -p luna-tests -F mounts power_cut`. Each round needs the time in which a mount waits for the
 //! leases of the failed hosts.
 
 use anyhow::{Context, bail, ensure};
