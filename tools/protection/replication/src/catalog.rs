@@ -16,6 +16,7 @@ use luna_client::quota::charge_like;
 use luna_client::snapshots::attribute::{explain, is_snapshot, path_of};
 use luna_client::snapshots::source::{Source, snapshot_together};
 use rustix::fs::OFlags;
+use std::path::Path;
 use std::{
     collections::{HashMap, HashSet},
     fs::File,
@@ -260,4 +261,11 @@ impl StateLock<'_> {
 fn unless_protected(removed: Result<()>) -> Result<()> {
     let is_protected = |error: &anyhow::Error| error.downcast_ref().and_then(std::io::Error::raw_os_error) == Some(libc::EPERM);
     removed.or_else(|error| if is_protected(&error) { Ok(()) } else { Err(error) })
+}
+
+/// The newest complete recovery point in a replica directory.
+pub(crate) fn newest_point(set: &Path) -> Option<(Store, Point)> {
+    let store = Store::open(set).ok()?;
+    let newest = Catalog::default().points(&store).ok()?.into_iter().rfind(|point| point.is_complete)?;
+    Some((store, newest))
 }

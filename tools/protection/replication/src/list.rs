@@ -1,6 +1,6 @@
 //! Lists the recovery points of a set, and chooses one.
 
-use super::catalog::{Catalog, DamagedState, Point, STATE_FILE, describe, point_of_manifest, read_state};
+use super::catalog::{Catalog, DamagedState, Point, STATE_FILE, describe, newest_point, point_of_manifest, read_state};
 use super::defects;
 use super::report::{Role, seconds_since};
 use super::store::Store;
@@ -199,12 +199,6 @@ pub fn require_unambiguous_directory(given: &Path) -> Result<()> {
     let candidate = |set: PathBuf| Some(Candidate { names: newest_description(&set)?.names, source: set, ..Candidate::default() });
     let neighbors = Policy::Schedule.list(parent).unwrap_or_default().directories;
     require_unambiguous_among(given, &path, neighbors.into_iter().filter_map(candidate).collect())
-}
-
-pub(crate) fn newest_point(set: &Path) -> Option<(Store, Point)> {
-    let store = Store::open(set).ok()?;
-    let newest = Catalog::default().points(&store).ok()?.into_iter().rfind(|point| point.is_complete)?;
-    Some((store, newest))
 }
 
 /// A point does not record the path of a VM that no platform knows, but a policy names the replica directory after the end of that path.

@@ -2,8 +2,7 @@
 //!
 //! Invariant: the replica site keeps their recovery points.
 
-use super::catalog::{Catalog, read_state};
-use super::list::newest_point;
+use super::catalog::{Catalog, newest_point, read_state};
 use super::neighbors::{self, Neighbor};
 use super::register::unregister;
 use super::store::{SEND_LOCK, Store};
