@@ -1,9 +1,9 @@
 //! No command takes the name of one VM for the path of another, and each refusal offers arguments that work.
 
-use super::lab::{Lab, scribble};
+use super::lab::{Lab, scribble, text};
 use super::layouts::ALL_JOBS;
 use super::platform::{Platform, create_images, disk};
-use anyhow::ensure;
+use anyhow::{Context, ensure};
 use luna_tests::{Result, luna_bin};
 use std::fs;
 use std::process::Command;
@@ -169,6 +169,49 @@ fn names_that_change_hands_between_two_rounds_are_saved_in_one() -> Result {
 }
 
 #[test]
+fn a_guest_whose_new_name_is_not_free_yet_can_be_restored() -> Result {
+    let lab = Lab::new("names-interim", 1)?;
+    let host = Platform::new(&lab, "host")?;
+    create_images(&lab, &["oldest.raw", "old.raw"])?;
+    define(&host, "web-old", "oldest.raw")?;
+    define(&host, "web", "old.raw")?;
+    host.run("protect VOLUME --backup SHARE --run")?.ok("the policy")?;
+    create_images(&lab, &["new.raw"])?;
+    define(&host, "web-old", "old.raw")?;
+    define(&host, "web", "new.raw")?;
+    ensure!(host.run("protect VOLUME --now")?.err.contains("another guest with that name"));
+    let restored = host.run("backup restore SHARE ./web --replace")?.ok("the restore")?;
+    ensure!(restored.out.contains("guest web-old already has the restored definition"), "{restored:?}");
+    lab.finish()
+}
+
+#[test]
+fn a_kill_during_a_swap_of_names_keeps_the_path_of_each_vm() -> Result {
+    let lab = Lab::new("names-kills", 1)?;
+    let host = Platform::new(&lab, "host")?;
+    create_images(&lab, &["first.raw", "second.raw"])?;
+    let mut images = ["first.raw", "second.raw"];
+    define(&host, "web", images[0])?;
+    define(&host, "db", images[1])?;
+    host.run("protect VOLUME --backup SHARE --run")?.ok("the policy")?;
+    for step in 1.. {
+        images.reverse();
+        define(&host, "web", images[0])?;
+        define(&host, "db", images[1])?;
+        let inject = format!("inject=?unlink,unlinkat:signal=KILL:when={step}");
+        let strace = ["strace", "-f", "-o", "/dev/null", "-e", &inject, &text(luna_bin())];
+        let killed = host.run_by(&strace, "protect VOLUME --backup-keep 30")?;
+        host.protect("VOLUME --now", &["db protected", "web protected"]).with_context(|| format!("after step {step}"))?;
+        ensure!(fs::read_to_string(lab.path("web.xml"))?.contains(images[0]), "after step {step}");
+        if killed.code == 0 {
+            ensure!(step > 8, "only {step} steps were tried");
+            break;
+        }
+    }
+    lab.finish()
+}
+
+#[test]
 fn a_restore_knows_the_names_that_are_not_saved_yet() -> Result {
     let lab = Lab::new("names-unsaved", 1)?;
     let host = Platform::new(&lab, "host")?;
@@ -177,8 +220,10 @@ fn a_restore_knows_the_names_that_are_not_saved_yet() -> Result {
     define(&host, "db", "db.raw")?;
     host.run("protect VOLUME --backup SHARE --run")?.ok("the policy")?;
     let expect_refused = |name: &str| -> Result {
-        let output = host.run(&format!("backup restore SHARE {name} --replace"))?;
-        ensure!(output.code == 1 && output.err.contains("several VMs are called"), "{output:?}");
+        for line in ["restore SHARE NAME --replace", "prune SHARE NAME --keep 1", "release SHARE NAME"] {
+            let output = host.run(&format!("backup {}", line.replace("NAME", name)))?;
+            ensure!(output.code == 1 && output.err.contains("several VMs are called"), "{line}: {output:?}");
+        }
         Ok(())
     };
     define(&host, "web", "db.raw")?;
@@ -192,6 +237,9 @@ fn a_restore_knows_the_names_that_are_not_saved_yet() -> Result {
     let devices = disk("vda", "raw", "VOLUME/db.raw");
     host.write("etc/libvirt/qemu/db.xml", &format!("<domain><name>db</name><uuid>new</uuid><devices>{devices}</devices></domain>"))?;
     host.run("backup restore SHARE db --replace")?.ok("the restore")?;
+    // It is not, if it has only taken over a disk of a guest that still exists.
+    host.write("etc/libvirt/qemu/db-old.xml", "<domain><name>db-old</name><uuid>db.raw</uuid></domain>")?;
+    expect_refused("db")?;
     lab.finish()
 }
 

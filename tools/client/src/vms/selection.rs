@@ -215,7 +215,7 @@ impl VmSelector<'_> {
         let offers = Vec::from_iter(rivals.iter().map(offer).collect::<BTreeSet<_>>()).join(" or ");
         let lacks_copy = |guest: &&Description| is_among(&guest.names, word) && rivals.iter().all(|vm| vm.source != guest.source);
         let remark = |guest: &Description| format!("the one with that name, {}, has no copy here; ", escaped(&guest.source));
-        let remarks: String = guests.iter().filter(lacks_copy).map(remark).collect();
+        let remarks = String::from_iter(guests.iter().filter(lacks_copy).map(remark).collect::<BTreeSet<_>>());
         anyhow!("several VMs are called {}; {remarks}specify {offers}", escaped(word))
     }
 }

@@ -61,7 +61,8 @@ impl Catalog {
         Some(self.inventory(volume)?.label.as_str()).filter(|label| !label.is_empty())
     }
 
-    pub(crate) fn last_backup_ms(&self, volume: &str) -> Option<i64> {
+    /// `None` if the repository has no backup of this volume.
+    pub fn last_backup_ms(&self, volume: &str) -> Option<i64> {
         self.volumes.get(volume)?.last_backup_ms
     }
 

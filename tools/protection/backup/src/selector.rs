@@ -157,9 +157,13 @@ impl Selector<'_> {
         let selector = self.among(&candidates);
         let selected = selector.select(word)?;
         let chosen: Vec<BackupSet> = selected.indexes.iter().map(|index| sets[*index].clone()).collect();
-        // A guest that was defined anew is recognized by its image.
+        // A guest that was defined anew is recognized by its image, unless the VM lives on under another name.
+        let is_renamed = |guest: &Description| {
+            chosen.iter().any(|set| Path::new(&set.source) == guest.source) && !guest.names.iter().any(|name| Path::new(name) == word)
+        };
+        let lives_on = self.guests.iter().any(is_renamed);
         let files = || chosen.iter().filter_map(|set| set.backups.last()).flat_map(|newest| newest.disks());
-        let is_chosen = |guest: &Description| files().any(|file| Path::new(&file.path) == guest.source);
+        let is_chosen = |guest: &Description| !lives_on && files().any(|file| Path::new(&file.path) == guest.source);
         selector.require_agreement(word, &selected, &Vec::from_iter(self.guests.iter().filter(|guest| !is_chosen(guest)).cloned()))?;
         match (selected.reading, chosen.first()) {
             (Reading::Directory | Reading::Path, _) => *sets = chosen,

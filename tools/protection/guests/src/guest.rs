@@ -6,6 +6,9 @@ use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::path::{Path, PathBuf};
 
+/// Ends the saved definition of a renamed domain while its new name is not free yet.
+pub(crate) const INTERIM_EXTENSION: &str = "luna-renamed.xml";
+
 /// How the platform names a guest.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -25,7 +28,11 @@ impl GuestId {
 
     /// The reverse of [`Self::file_name`].
     pub(crate) fn of_file(path: &Path) -> Option<Self> {
-        match path.file_name()?.to_str()?.rsplit_once('.')? {
+        let file_name = path.file_name()?.to_str()?;
+        if let Some(name) = file_name.strip_suffix(INTERIM_EXTENSION).and_then(|rest| rest.strip_suffix('.')) {
+            return Some(Self::Libvirt(name.to_owned()));
+        }
+        match file_name.rsplit_once('.')? {
             (id, "conf") => id.parse().ok().map(Self::Proxmox),
             (name, "xml") => Some(Self::Libvirt(name.to_owned())),
             _ => None,

@@ -10,7 +10,7 @@
 use crate::drafts::{Draft, Drafter, Request};
 use crate::firmware::{HostFile, NVRAM_SUFFIX};
 use crate::firmware_history::{History, Origin};
-use crate::guest::{Guest, GuestId};
+use crate::guest::{Guest, GuestId, INTERIM_EXTENSION};
 use crate::host::{Host, modified, read_file, replace};
 use crate::libvirt::{View, definition_file};
 use crate::placement;
@@ -30,8 +30,6 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime};
 
 const MAX_LOCK_WAIT: Duration = Duration::from_secs(120);
-/// For the files of a renamed domain on their way to its new name.
-const INTERIM_EXTENSION: &str = "renamed.xml";
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 struct Saver<'a> {
@@ -98,6 +96,9 @@ impl Saver<'_> {
         let store = self.request.store;
         let stored = Catalog::stored(store)?;
         let mut saved = self.reread(self.with_found(stored.clone()));
+        // An interrupted rename leaves two descriptions of one guest. The first is the older one, so the rename is repeated.
+        let mut identities = BTreeSet::new();
+        saved.retain(|description| description.uuid.clone().is_none_or(|uuid| identities.insert((uuid, description.source.clone()))));
         let inventory = Inventory::of(store)?;
         let mut all = saved.clone();
         let mut updated = BTreeSet::new();

@@ -3,9 +3,17 @@
 use crate::values;
 use anyhow::Result;
 use luna_backup::catalog::Catalog;
+use luna_backup::mounted::Mounted;
 use luna_backup::repository::Repository;
 use luna_backup::run::DEFAULT_CHAIN_FILES;
 use luna_backup::selector::Selector;
+use luna_client::failure::one_line;
+use luna_client::jobs::JobStore;
+use luna_client::lun_check::require_lun_of;
+use luna_client::progress;
+use luna_client::vms::Description;
+use luna_client::vms::selection::is_plain_word;
+use luna_guests::Host;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -108,6 +116,21 @@ pub struct Selection {
 impl Selection {
     pub fn catalog(&self) -> Result<Catalog> {
         Catalog::read(Repository::at(&self.repository)?)
+    }
+
+    /// For the commands that change a repository: the guests of its volumes on this host, if the VM is given as a plain word.
+    pub fn present_guests(&self, catalog: &Catalog) -> Vec<Description> {
+        if !self.vm.as_deref().is_some_and(is_plain_word) {
+            return Vec::new();
+        }
+        let read = |root: PathBuf| {
+            let _lun = require_lun_of(&root, None)?;
+            Host::default().known_guests(&JobStore::holding(&root)?.0)
+        };
+        let warn = |error: &anyhow::Error| progress::warn(format!("cannot tell which guest has this name now: {}", one_line(error)));
+        let mut mounted = Mounted::find().answered();
+        mounted.retain(|volume, _| catalog.last_backup_ms(volume).is_some());
+        mounted.into_values().flat_map(|root| read(root).inspect_err(warn).unwrap_or_default()).collect()
     }
 
     pub fn selector<'a>(&'a self, catalog: &'a Catalog) -> Selector<'a> {

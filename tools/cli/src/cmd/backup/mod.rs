@@ -16,7 +16,7 @@ use luna_backup::prune::{PruneOptions, Pruned};
 use luna_backup::repository::Repository;
 use luna_backup::restore::choice::choose;
 use luna_backup::run::Backup;
-use luna_backup::selector::Purpose;
+use luna_backup::selector::{Purpose, Selector};
 use luna_backup::set::BackupSet;
 use luna_client::escape::escaped;
 use luna_client::lun_check::require_lun_of;
@@ -42,7 +42,8 @@ pub fn run(args: &BackupArgs) -> Result<()> {
 }
 
 fn sets(selection: &Selection, purpose: Purpose) -> Result<Vec<BackupSet>> {
-    selection.selector(&selection.catalog()?).select(purpose)
+    let catalog = selection.catalog()?;
+    Selector { guests: &selection.present_guests(&catalog), ..selection.selector(&catalog) }.select(purpose)
 }
 
 fn inspect(selection: &Selection, depth: list::Depth) -> Result<()> {
@@ -125,7 +126,7 @@ fn prune(args: &PruneArgs) -> Result<()> {
         is_dry_run: args.dry_run,
     };
     let catalog = args.selection.catalog()?;
-    let sets = args.selection.selector(&catalog).select(Purpose::Prune)?;
+    let sets = Selector { guests: &args.selection.present_guests(&catalog), ..args.selection.selector(&catalog) }.select(Purpose::Prune)?;
     let prune_one =
         |set: &BackupSet| luna_backup::prune::prune(&catalog, set, options).map(|pruned| PruneOutcome { dry_run: args.dry_run, pruned });
     report(sets.iter().map(|set| (set.source.clone(), prune_one(set))), args.selection.json)
