@@ -190,19 +190,17 @@ fn a_kill_during_a_swap_of_names_keeps_the_path_of_each_vm() -> Result {
     let lab = Lab::new("names-kills", 1)?;
     let host = Platform::new(&lab, "host")?;
     create_images(&lab, &["first.raw", "second.raw"])?;
-    let mut images = ["first.raw", "second.raw"];
-    define(&host, "web", images[0])?;
-    define(&host, "db", images[1])?;
-    host.run("protect VOLUME --backup SHARE --run")?.ok("the policy")?;
     for step in 1.. {
-        images.reverse();
-        define(&host, "web", images[0])?;
-        define(&host, "db", images[1])?;
+        define(&host, "web", "first.raw")?;
+        define(&host, "db", "second.raw")?;
+        host.run("protect VOLUME --backup SHARE --run")?.ok("the policy")?;
+        define(&host, "web", "second.raw")?;
+        define(&host, "db", "first.raw")?;
         let inject = format!("inject=?unlink,unlinkat:signal=KILL:when={step}");
         let strace = ["strace", "-f", "-o", "/dev/null", "-e", &inject, &text(luna_bin())];
         let killed = host.run_by(&strace, "protect VOLUME --backup-keep 30")?;
         host.protect("VOLUME --now", &["db protected", "web protected"]).with_context(|| format!("after step {step}"))?;
-        ensure!(fs::read_to_string(lab.path("web.xml"))?.contains(images[0]), "after step {step}");
+        ensure!(fs::read_to_string(lab.path("web.xml"))?.contains("second.raw"), "after step {step}");
         if killed.code == 0 {
             ensure!(step > 8, "only {step} steps were tried");
             break;
