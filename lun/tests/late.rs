@@ -124,6 +124,7 @@ fn luna_serve_ends_the_broken_connection_first() {
 
 /// A host must withdraw if a failed write of its Paxos register may still take effect, so the error has to say whether it can.
 #[test]
+#[ignore = "needs nbdkit: make test"]
 fn a_write_that_is_not_resent_is_over_only_if_the_server_has_ended_it() {
     for is_luna_serve in [true, false] {
         let dir = scratch("over");
