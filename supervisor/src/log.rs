@@ -116,7 +116,7 @@ impl Write for LogFile {
     }
 }
 
-/// A log. When it is dropped, it writes what waits, if that takes no longer than [`LAST_LINES`].
+/// A log. When it is dropped, it writes what waits, if that takes no longer than `LAST_LINES`.
 #[must_use]
 pub struct Log(Option<WorkerGuard>);
 

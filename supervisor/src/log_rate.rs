@@ -1,6 +1,6 @@
 //! The rate limit of each log statement, for the [`log`](crate::log) in all its places.
 //!
-//! Invariant: of each log statement, the first [`LINES`] lines in a [`WINDOW`] are written. Further lines are counted, and the count is
+//! Invariant: of each log statement, the first `LINES` lines in a [`WINDOW`] are written. Further lines are counted, and the count is
 //! written before the next line of this statement.
 
 use parking_lot::Mutex;

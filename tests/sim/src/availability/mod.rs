@@ -3,7 +3,7 @@
 //! Hosts mount, unmount and restart meanwhile. Every [`FILES_EVERY`]th seed runs the file system, with snapshots and a move between LUNs,
 //! but without restarts. Besides the usual safety properties, these must hold:
 //! - No host is evicted or withdraws, and no guest gets an error.
-//! - No lock request or restart outlasts the faults that can block it by more than [`MAX_EXTRA_PAUSE_MS`].
+//! - No lock request or restart outlasts the faults that can block it by more than `MAX_EXTRA_PAUSE_MS`.
 
 mod scene;
 
