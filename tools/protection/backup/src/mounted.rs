@@ -19,13 +19,24 @@ pub struct Mounted {
 impl Mounted {
     /// Asks every daemon.
     pub fn find() -> Self {
+        Self::find_until(|_| false)
+    }
+
+    /// Asks no further daemon once it has found a mount of the whole of a wanted volume.
+    fn find_until(is_wanted: impl Fn(&str) -> bool) -> Self {
         let mut found = Self::default();
         let mut mounts = mounts::all_members().map_err(|error| found.doubt = Some(error)).unwrap_or_default();
         // A mount of the whole volume replaces a bind mount of one of its directories.
         mounts.sort_by_key(Mount::is_whole);
         for mount in mounts {
             match daemon::status(&mount.dir) {
-                Ok(status) => drop(found.by_volume.insert(status.fields.volume.id, mount)),
+                Ok(status) => {
+                    let is_done = mount.is_whole() && is_wanted(&status.volume.id);
+                    found.by_volume.insert(status.fields.volume.id, mount);
+                    if is_done {
+                        break;
+                    }
+                }
                 Err(error) if daemon::may_be_serving(&error) => found.doubt = Some(error),
                 Err(_) => {}
             }
@@ -45,8 +56,9 @@ impl Mounted {
     }
 
     /// Fails if the volume may be that of a daemon that has not answered.
-    pub fn mount_of(mut self, volume: &str) -> Result<Option<Mount>> {
-        self.by_volume.remove(volume).map_or_else(|| self.doubt.map_or(Ok(None), Err), |mount| Ok(Some(mount)))
+    pub fn mount_of(volume: &str) -> Result<Option<Mount>> {
+        let Self { mut by_volume, doubt } = Self::find_until(|other| other == volume);
+        by_volume.remove(volume).map_or_else(|| doubt.map_or(Ok(None), Err), |mount| Ok(Some(mount)))
     }
 
     /// Whether this host certainly has no mount of the volume.

@@ -15,7 +15,7 @@ use std::path::Path;
 
 /// Calls `work` with the records of all backup jobs of this VM, since a share may have several paths. `None` if its volume is not mounted here.
 pub(crate) fn with_jobs<T>(backup: &Manifest, work: impl FnOnce(&JobStore, Vec<Record>) -> Result<T>) -> Result<Option<T>> {
-    let Some(mount) = Mounted::find().mount_of(&backup.volume)?.filter(Mount::is_whole) else { return Ok(None) };
+    let Some(mount) = Mounted::mount_of(&backup.volume)?.filter(Mount::is_whole) else { return Ok(None) };
     let _lun = require_lun(&mount, None)?;
     let store = JobStore { root: mount.dir };
     let mut records = store.records()?;

@@ -19,7 +19,7 @@ pub fn adopt_policies(store: &JobStore, catalog: &Catalog, lost_volume: &str) ->
     if volume == lost_volume || !Policies::read(store)?.policies.is_empty() {
         return Ok(());
     }
-    if Mounted::find().mount_of(lost_volume).context("cannot tell whether the original volume still exists")?.is_some() {
+    if Mounted::mount_of(lost_volume).context("cannot tell whether the original volume still exists")?.is_some() {
         progress::notice("the original volume still exists, so this copy does not get its policies");
         return Ok(());
     }
