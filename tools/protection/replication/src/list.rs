@@ -178,7 +178,8 @@ pub fn sets_below(root: &Path) -> Result<Vec<PathBuf>> {
 pub fn set_of_vm(root: &Path, vm: &Path) -> Result<PathBuf> {
     let mut sets = sets_below(root)?;
     let candidate = |set: &PathBuf| {
-        let Description { source, names, .. } = newest_description(set).or_else(|| without_definition(set)).unwrap_or_default();
+        let describe_vm = |(store, newest): (Store, Point)| description_in(&store, &newest).or_else(|| without_definition(set, &newest));
+        let Description { source, names, .. } = newest_point(set).and_then(describe_vm).unwrap_or_default();
         Candidate { source, names, directory: Some(set.clone()), ..Candidate::default() }
     };
     let candidates: Vec<Candidate> = sets.iter().map(candidate).collect();
@@ -202,8 +203,7 @@ pub fn require_unambiguous_directory(given: &Path) -> Result<()> {
 }
 
 /// A point does not record the path of a VM that no platform knows, but a policy names the replica directory after the end of that path.
-fn without_definition(set: &Path) -> Option<Description> {
-    let (_, newest) = newest_point(set)?;
+fn without_definition(set: &Path, newest: &Point) -> Option<Description> {
     let name = set.file_name()?.to_str()?;
     let mut paths = newest.manifest.images.iter().flat_map(|image| Path::new(&image.path).ancestors());
     let source = paths.find(|path| path.ends_with(name) || path.ends_with(name.replace('+', "/")))?;
@@ -213,6 +213,10 @@ fn without_definition(set: &Path) -> Option<Description> {
 /// That of the guest in the newest recovery point.
 fn newest_description(set: &Path) -> Option<Description> {
     let (store, newest) = newest_point(set)?;
-    let saved = newest.manifest.images.iter().find(|image| is_description(image.path.as_ref()) && image.size < MIN_IMAGE_BYTES)?;
-    serde_json::from_reader(BufReader::new(newest.open(&store, &saved.name).ok()??)).ok()
+    description_in(&store, &newest)
+}
+
+fn description_in(store: &Store, point: &Point) -> Option<Description> {
+    let saved = point.manifest.images.iter().find(|image| is_description(image.path.as_ref()) && image.size < MIN_IMAGE_BYTES)?;
+    serde_json::from_reader(BufReader::new(point.open(store, &saved.name).ok()??)).ok()
 }

@@ -147,8 +147,10 @@ pub fn restore_all(options: &RestoreOptions) -> Result<Vec<(PathBuf, Result<Rest
     let has_rival = |set: &Path| {
         paths_to_restore(options, set).is_ok_and(|paths| paths.iter().any(|path| claimed.iter().filter(|other| *other == path).count() > 1))
     };
-    let regrouped = regrouping::regrouped_among(sets.iter().chain(&own));
-    for set in sets.extract_if(.., |set| regrouped.contains(set) && has_rival(set)) {
+    let contested: Vec<&PathBuf> = sets.iter().filter(|set| has_rival(set)).collect();
+    let mut regrouped = if contested.is_empty() { Vec::new() } else { regrouping::regrouped_among(sets.iter().chain(&own)) };
+    regrouped.retain(|set| contested.contains(&set));
+    for set in sets.extract_if(.., |set| regrouped.contains(set)) {
         progress::notice(format!("skipping {}, because its disks now belong to other VMs", escaped(set)));
     }
     let taken_over = own.extract_if(.., |set| options.registers && is_own(set, true).is_ok_and(|has_sent| !has_sent));
