@@ -1,7 +1,7 @@
 //! Places the request buffers of `fuser` so that the data of a WRITE begins at a page boundary, and O_DIRECT accepts it without a copy.
 //!
 //! `fuser` allocates these buffers itself, so the allocator recognizes them by their size. If a new version changes that, writes are copied
-//! again, and the test of `uncopied_writes` fails.
+//! again, and `fs/tests/fuser.rs` fails.
 
 use std::alloc::{GlobalAlloc, Layout};
 use std::sync::atomic::{AtomicBool, Ordering};
