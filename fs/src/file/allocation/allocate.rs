@@ -101,6 +101,7 @@ impl FileIo {
         (first, last): (u64, u64),
         wait: Wait,
     ) -> Result<bool, FsError> {
+        debug_assert!(inode.io_lock.is_wanted(), "a write to these blocks would be lost without the exclusive I/O lock");
         let ino = inode.ino;
         let held = access.held_locks(&inode.handle);
         let run = |needs: &mut Needs, body: &mut dyn FnMut(&mut Tx<'_>) -> Step<Vec<Run>>| match self

@@ -222,6 +222,7 @@ impl FileIo {
         keep_space: bool,
         wait: Wait,
     ) -> Result<Option<()>, FsError> {
+        debug_assert!(inode.io_lock.is_wanted(), "no write may be in flight to blocks that are freed");
         if self.map_range(inode, access, 0, 1)?.is_inline {
             // Space beyond the body of the inode requires extents.
             if !keep_space || end <= BODY_BYTES as u64 {

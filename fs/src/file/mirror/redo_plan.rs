@@ -16,6 +16,7 @@ pub(crate) fn newest_content(changes: &[Change]) -> Vec<Change> {
         parts.extend(cover(&mut covered, change.range.clone()).into_iter().map(|range| part_of(change, range)));
     }
     parts.sort_by_key(|part| part.range.start);
+    debug_assert!(parts.is_sorted_by(|left, right| left.range.end <= right.range.start), "a redo must write each byte only once");
     parts.dedup_by(|next, last| match (&mut last.content, &next.content) {
         (Content::Data(data), Content::Data(more)) if last.range.end == next.range.start && data.len() < MAX_WRITE_BYTES => {
             data.extend_from_slice(more);

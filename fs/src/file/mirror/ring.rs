@@ -50,6 +50,14 @@ struct Records {
     last_position: u64,
 }
 
+impl Records {
+    /// The batch of the newest entry of this file, or 0. To stay cheap, it looks only at the latest entries.
+    fn newest_batch_of(&self, file: Ino) -> Sequence {
+        let latest = self.published.iter().rev().take(64).map(Record::load);
+        latest.filter_map(|[batch, _, ino, ..]| (ino == file).then_some(batch)).next().unwrap_or(0)
+    }
+}
+
 pub(crate) struct Ring {
     header: Record,
     records: Mutex<Records>,
@@ -108,11 +116,14 @@ impl Ring {
 
     /// `last_change` is read under the mutex, so that a later entry of the file never has an earlier batch.
     pub(crate) fn publish(&self, draft: Draft, ino: Ino, generation: u64, last_change: &AtomicU64) {
+        let len = draft.range.end - draft.range.start;
+        debug_assert!(draft.mode != DATA || len <= (draft.records.len() * ENTRY_BYTES) as u64, "the entries must hold the whole write");
         let mut records = self.records.lock();
         let sequence = last_change.load(SeqCst);
         if sequence <= self.trimmed() {
             return records.free.extend(draft.records);
         }
+        debug_assert!(records.newest_batch_of(ino) <= sequence, "trimming would keep an older change of inode {ino} and drop this one");
         for (record, start) in draft.records.into_iter().zip(draft.range.clone().step_by(ENTRY_BYTES)) {
             let end = if draft.mode == DATA { draft.range.end.min(start + ENTRY_BYTES as u64) } else { draft.range.end };
             records.last_position += 1;
@@ -124,6 +135,7 @@ impl Ring {
     /// The entries that the previous daemon has left, oldest first.
     pub(crate) fn inherited(&self) -> Vec<Change> {
         let records = self.records.lock();
+        debug_assert!(records.published.is_empty(), "this daemon has already reused entries of the previous one");
         let mut valid: Vec<_> = records.free.iter().filter(|record| record.load()[0] > self.trimmed()).collect();
         valid.sort_by_cached_key(|record| record.load()[1]);
         let decode = |record: &Record| {

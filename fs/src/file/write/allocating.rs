@@ -57,6 +57,8 @@ impl FileIo {
         (write, data): (LockedWrite<impl WriteReply>, WriteData<'_>),
         mapping: &FileMapping,
     ) {
+        debug_assert_eq!(write.access().mode(), Mode::Ex, "an allocating write needs EX");
+        debug_assert!(write.request.has_whole_blocks(), "an allocating write covers whole blocks");
         let runs = mapping.runs();
         let fitted_slot = inode.spare.take_fitted_slots(&runs);
         let write = AllocatingWrite { request: write.request, guards: write.guards, reply: Box::new(write.reply) };
@@ -364,6 +366,7 @@ impl FileIo {
                     break;
                 }
                 if write.request.end_block() > end {
+                    debug_assert!(!write.request.is_writeback, "a write-back of mapped pages must not extend a file");
                     adoption.finish(tx)?;
                     // Written blocks past the end of the file are left over from a crash during truncation.
                     let is_clean = !extent::map_all(tx, ino, end, write.request.end_block())?.iter().any(|r| r.kind.data().is_some());

@@ -15,6 +15,7 @@ use crate::metadata::extent::Run;
 use crate::metadata::inode;
 use crate::metadata::version::Version;
 use crate::volume::{Ticket, Wait};
+use luna_dlm::Mode;
 use luna_format::BLOCK_U64;
 use luna_format::inode::{BODY_BYTES, Layout, MAX_SIZE};
 use luna_journal::Sequence;
@@ -69,6 +70,10 @@ impl Steps<'_> {
         let Self { io, inode, access, request, wait } = *self;
         let ino = inode.ino;
         let end = pos + data.len() as u64;
+        let is_whole_and_inside = (pos | end).is_multiple_of(BLOCK_U64) && end <= size;
+        debug_assert_eq!(access.mode(), Mode::Ex, "a blocking allocating write needs EX");
+        debug_assert!(is_whole_and_inside || inode.io_lock.is_wanted(), "a partial or extending write needs the exclusive I/O lock");
+        debug_assert!(end <= size || !request.is_writeback, "a write-back of mapped pages must not extend a file");
         let Some(runs) = io.allocate_range(inode, access, size, blocks_of(pos, data.len() as u64), wait)? else { return Ok(false) };
         let merged = if (pos | end).is_multiple_of(BLOCK_U64) { None } else { Some(self.merge_partial_blocks(&runs, size, pos, data)?) };
         io.write_runs(ino, &runs, merged.as_ref().map_or(data, AlignedBuf::bytes), Durability::Plain)?;

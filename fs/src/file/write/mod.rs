@@ -184,6 +184,7 @@ impl FileIo {
         let attempt = || self.attempt(inode, &access, &write.request, write.data.bytes(), &write.ticket, stage);
         match (if stage == Stage::Quick { lane::briefly(attempt) } else { attempt() }, stage) {
             (Ok(Attempt::Ready(plan, no_pages, io_guard, mapping)), _) => {
+                debug_assert!(!write.ticket.may_be_abandoned(), "a write must be pinned before it changes anything");
                 // The LUN's queue copies the data too, so a write that needs no copy here counts as well.
                 let is_limited = plan == Plan::AllocatingWrite || plan == Plan::Submit && write.request.is_attached;
                 let admission = write.data.take_admission().or_else(|| is_limited.then(|| self.admit_write(write.request.len as usize))?);

@@ -10,6 +10,7 @@ use crate::file::open::open_inode::OpenInode;
 use crate::file::write::payload::WriteData;
 use crate::metadata::extent::{Run, RunKind};
 use crate::metadata::lock_names;
+use luna_dlm::Mode;
 use luna_format::{BLOCK_U64, Ino};
 use luna_journal::Sequence;
 use luna_lun::{Durability, Join, Parts, given_back};
@@ -33,6 +34,7 @@ impl FileIo {
         let io = Arc::clone(self);
         let ino = inode.ino;
         let durability = write.request.durability();
+        debug_assert!(write.access().mode().covers(Mode::Cw), "an overwrite needs CW");
         inode.note_write(self.volume.now_ns());
         if let Some(at) = lun_offset(&write.request, mapping) {
             self.counters.fast.fetch_add(1, Ordering::Relaxed);
@@ -101,6 +103,8 @@ impl FileIo {
         durability: Durability,
         done: impl FnOnce(Result<Parts, FsError>) + Send + 'static,
     ) {
+        debug_assert!(runs.iter().all(|run| run.kind.write_target().is_some()), "a write to a hole or to shared blocks: {runs:?}");
+        debug_assert_eq!(runs.iter().map(|run| run.len * BLOCK_U64).sum::<u64>(), data.len() as u64, "the runs must cover the data");
         let io = Arc::clone(self);
         let mut start = 0;
         self.in_flight.fetch_add(1, Ordering::AcqRel);

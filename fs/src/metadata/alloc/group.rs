@@ -89,6 +89,14 @@ pub(super) fn next_pending_free(tx: &Tx<'_>, from: BlockNo, to: BlockNo) -> Opti
     committed.into_iter().chain(own).min()
 }
 
+/// Changes the type of segment `n` in a copy of the header block.
+fn change_type(types: &mut Block, n: u64, new: SegmentType) {
+    let old = ag::segment(&types.0, n);
+    let is_allowed = matches!((old, new), (SegmentType::Free, _) | (SegmentType::Data | SegmentType::Gone, SegmentType::Free));
+    debug_assert!(is_allowed, "segment {n} must not change from {old:?} to {new:?}");
+    ag::set_segment(&mut types.0, n, new);
+}
+
 /// Mask of the bits `[from, to)` in the word that starts at bit `base`.
 fn mask(base: u64, from: u64, to: u64) -> u64 {
     let low = from.saturating_sub(base).min(64) as u32;
@@ -247,15 +255,21 @@ impl Group {
         Ok(())
     }
 
+    /// Whether none of these blocks was freed by a transaction that a crash could still undo.
+    fn is_usable(&self, tx: &Tx<'_>, blocks: Range<u64>) -> bool {
+        next_pending_free(tx, self.start + blocks.start, self.start + blocks.end).is_none()
+    }
+
     /// Allocates `[rel, rel + len)` for data. The segments must be Free or Data.
     pub(super) fn allocate_data(&mut self, tx: &mut Tx<'_>, rel: u64, len: u64) -> Step<()> {
+        debug_assert!(self.is_usable(tx, rel..rel + len), "freed blocks are reused before their transaction is durable (R9)");
         self.mark(tx, rel, len, true)?;
         let mut types = self.types(tx)?;
         for n in rel / SEGMENT_BLOCKS..=(rel + len - 1) / SEGMENT_BLOCKS {
             match ag::segment(&types.0, n) {
                 SegmentType::Data => {}
                 SegmentType::Free => {
-                    ag::set_segment(&mut types.0, n, SegmentType::Data);
+                    change_type(&mut types, n, SegmentType::Data);
                     tx.note_segment_typed(self.start + n * SEGMENT_BLOCKS);
                 }
                 SegmentType::Meta | SegmentType::Gone => return Err(corrupt(self.start, "segment of another type allocated for data", n)),
@@ -280,7 +294,7 @@ impl Group {
         for n in first..=last {
             // Segments between the first and the last one were freed completely.
             if (n != first && n != last) || self.is_empty(tx, n)? {
-                ag::set_segment(&mut types.0, n, SegmentType::Free);
+                change_type(&mut types, n, SegmentType::Free);
                 let (from, to) = self.segment_range(n);
                 emptied = Some(emptied.map_or(self.start + from, |blocks| blocks.start)..self.start + to);
             }
@@ -305,7 +319,7 @@ impl Group {
         }
         self.mark(tx, from, to - from, !is_mapped)?;
         for n in first..end {
-            ag::set_segment(&mut types.0, n, is);
+            change_type(&mut types, n, is);
             tx.note_segment_typed(self.start + n * SEGMENT_BLOCKS);
         }
         self.save_types(tx, &types)?;
@@ -333,6 +347,8 @@ impl Group {
 
     /// Allocates one block in a Meta segment.
     pub(super) fn allocate_meta(&mut self, tx: &mut Tx<'_>, rel: u64) -> Step<()> {
+        debug_assert!(self.is_usable(tx, rel..rel + 1), "a freed block is reused before its transaction is durable (R9)");
+        debug_assert_eq!(self.segment(tx, rel / SEGMENT_BLOCKS)?, SegmentType::Meta, "metadata belongs in a metadata segment (R7)");
         self.mark(tx, rel, 1, true)?;
         let free = self.h.free.checked_sub(1);
         let meta = self.h.free_meta.checked_sub(1);
@@ -357,8 +373,10 @@ impl Group {
     /// Turns segment `n` into a metadata segment. It must be Free, empty and zeroed.
     pub(super) fn make_meta(&mut self, tx: &mut Tx<'_>, n: u64) -> Step<()> {
         let (from, to) = self.segment_range(n);
+        debug_assert!(tx.meta.zeroed.contains_key(&(self.start + from)), "replay could take the old data of segment {n} for metadata");
+        debug_assert!(self.is_usable(tx, from..to), "a crash could give segment {n} back to a file");
         let mut types = self.types(tx)?;
-        ag::set_segment(&mut types.0, n, SegmentType::Meta);
+        change_type(&mut types, n, SegmentType::Meta);
         self.save_types(tx, &types)?;
         tx.note_segment_typed(self.start + from);
         self.h.free_meta += to - from;

@@ -37,6 +37,8 @@ const CHANGED_PARENTS_AHEAD: usize = 7;
 pub(super) struct Leaf {
     pub(super) version: Version,
     pub(super) extents: Vec<Extent>,
+    /// The lowest logical block that belongs in this leaf.
+    low: u64,
     /// First logical block of the next leaf; `None`: this is the last leaf.
     pub(super) next: Option<u64>,
     /// Nodes from the root (the inode) to the parent of the leaf, with the index of the entry that was followed. Empty:
@@ -181,8 +183,11 @@ fn leaf_extents<'a>(tx: &'a mut Tx<'_>, ino: Ino, i: &Inode, p: &LeafPath) -> St
     } else {
         &[]
     };
-    let inside = list.first().is_none_or(|e| e.logical >= p.low) && list.last().is_none_or(|e| p.next.is_none_or(|n| e.end() <= n));
-    if inside { Ok(list) } else { Err(damaged(ino, "an extent outside of its leaf's bounds")) }
+    if is_within(list, p.low, p.next) { Ok(list) } else { Err(damaged(ino, "an extent outside of its leaf's bounds")) }
+}
+
+fn is_within(list: &[Extent], low: u64, next: Option<u64>) -> bool {
+    list.first().is_none_or(|e| e.logical >= low) && list.last().is_none_or(|e| next.is_none_or(|n| e.end() <= n))
 }
 
 /// Calls `f(extents, low, next)` for the leaf that contains `logical`.
@@ -241,7 +246,7 @@ pub(super) fn load(tx: &mut Tx<'_>, ino: Ino, logical: u64) -> Step<Leaf> {
     // Splitting an extent adds two.
     let mut extents = Vec::with_capacity(stored.len() + 2);
     extents.extend_from_slice(stored);
-    Ok(Leaf { version, extents, next: p.next, path: p.path, block: p.block })
+    Ok(Leaf { version, extents, low: p.low, next: p.next, path: p.path, block: p.block })
 }
 
 pub(super) struct LeafPlace {
@@ -310,7 +315,7 @@ pub(super) fn load_first(tx: &mut Tx<'_>, ino: Ino) -> Step<Option<Leaf>> {
         }
     }
     let extents = leaf_extents(tx, ino, &i, &p)?.to_vec();
-    Ok(Some(Leaf { version, extents, next: p.next, path: p.path, block: p.block }))
+    Ok(Some(Leaf { version, extents, low: p.low, next: p.next, path: p.path, block: p.block }))
 }
 
 /// Writes a changed leaf. Splits or frees nodes if necessary.
@@ -318,6 +323,8 @@ pub(super) fn store(tx: &mut Tx<'_>, leaf: Leaf) -> Step<()> {
     let list = &leaf.extents;
     let v = leaf.version;
     let ino = v.ino;
+    debug_assert_eq!(super::edit::check(list, tx.sb), None, "invalid extents in a leaf of inode {ino}");
+    debug_assert!(is_within(list, leaf.low, leaf.next), "an extent of inode {ino} crosses the bounds of its leaf");
     if leaf.path.is_empty() {
         return if list.len() <= INLINE_EXTENTS { put_inline(tx, ino, list) } else { create_first_leaf(tx, v, list) };
     }
@@ -368,12 +375,17 @@ fn create_first_leaf(tx: &mut Tx<'_>, v: Version, list: &[Extent]) -> Step<()> {
 }
 
 fn fill<T: IntoBytes + Immutable>(b: &mut Block, birth: u32, level: u16, list: &[T]) -> Option<()> {
+    debug_assert!(!list.is_empty(), "a tree node must not be empty");
     write_items(&mut b.0[ENTRIES_AT..], list)?;
     *b.view_mut::<NodeHeader>(HEADER_BYTES)? = NodeHeader { level, count: list.len() as u16, used: 0, birth, zero: 0 };
     Some(())
 }
 
 fn put_node<T: IntoBytes + Immutable>(tx: &mut Tx<'_>, v: Version, block: BlockNo, level: u16, list: &[T]) -> Step<()> {
+    debug_assert!(
+        v.may_change(birth_of(tx, v, block)?) || tx.meta.disabled.contains(Rule::CopyInheritedNodes),
+        "node {block} is inherited, and must be copied before it is changed"
+    );
     fill(tx.change(v.node(block))?, v.birth, level, list).ok_or_else(|| damaged(v.ino, "too many entries for a node"))
 }
 
@@ -410,6 +422,7 @@ fn insert_entry(tx: &mut Tx<'_>, v: Version, path: &[(BlockNo, usize)], new: Ent
     let (mut list, level) = entries_of(tx, v, path)?;
     let Some(((block, at), above)) = path.split_last() else { return Err(damaged(ino, "depth of the tree")) };
     list.insert((at + 1).min(list.len()), new);
+    debug_assert!(list[1..].is_sorted_by(|left, right| left.key < right.key), "the keys of a node of inode {ino} are out of order");
     if above.is_empty() {
         if list.len() <= ROOT_ENTRIES {
             return put_root(tx, ino, level as u8, &list);
