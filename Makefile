@@ -48,7 +48,10 @@ SUMMARY := tests/summary.sh
 test:
 	$(TIMED) "packages for the quick tests" tests/setup.sh test
 	+$(SUBMAKE) built
-	$(SUMMARY) bash -c '$(TIMED) "quick tests" tests/nextest.sh quick; quick=$$?; $(TIMED) "unit tests that need root or programs" tests/nextest.sh ignored test && exit $$quick'
+	$(TIMED) "build of the CSI driver" tests/nextest.sh build-csi
+	$(SUMMARY) bash -c '$(TIMED) "quick tests" tests/nextest.sh quick; quick=$$?; \
+		$(TIMED) "unit tests that need root or programs" tests/nextest.sh ignored test || quick=$$?; \
+		$(TIMED) "one test of the CSI driver" tests/csi/run.sh -k test_the_replacement_of_a_pod_is_refused_on_every_node && exit $$quick'
 
 built:
 	$(TIMED) "build" tests/nextest.sh build

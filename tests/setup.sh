@@ -53,7 +53,7 @@ test | test-all | bench)
     ;;
 esac
 case $what in
-demo | test-all | bench | kubernetes)
+demo | test | test-all | bench | kubernetes)
     want qemu-img qemu-utils
     want qemu-system-x86_64 qemu-system-x86
     # Only the static busybox runs in an initramfs without libraries.
@@ -107,7 +107,7 @@ csi-image | kubernetes)
     want strip binutils
     ;;
 esac
-if [[ $what = kubernetes || $what = test-all ]]; then
+if [[ $what = kubernetes || $what = test* ]]; then
     want ip iproute2
     want openssl openssl
     want pip3 python3-pip
@@ -214,7 +214,7 @@ guest_kernel() {
     compgen -G "$dir/vmlinuz-*" >/dev/null
 }
 case $what in
-demo | test-all | bench | kubernetes)
+demo | test | test-all | bench | kubernetes)
     # Without this kernel, the demo moves a plain writer process instead of a virtual machine, and prints that.
     guest_kernel || lacks "no guest kernel: the demo cannot run a virtual machine"
     ;;
@@ -302,7 +302,7 @@ if [ "$what" = exports ] && [ ! target/exports -nt tests/exports/setup.sh ]; the
     say "unpacking nfs-ganesha and virtiofsd into target/exports (not installed)"
     tests/exports/setup.sh || lacks "cannot unpack nfs-ganesha and virtiofsd"
 fi
-if [[ $what = kubernetes || $what = test-all ]] && ! PYTHONPATH=target/grpcio python3 -c 'import grpc' 2>/dev/null; then
+if [[ $what = kubernetes || $what = test* ]] && ! PYTHONPATH=target/grpcio python3 -c 'import grpc' 2>/dev/null; then
     say "unpacking the gRPC client of the CSI tests into target/grpcio (not installed)"
     python3 -m pip install --quiet --disable-pip-version-check --upgrade --target target/grpcio grpcio==1.76.0 || lacks "cannot unpack grpcio"
 fi
