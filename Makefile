@@ -23,7 +23,7 @@ setup-%:
 export CARGO_INCREMENTAL ?= 0
 export CARGO_PROFILE_DEV_CODEGEN_UNITS ?= 1
 # With --workspace, the dependencies get the same features as for the tests, which then reuse this build.
-BUILD_LUNA := cargo build --workspace --exclude luna-csi --bin luna
+BUILD_LUNA := cargo build --workspace --bin luna
 
 build: setup-build
 	$(BUILD_LUNA)
@@ -48,7 +48,6 @@ SUMMARY := tests/summary.sh
 test:
 	$(TIMED) "packages for the quick tests" tests/setup.sh test
 	+$(SUBMAKE) built
-	$(TIMED) "build of the CSI driver" tests/nextest.sh build-csi
 	$(SUMMARY) bash -c '$(TIMED) "quick tests" tests/nextest.sh quick; quick=$$?; \
 		$(TIMED) "unit tests that need root or programs" tests/nextest.sh ignored test || quick=$$?; \
 		$(TIMED) "one test of the CSI driver" tests/csi/run.sh -k test_the_replacement_of_a_pod_is_refused_on_every_node && exit $$quick'
@@ -75,10 +74,7 @@ test-proxmox: setup-test built
 	tests/nextest.sh ignored $@
 
 # Tests the calls of the CSI driver on real mounts, without Kubernetes.
-test-csi: setup-test-all
-	$(BUILD_LUNA) --locked
-	$(TIMED) "build of the CSI driver" tests/nextest.sh build-csi
-	cargo test --workspace --bin luna-csi --locked
+test-csi: setup-test-all built
 	$(TIMED) "CSI calls" tests/csi/run.sh
 	$(TIMED) "CSI calls on the SAN" tests/csi/run.sh --san
 

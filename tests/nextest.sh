@@ -2,7 +2,7 @@
 # Builds the tests, or runs one of their groups with nextest.
 #
 #   tests/nextest.sh build
-#   tests/nextest.sh build-csi       the CSI driver, which all other commands leave out
+#   tests/nextest.sh build-csi       only the CSI driver
 #   tests/nextest.sh quick           all tests without a real mount, and those in tests/promises
 #   tests/nextest.sh rest            all other tests that are not marked as ignored
 #   tests/nextest.sh listed FILE     those of the other tests that FILE names, in the form of tests/safety
@@ -17,9 +17,9 @@ lists=target/nextest
 export CARGO_INCREMENTAL=${CARGO_INCREMENTAL:-0} CARGO_PROFILE_DEV_CODEGEN_UNITS=${CARGO_PROFILE_DEV_CODEGEN_UNITS:-1}
 
 build() {
-    cargo build --workspace --exclude luna-csi --features luna-tests/mounts --tests --bin luna --locked
+    cargo build --workspace --features luna-tests/mounts --tests --bin luna --bin luna-csi --locked
     mkdir -p $lists
-    cargo nextest list --workspace --exclude luna-csi --features luna-tests/mounts --locked --list-type binaries-only --message-format json >$lists/binaries.json
+    cargo nextest list --workspace --features luna-tests/mounts --locked --list-type binaries-only --message-format json >$lists/binaries.json
     cargo metadata --format-version 1 --locked --filter-platform "$(rustc -vV | sed -n 's/^host: //p')" >$lists/cargo.json
 }
 
