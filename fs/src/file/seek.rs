@@ -1,8 +1,15 @@
 //! lseek(2) with SEEK_DATA and SEEK_HOLE. Allocated blocks that were never written count as a hole.
 //!
 //! An image can have millions of runs, one for each block that was written after a snapshot. So a search goes in steps: each looks at the
-//! runs that one transaction reads, and continues at the end of the last one. It holds no lock between steps, so writes can continue on all
-//! hosts.
+//! runs that one transaction reads, and continues at the end of the last one. It holds no lock between steps, so writes can continue on
+//! other hosts.
+//!
+//! On this host they cannot, because the kernel holds the inode's lock until the reply. So while the file is open for writing here, a search
+//! ends after [`MAX_STEPS_BESIDE_WRITER`] steps. SEEK_DATA then reports data where it stands. SEEK_HOLE samples the rest of the file at growing
+//! distances, and reports the first hole that it finds. Reporting only the end of the file would be allowed too, but QEMU would then copy
+//! all holes of a thin image.
+//!
+//! Invariant: a hole may be reported as data, but data is never reported as a hole.
 
 use crate::error::FsError;
 use crate::file::io::FileIo;
@@ -12,7 +19,23 @@ use crate::file::pages::InodeAccess;
 use crate::volume::Wait;
 use luna_dlm::Mode;
 use luna_format::BLOCK_U64;
+use luna_format::inode::MAX_SIZE;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+/// These steps cover at least 6,000 extents.
+const MAX_STEPS_BESIDE_WRITER: u32 = 8;
+/// The last distance between two samples is halved this often, to find where the holes begin.
+const BISECTIONS: u32 = 6;
+
+/// How much of the extent tree a step reads if its first block is not cached.
+#[derive(Clone, Copy)]
+enum Reach {
+    /// Several leaves, and the next ones are read ahead.
+    Scan,
+    /// One leaf.
+    Sample,
+}
 
 /// The arguments of a seek.
 #[derive(Clone, Copy)]
@@ -41,8 +64,9 @@ impl FileIo {
         should_continue: &dyn Fn() -> bool,
     ) -> Result<Option<u64>, FsError> {
         let mut from = search.offset;
+        let mut steps = 0;
         loop {
-            match self.seek_once(inode, search, from, wait) {
+            match self.seek_once(inode, search, (from, Reach::Scan), wait) {
                 Ok(Some(Progress::Found(at))) => return Ok(Some(at)),
                 Ok(Some(Progress::ContinueAt(next))) if wait == Wait::Yes => from = next,
                 Ok(_) | Err(FsError::WouldBlock) if wait == Wait::No => return Ok(None),
@@ -52,11 +76,40 @@ impl FileIo {
             if !should_continue() {
                 return Err(FsError::Interrupted);
             }
+            steps += 1;
+            if steps >= MAX_STEPS_BESIDE_WRITER && inode.writers.load(Ordering::Acquire) > 0 {
+                return if search.data { Ok(Some(from)) } else { self.sample_for_hole(inode, search, from).map(Some) };
+            }
         }
     }
 
+    /// A hole or the end of the file, at or after `data_end`. The number of samples grows with the logarithm of the file's size.
+    fn sample_for_hole(&self, inode: &Arc<OpenInode>, search: Search, mut data_end: u64) -> Result<u64, FsError> {
+        let sample = |offset: u64| {
+            let from = offset.min(MAX_SIZE - 1) / BLOCK_U64 * BLOCK_U64;
+            self.seek_once(inode, search, (from, Reach::Sample), Wait::Yes)?.ok_or(FsError::WouldBlock)
+        };
+        let mut hole = loop {
+            match sample(data_end + (data_end - search.offset))? {
+                Progress::Found(at) => break at,
+                Progress::ContinueAt(next) => data_end = next,
+            }
+        };
+        for _ in 0..BISECTIONS {
+            if data_end >= hole {
+                break;
+            }
+            let middle = data_end.midpoint(hole);
+            match sample(middle)? {
+                Progress::Found(at) if at < hole => hole = at,
+                Progress::Found(_) | Progress::ContinueAt(_) => data_end = middle.next_multiple_of(BLOCK_U64),
+            }
+        }
+        Ok(hole)
+    }
+
     /// One step, with the locks that it needs.
-    fn seek_once(&self, inode: &Arc<OpenInode>, search: Search, from: u64, wait: Wait) -> Result<Option<Progress>, FsError> {
+    fn seek_once(&self, inode: &Arc<OpenInode>, search: Search, start: (u64, Reach), wait: Wait) -> Result<Option<Progress>, FsError> {
         let hold = match inode.handle.try_hold(Mode::Cr) {
             Some(h) => h,
             None if wait == Wait::No => return Ok(None),
@@ -64,7 +117,7 @@ impl FileIo {
         };
         if !inode.pages.may_be_dirty() {
             let Some(_io_guard) = self.lock_shared_with(inode, wait) else { return Ok(None) };
-            return self.search(inode, &InodeAccess::Held(hold), search, from).map(Some);
+            return self.search(inode, &InodeAccess::Held(hold), search, start).map(Some);
         }
         // A hole may have data in dirty mapped pages that the kernel has not written back. Invalidating the pages makes it do so.
         drop(hold);
@@ -74,17 +127,20 @@ impl FileIo {
         let hold = self.volume.locks.hold(inode.handle.name(), Mode::Ex).map_err(|e| FsError::Withdrawn(e.to_string()))?;
         let _no_pages = inode.pages.direct_write();
         let _io_guard = self.lock_shared(inode);
-        self.search(inode, &InodeAccess::Held(hold), search, from).map(Some)
+        self.search(inode, &InodeAccess::Held(hold), search, start).map(Some)
     }
 
     /// Searches the runs from offset `from` on. The caller has the inode lock and the I/O lock.
-    fn search(&self, inode: &OpenInode, access: &InodeAccess, search: Search, from: u64) -> Result<Progress, FsError> {
+    fn search(&self, inode: &OpenInode, access: &InodeAccess, search: Search, (from, reach): (u64, Reach)) -> Result<Progress, FsError> {
         let start = from / BLOCK_U64;
         let Search { offset, data } = search;
         let (size, found) = match Self::find_cached(inode, start, data) {
             Some(known) => known,
             None => {
-                let mapping = self.map_from(inode, access, start)?;
+                let mapping = match reach {
+                    Reach::Scan => self.map_from(inode, access, start)?,
+                    Reach::Sample => self.map_rest_of_leaf(inode, access, start)?,
+                };
                 (mapping.size, mapping.find(start, data))
             }
         };

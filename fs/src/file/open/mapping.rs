@@ -33,6 +33,8 @@ enum Load {
     Around,
     /// What one transaction reads from the beginning of the range on.
     Part,
+    /// From the beginning of the range to the end of that leaf.
+    RestOfLeaf,
 }
 
 /// A range of a file and its blocks.
@@ -94,6 +96,11 @@ impl FileIo {
         self.load_mapping(inode, access, (start, (MAX_SIZE / BLOCK_U64).max(start + 1)), Load::Part)
     }
 
+    /// Like [`Self::map_from`], without reading ahead.
+    pub(in crate::file) fn map_rest_of_leaf(&self, inode: &OpenInode, access: &InodeAccess, start: u64) -> Result<FileMapping, FsError> {
+        self.load_mapping(inode, access, (start, start + 1), Load::RestOfLeaf)
+    }
+
     fn load_mapping(&self, inode: &OpenInode, access: &InodeAccess, (start, end): (u64, u64), load: Load) -> Result<FileMapping, FsError> {
         // Without `Wait::Yes`, an operation gives up after a few reads, which a long range or a thrashing cache exceeds. It needs no other lock.
         let wait = if luna_sys::lane::is_lane() { Wait::No } else { Wait::Yes };
@@ -136,12 +143,16 @@ impl FileIo {
     fn load_runs_into_cache(&self, tx: &mut Tx<'_>, inode: &OpenInode, blocks: Range<u64>, load: Load) -> Step<Coverage> {
         let cached = || inode.cache.read().extents.lookup(blocks.start, blocks.end);
         // After a snapshot, only the fields of the inode were missing.
-        if let Some(coverage) = (load != Load::Part).then(cached).filter(|coverage| *coverage != Coverage::Unknown) {
+        if let Some(coverage) = matches!(load, Load::Range | Load::Around).then(cached).filter(|coverage| *coverage != Coverage::Unknown) {
             return Ok(coverage);
         }
         let is_warming = load == Load::Around && inode.cache.read().extents.wants_neighbors();
         let neighbors = if is_warming { extent::expect_neighbors(tx, inode.ino, blocks.start)? } else { Vec::new() };
-        let (from, to) = if load == Load::Around { extent::leaf_around(tx, inode.ino, blocks.start)? } else { (blocks.start, blocks.end) };
+        let (from, to) = match load {
+            Load::Around => extent::leaf_around(tx, inode.ino, blocks.start)?,
+            Load::RestOfLeaf => extent::leaf_around(tx, inode.ino, blocks.start).map(|(_, leaf_end)| (blocks.start, leaf_end))?,
+            Load::Range | Load::Part => (blocks.start, blocks.end),
+        };
         let stored = read_runs(tx, inode, from..to.max(blocks.end), load == Load::Part)?;
         for block in neighbors.into_iter().filter(|block| !(from..to).contains(block) && *block < MAX_SIZE / BLOCK_U64) {
             // A damaged neighbor fails only the I/O that needs it.
@@ -150,7 +161,9 @@ impl FileIo {
         let mut cache = inode.cache.write();
         cache.extents.insert(&stored);
         match load {
-            Load::Part => return Ok(Coverage::Many(stored.iter().map(|run| run.seen_by(cache.extents.writable_from)).collect())),
+            Load::Part | Load::RestOfLeaf => {
+                return Ok(Coverage::Many(stored.iter().map(|run| run.seen_by(cache.extents.writable_from)).collect()));
+            }
             Load::Around => cache.extents.note_miss(from..to.max(blocks.end)),
             Load::Range => {}
         }

@@ -8,7 +8,7 @@ use crate::mount::Fs;
 use crate::testkit::hosts::{hosts, quiet_hosts};
 use crate::volume::Wait;
 use luna_dlm::Mode;
-use luna_format::inode::Extent;
+use luna_format::inode::{EXTENT_UNWRITTEN, Extent};
 use luna_format::{BLOCK_U64, Ino};
 use luna_lun::Disk;
 use std::cell::Cell;
@@ -21,13 +21,17 @@ const STEP: u64 = 768;
 
 /// Makes a file of written blocks, of which no two neighbours lie side by side on the volume.
 fn make_fragmented(fs: &Fs, name: &str) -> Ino {
+    make_fragmented_with(fs, name, BLOCKS, 0)
+}
+
+fn make_fragmented_with(fs: &Fs, name: &str, blocks: u64, flags: u32) -> Ino {
     const CHUNK: u64 = 256;
     let ino = make(fs, name);
-    for first in (0..BLOCKS).step_by(CHUNK as usize) {
+    for first in (0..blocks).step_by(CHUNK as usize) {
         let insert = |tx: &mut crate::metadata::transaction::Tx<'_>| {
             let (start, _) = alloc::data(tx, None, CHUNK, CHUNK)?;
             for n in 0..CHUNK {
-                extent::insert(tx, ino, Extent { logical: first + n, physical: start + CHUNK - 1 - n, len: 1, flags: 0 })?;
+                extent::insert(tx, ino, Extent { logical: first + n, physical: start + CHUNK - 1 - n, len: 1, flags })?;
             }
             inode::update(tx, ino, |i| i.size = (first + CHUNK) * BLOCK_U64)
         };
@@ -52,6 +56,34 @@ fn a_search_costs_a_transaction_for_many_runs() {
     assert_eq!(fs.io.seek(&f.inode, hole, Wait::No, &|| false).expect("lseek"), Some(BLOCKS * BLOCK_U64));
     assert_eq!(count() - before, runs);
     fs.close(f);
+}
+
+/// The kernel keeps the writers of this host waiting until the reply.
+#[test]
+fn beside_a_writer_a_search_is_short_and_skips_no_data() {
+    const EXTENTS: u64 = 24 * 1024;
+    let hosts = quiet_hosts(1);
+    let fs = &hosts[0].fs;
+    let counted_seek = |file: &crate::file::OpenFile, block: u64, data| {
+        file.inode.invalidate();
+        let before = fs.volume.runs.load(Ordering::Relaxed);
+        let found = seek_to(fs, file, block * BLOCK_U64, data).expect("lseek").expect("waited");
+        let transactions = fs.volume.runs.load(Ordering::Relaxed) - before;
+        assert!(transactions <= 20, "{transactions} transactions");
+        found / BLOCK_U64
+    };
+    let image = open(fs, make_fragmented_with(fs, "written", EXTENTS, 0), libc::O_RDWR);
+    assert_eq!(counted_seek(&image, 0, false), EXTENTS);
+    fs.ftruncate(&image, 1 << 40).expect("truncate");
+    assert!((EXTENTS..EXTENTS * 17 / 16).contains(&counted_seek(&image, 0, false)), "the large hole of a thin image must be found");
+    fs.fallocate_wait(&image, 3, 12_000 * BLOCK_U64, 3000 * BLOCK_U64).expect("punch");
+    assert!((12_000..12_200).contains(&counted_seek(&image, 0, false)));
+    assert_eq!(counted_seek(&image, 11_000, false), 12_000, "a near hole is exact");
+
+    let empty = open(fs, make_fragmented_with(fs, "unwritten", EXTENTS, EXTENT_UNWRITTEN), libc::O_RDWR);
+    write(fs, &empty, 20_000 * BLOCK_U64, &[1; 4096]).expect("write");
+    let stops: Vec<u64> = std::iter::successors(Some(0), |at| (*at < 20_000).then(|| counted_seek(&empty, *at, true))).take(9).collect();
+    assert_eq!(stops.last(), Some(&20_000), "{stops:?}");
 }
 
 /// On a LUN that takes its time, the nodes of the tree are read several at a time.
