@@ -89,6 +89,7 @@ impl FileIo {
             return Ok(None);
         }
         ticket.pin()?;
+        file.inode.flush_pattern.note_flush();
         self.report_lost(file).map(Some)
     }
 
@@ -141,8 +142,8 @@ impl FileIo {
         if is_bypassed || !inode.handle.available_mode().covers(Mode::Pr) {
             self.volume.note_data_write_of(inode.ino);
         }
-        let seq = self.volume.last_change(&lock_names::inode(inode.ino)).unwrap_or(0);
-        self.volume.sync_file_to(inode.ino, seq).map(Some)
+        let seq = self.volume.meta.lock().last_awaited_change(inode.handle.name()).unwrap_or(0);
+        self.volume.sync_file_to(inode.ino, seq.max(inode.awaited_change.load(Ordering::SeqCst))).map(Some)
     }
 
     /// fsync(2) of a directory: makes its entries durable. `None`: it would have to wait for another host, but `wait` is [`Wait::No`].
@@ -188,7 +189,7 @@ mod tests {
                 fs.open_for(&ticket, closed, OpenMode::from_flags(libc::O_RDONLY), Wait::Yes).map(drop),
                 fs.io.sync_handle(&file, false, Wait::Yes, &ticket).map(drop),
                 fs.io.sync_dir(root, Wait::Yes, &ticket).map(drop),
-                fs.io.fallocate_for(&ticket, &file.inode, 0, 0, 4096, Wait::Yes).map(drop),
+                fs.io.fallocate_for(&ticket, &file, 0, 0, 4096, Wait::Yes).map(drop),
             ]
         });
         luna_wait::wait_until("the thread is free", Duration::from_secs(60), || waiter.is_finished()).expect("ends");

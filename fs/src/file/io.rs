@@ -47,6 +47,8 @@ pub(crate) struct FileIo {
     pub(super) inodes: Arc<OpenInodes>,
     /// The LUN's queue, shared fairly between the files.
     pub(super) queue: FairQueue,
+    /// The LUN cannot write single sectors of a guest, so even a block that the file owns must be read and rewritten for them.
+    pub(super) has_large_sectors: bool,
     /// Memory for the data of writes that leave the thread of their request.
     pub(crate) copies: Arc<CopyPool>,
     /// Asynchronous LUN requests without a completion.
@@ -89,6 +91,7 @@ impl FileIo {
     pub(crate) fn new(volume: Arc<Volume>, pool: Arc<Pool>, counters: Arc<Counters>, inodes: Arc<OpenInodes>) -> Self {
         Self {
             queue: FairQueue::new(Arc::clone(&volume.queue)),
+            has_large_sectors: u64::from(volume.disk.geometry().block_bytes) > super::SECTOR,
             volume,
             pool,
             counters,

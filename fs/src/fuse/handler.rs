@@ -675,7 +675,7 @@ impl Filesystem for FuseHandler {
             move |fs, wait| {
                 fs.io.wait_for_lease(&ticket)?;
                 fs.prepare_change(&file, change, &ticket, || caller::with_groups(&cred, tid))?;
-                let done = fs.io.fallocate_for(&ticket, &file.inode, mode, offset, length, wait)?;
+                let done = fs.io.fallocate_for(&ticket, &file, mode, offset, length, wait)?;
                 fs.io.sync_if_synchronous().map(|()| done)
             },
             move |_, got| reply_empty(got, reply),

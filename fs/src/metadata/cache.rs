@@ -33,6 +33,8 @@ pub struct DirtyBatches {
     pub first: Sequence,
     /// The batch of the newest image.
     pub last: Sequence,
+    /// The batch of the newest image that an fsync must wait for, or 0.
+    pub awaited: Sequence,
 }
 
 /// The last image of a block that was freed while dirty.
@@ -144,6 +146,8 @@ pub struct MetadataCache {
     evicted: HashMap<BlockNo, u64>,
     /// Logical time of reads and evictions.
     moment: u64,
+    /// How many blocks were read from the LUN.
+    pub blocks_read: u64,
     tick: u64,
 }
 
@@ -191,6 +195,7 @@ impl MetadataCache {
     /// Call this before a block is read from the LUN without the mutex.
     pub fn fetch_begin(&mut self) -> Fetching {
         self.moment += 1;
+        self.blocks_read += 1;
         self.fetching.insert(self.moment);
         Fetching(self.moment)
     }
@@ -248,18 +253,20 @@ impl MetadataCache {
         }
     }
 
-    /// Stores the new image from a transaction. The image is in journal batch `sequence`.
-    pub fn update(&mut self, block: BlockNo, image: Arc<Block>, kind: Kind, lock: Name, sequence: Sequence) {
+    /// Stores the new image from a transaction. The image is in journal batch `sequence`, for which an fsync must wait if `is_awaited`.
+    pub fn update(&mut self, block: BlockNo, image: Arc<Block>, kind: Kind, lock: Name, sequence: Sequence, is_awaited: bool) {
         self.tick += 1;
         let freed = self.freed_dirty.remove(&block).map(|freed| freed.batches.first);
-        let first = self.blocks.get(&block).and_then(|c| c.dirty).map(|batches| batches.first).or(freed).unwrap_or(sequence);
+        let dirty = self.blocks.get(&block).and_then(|c| c.dirty);
+        let first = dirty.map(|batches| batches.first).or(freed).unwrap_or(sequence);
+        let awaited = if is_awaited { sequence } else { dirty.map_or(0, |batches| batches.awaited) };
         self.insert(
             block,
             CachedBlock {
                 image,
                 kind,
                 lock,
-                dirty: Some(DirtyBatches { first, last: sequence }),
+                dirty: Some(DirtyBatches { first, last: sequence, awaited }),
                 inheritance: None,
                 used: self.tick,
                 listed: self.tick,
@@ -320,6 +327,11 @@ impl MetadataCache {
         self.dirty_addresses(lock).filter_map(|b| self.blocks.get(b)?.dirty.map(|batches| batches.last)).max()
     }
 
+    /// Like [`Self::last_change`], without the transactions of unacknowledged writes.
+    pub fn last_awaited_change(&self, lock: &Name) -> Option<Sequence> {
+        self.dirty_addresses(lock).filter_map(|b| self.blocks.get(b)?.dirty.map(|batches| batches.awaited)).max()
+    }
+
     /// The home block now contains `image`, from journal batch `sequence`. If the cache has a newer image, the block
     /// stays dirty from that batch on: a later image, in that batch or a newer one, exists only in the journal.
     pub fn mark_written_back(&mut self, block: BlockNo, image: &Arc<Block>, sequence: Sequence) {
@@ -327,7 +339,7 @@ impl MetadataCache {
             self.freed_dirty.remove(&block);
         }
         if let Some(c) = self.blocks.get_mut(&block)
-            && let Some(DirtyBatches { last, .. }) = c.dirty
+            && let Some(batches) = c.dirty
         {
             if Arc::ptr_eq(&c.image, image) {
                 c.dirty = None;
@@ -337,7 +349,7 @@ impl MetadataCache {
                     self.hints.note_written_back(image);
                 }
             } else {
-                c.dirty = Some(DirtyBatches { first: sequence, last });
+                c.dirty = Some(DirtyBatches { first: sequence, ..batches });
             }
         }
     }
@@ -472,7 +484,7 @@ mod tests {
     fn eviction_goes_in_short_steps_and_spares_dirty_and_recently_used_blocks() {
         let mut meta = MetadataCache::new(0, 0);
         let image = Arc::new(Block::zeroed());
-        (0..1000).for_each(|block| meta.update(block, Arc::clone(&image), Kind::ExtentNode, lock_names::inode(7), 1));
+        (0..1000).for_each(|block| meta.update(block, Arc::clone(&image), Kind::ExtentNode, lock_names::inode(7), 1, true));
         (1..1000).for_each(|block| meta.mark_written_back(block, &image, 1));
         meta.get(500);
         assert!(meta.evict_some(3, meta.last_use()));
@@ -488,7 +500,7 @@ mod tests {
         let (mut meta, lock) = (MetadataCache::new(0, 0), lock_names::inode(7));
         let images: Vec<_> = (0..3).map(|_| Arc::new(Block::zeroed())).collect();
         for (image, sequence) in images.iter().zip(1..) {
-            meta.update(7, Arc::clone(image), Kind::Inode, lock, sequence);
+            meta.update(7, Arc::clone(image), Kind::Inode, lock, sequence, true);
         }
         meta.mark_written_back(7, &images[0], 1);
         // Batch 2 may be durable, and its image is not written back.

@@ -27,6 +27,12 @@ pub enum Rule {
     SyncAtEnd,
     /// An allocating write is acknowledged only after its blocks are marked as written.
     ReplyAfterMapping,
+    /// A write that fills the rest of a block excludes the other writes that could change that block.
+    LockPartialBlocks,
+    /// A write-through is acknowledged only after its mapping is durable.
+    JournalWriteThrough,
+    /// An fsync waits for the mapping of an unacknowledged write-through if another write has used that mapping.
+    AwaitOverwrittenMapping,
     /// Releasing a lock writes the buffered appends.
     FlushAppendsOnRelease,
     /// An fsync writes the buffered appends.

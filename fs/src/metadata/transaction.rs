@@ -136,6 +136,8 @@ pub struct Tx<'a> {
     pub(crate) effects: Vec<Effect>,
     /// See [`Tx::reveal_data`].
     pub(crate) reveals_data: bool,
+    /// No application has been told of these changes, or will be before they are durable. So an fsync need not wait for them.
+    pub(crate) is_unacknowledged: bool,
     /// The transaction wants space, so it fails if a quota is used up.
     pub(crate) obeys_quotas: bool,
     /// An earlier run found no free blocks, and all groups were surveyed since. So [`Stop::Full`] means that the volume is full.
@@ -177,6 +179,7 @@ impl<'a> Tx<'a> {
             typed_segments: Vec::new(),
             effects: Vec::new(),
             reveals_data: false,
+            is_unacknowledged: false,
             obeys_quotas: false,
             has_surveyed: false,
             removed_quota: 0,

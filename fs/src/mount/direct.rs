@@ -67,7 +67,7 @@ impl Fs {
 
     /// fallocate(2).
     pub fn fallocate_wait(&self, file: &OpenFile, mode: i32, offset: u64, len: u64) -> Result<(), FsError> {
-        self.io.fallocate(&file.inode, mode, offset, len, Wait::Yes)?.ok_or(FsError::WouldBlock)
+        self.io.fallocate_for(&Ticket::default(), file, mode, offset, len, Wait::Yes)?.ok_or(FsError::WouldBlock)
     }
 
     /// Prepares a file for a block device over it. Waits for other hosts.

@@ -429,6 +429,11 @@ impl Volume {
         meta.invalidate_lock(name);
     }
 
+    /// How many metadata blocks were read from the LUN.
+    pub fn meta_blocks_read(&self) -> u64 {
+        self.meta.lock().blocks_read
+    }
+
     /// Returns the newest journal batch that changed a block under this lock and is not written back yet.
     pub fn last_change(&self, name: &Name) -> Option<Sequence> {
         self.meta.lock().last_change(name)

@@ -443,12 +443,12 @@ impl Volume {
         unneeded.append(&mut tx.unneeded);
         *ahead = std::mem::take(&mut tx.ahead);
         done?;
-        let Tx { staged, freed, emptied, typed_segments, effects, reveals_data, .. } = tx;
+        let Tx { staged, freed, emptied, typed_segments, effects, reveals_data, is_unacknowledged, .. } = tx;
         let changes = !staged.is_empty();
         if changes {
             allowed()?;
         }
-        let sequence = self.commit(&mut meta, staged, &freed, reveals_data)?;
+        let sequence = self.commit(&mut meta, staged, &freed, reveals_data, is_unacknowledged)?;
         emptied.into_iter().filter(|_| self.discard).for_each(|blocks| meta.discards.add(blocks, sequence));
         for segment in &typed_segments {
             meta.zeroed.remove(segment);
@@ -467,13 +467,14 @@ impl Volume {
         Ok(sequence)
     }
 
-    /// Adds the changes to the open journal batch and to the cache. `reveals_data`: see [`Tx::reveal_data`].
+    /// Adds the changes to the open journal batch and to the cache. The flags are those of [`Tx`].
     fn commit(
         &self,
         meta: &mut MetadataCache,
         staged: BTreeMap<u64, Staged>,
         freed: &[(u64, u64, bool)],
         reveals_data: bool,
+        is_unacknowledged: bool,
     ) -> Result<Sequence, Stop> {
         if staged.is_empty() {
             return Ok(self.journal.running());
@@ -495,8 +496,10 @@ impl Volume {
             Err(e) => return Err(self.journal_failed(&e).into()),
         };
         let kept: BTreeSet<u64> = sealed.iter().map(|(block, ..)| *block).collect();
+        // A freed block leaves the cache, and with it the record that an fsync must wait for it.
+        let is_awaited = !is_unacknowledged || freed.iter().any(|(.., is_data)| !is_data);
         for (block, image, kind, lock) in sealed {
-            meta.update(block, image, kind, lock, sequence);
+            meta.update(block, image, kind, lock, sequence, is_awaited);
         }
         for (start, len, is_data) in freed {
             // Drop freed blocks from the cache, except those that this transaction wrote again (cleared inodes).

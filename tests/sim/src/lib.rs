@@ -92,6 +92,10 @@ pub enum Broken {
     MapsBeforeTheData,
     /// A first write gets its reply before its blocks are marked as written. Overlapping requests only.
     AnswersBeforeTheMap,
+    /// A write fills the rest of a block without locking that block. Overlapping requests only.
+    PadsWithoutLocks,
+    /// A write-through gets its reply before its mapping is durable.
+    WritesThroughOnlyData,
     /// A lock release does not write buffered appends.
     KeepsAppends,
     /// An fsync does not write buffered appends.
@@ -170,7 +174,7 @@ pub enum Broken {
 
 impl Broken {
     /// All rules.
-    pub const ALL: [Self; 60] = [
+    pub const ALL: [Self; 62] = [
         Self::DropsEarlyLockMessages,
         Self::DeliversTwice,
         Self::WritesThroughAShutGate,
@@ -194,6 +198,8 @@ impl Broken {
         Self::RetiresTooEarly,
         Self::MapsBeforeTheData,
         Self::AnswersBeforeTheMap,
+        Self::PadsWithoutLocks,
+        Self::WritesThroughOnlyData,
         Self::KeepsAppends,
         Self::SyncsNoAppends,
         Self::CountsWritesLate,

@@ -204,6 +204,14 @@ fn broken_rules_for_versions_are_noticed() {
 }
 
 #[test]
+fn broken_rules_for_guest_writes_are_noticed() {
+    for broken in [Broken::PadsWithoutLocks, Broken::WritesThroughOnlyData] {
+        let violation = first_violation_of(with_versions, broken, 1, 200);
+        assert!(!violation.contains("progress"), "{violation}");
+    }
+}
+
+#[test]
 fn broken_rules_for_defragmentation_are_noticed() {
     for broken in [Broken::KeepsCachedOwnership, Broken::MovesAfterAnInterruption] {
         first_violation_of(with_versions, broken, 1, 100);

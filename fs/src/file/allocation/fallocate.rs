@@ -1,14 +1,15 @@
 //! fallocate(2): preallocate blocks, punch holes, zero ranges.
 //!
-//! Invariant: all of this runs with an EX lock and the exclusive I/O lock, because it changes the block mapping.
+//! Invariant: all changes of the block mapping run with an EX lock and the exclusive I/O lock. A guest's sectors in the partial blocks at
+//! both ends are zeroed afterwards, by ordinary writes, so that the other I/O of the disk does not wait for them.
 
 use crate::error::{FsError, Step};
 use crate::file::allocation::ahead::PUNCH_STEP;
-use crate::file::blocks_of;
 use crate::file::extent_cache::clip;
 use crate::file::io::FileIo;
 use crate::file::open::open_inode::OpenInode;
 use crate::file::pages::InodeAccess;
+use crate::file::{OpenFile, SECTOR, blocks_of};
 use crate::metadata::change_time::stamp;
 use crate::metadata::extent::{self, Run, RunKind};
 use crate::metadata::inode;
@@ -20,6 +21,8 @@ use luna_dlm::Mode;
 use luna_format::inode::{BODY_BYTES, FLAG_PREALLOCATED, Layout, MAX_SIZE};
 use luna_format::{BLOCK_U64, Ino};
 use luna_lun::AlignedBuf;
+use std::cell::RefCell;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -33,6 +36,20 @@ pub const FALLOC_ZERO_RANGE: i32 = 16;
 /// A request that fails undoes its allocations in at most this many holes.
 const MAX_UNDONE_HOLES: usize = 1 << 16;
 
+/// With fewer free blocks, a hole is punched only after its partial blocks have been copied, so that a lack of space changes nothing.
+const MIN_FREE_BLOCKS_TO_DEFER: u64 = 4096;
+
+/// Receives the parts of blocks that the caller must zero after it has released its locks.
+type DeferredParts = RefCell<Vec<Range<u64>>>;
+
+/// How to zero a range.
+#[derive(Clone, Copy)]
+pub(in crate::file) struct Zeroing<'a> {
+    /// Whole blocks become unwritten instead of holes.
+    pub(in crate::file) keeps_space: bool,
+    pub(in crate::file) deferred: Option<&'a DeferredParts>,
+}
+
 /// The blocks that a range of a file lacks to be fully allocated.
 #[derive(Default)]
 struct Holes {
@@ -45,19 +62,38 @@ struct Holes {
 }
 
 impl FileIo {
-    /// fallocate(2). `None`: it would have to wait, but `wait` is [`Wait::No`].
+    /// [`Self::fallocate_for`] without a handle.
+    #[cfg(test)]
     pub(crate) fn fallocate(&self, inode: &Arc<OpenInode>, mode: i32, offset: u64, len: u64, wait: Wait) -> Result<Option<()>, FsError> {
-        self.fallocate_for(&Ticket::default(), inode, mode, offset, len, wait)
+        self.change_blocks(&Ticket::default(), inode, mode, (offset, len), None, wait)
     }
 
-    /// Like [`Self::fallocate`], for a request that can be abandoned until it has its locks.
+    /// fallocate(2), which can be abandoned until it has its locks. `None`: it would have to wait, but `wait` is [`Wait::No`].
     pub(crate) fn fallocate_for(
+        self: &Arc<Self>,
+        ticket: &Ticket,
+        file: &OpenFile,
+        mode: i32,
+        offset: u64,
+        len: u64,
+        wait: Wait,
+    ) -> Result<Option<()>, FsError> {
+        let parts = DeferredParts::default();
+        let may_defer = wait == Wait::Yes && file.how.direct && (offset | len).is_multiple_of(SECTOR);
+        let done = self.change_blocks(ticket, &file.inode, mode, (offset, len), may_defer.then_some(&parts), wait)?;
+        self.write_zeroes_and_wait(&file.inode, &parts.take())?;
+        // Guests use fallocate(2) to write zeroes, so it needs the same durability as their writes.
+        done.and(self.awaited_for_guest(&file.inode)).map_or(Ok(()), |seq| self.volume.sync_records_to(seq))?;
+        Ok(done)
+    }
+
+    fn change_blocks(
         &self,
         ticket: &Ticket,
         inode: &Arc<OpenInode>,
         mode: i32,
-        offset: u64,
-        len: u64,
+        (offset, len): (u64, u64),
+        deferred: Option<&DeferredParts>,
         wait: Wait,
     ) -> Result<Option<()>, FsError> {
         let end = offset.checked_add(len).filter(|e| *e <= MAX_SIZE).ok_or(FsError::TooBig)?;
@@ -79,7 +115,7 @@ impl FileIo {
             Ok::<_, FsError>(self.is_marked_for_write(inode) || self.mark_for_resize(inode, access, wait)?)
         };
         let record = |zeroed: Option<()>| zeroed.map(|()| self.record_zeroes(inode, offset..end, mode)).transpose();
-        let done = match mode & !FALLOC_KEEP_SIZE {
+        match mode & !FALLOC_KEEP_SIZE {
             0 => loop {
                 let preallocate = |access: &InodeAccess| {
                     if !begin(access)? {
@@ -97,19 +133,18 @@ impl FileIo {
                 if !begin(access)? {
                     return Ok(None);
                 }
-                record(self.zero_range(inode, access, offset, end.min(size.next_multiple_of(BLOCK_U64).max(offset)), false, wait)?)
+                let range = offset..end.min(size.next_multiple_of(BLOCK_U64).max(offset));
+                record(self.zero_range(inode, access, range, Zeroing { keeps_space: false, deferred }, wait)?)
             }),
             FALLOC_ZERO_RANGE => self.change_with_ex(inode, wait, |access| {
-                if !begin(access)? || self.zero_range(inode, access, offset, end, true, wait)?.is_none() {
+                if !begin(access)? || self.zero_range(inode, access, offset..end, Zeroing { keeps_space: true, deferred }, wait)?.is_none()
+                {
                     return Ok(None);
                 }
                 record(if keep { self.update_times(inode, access, end, wait) } else { self.grow(inode, access, end, wait) }?)
             }),
             _ => Err(FsError::NotSupported("this kind of fallocate")),
-        }?;
-        // Guests use fallocate(2) to write zeroes, so it needs the same durability as their writes.
-        done.and(self.awaited_for_guest(inode)).map_or(Ok(()), |seq| self.volume.sync_records_to(seq))?;
-        Ok(done)
+        }
     }
 
     fn preallocate(
@@ -209,46 +244,51 @@ impl FileIo {
         Ok(found)
     }
 
-    /// Zeroes a range. Whole blocks become holes, or unwritten blocks if `keep_space`; partial blocks at both ends are overwritten.
+    /// Zeroes a range. Whole blocks become holes, or unwritten blocks if `keeps_space`; partial blocks at both ends are overwritten.
     ///
     /// Invariant: the data changes only when the file has all the blocks that this needs. So a request for which there is too little space
-    /// changes no data. With `keep_space`, the file keeps its blocks, so a preallocated image does not lose its space on a full volume.
+    /// changes no data. With `keeps_space`, the file keeps its blocks, so a preallocated image does not lose its space on a full volume.
     pub(in crate::file) fn zero_range(
         &self,
         inode: &Arc<OpenInode>,
         access: &InodeAccess,
-        offset: u64,
-        end: u64,
-        keep_space: bool,
+        Range { start: offset, end }: Range<u64>,
+        Zeroing { keeps_space, deferred }: Zeroing<'_>,
         wait: Wait,
     ) -> Result<Option<()>, FsError> {
         debug_assert!(inode.io_lock.is_wanted(), "no write may be in flight to blocks that are freed");
         if self.map_range(inode, access, 0, 1)?.is_inline {
             // Space beyond the body of the inode requires extents.
-            if !keep_space || end <= BODY_BYTES as u64 {
+            if !keeps_space || end <= BODY_BYTES as u64 {
                 return self.zero_inline(inode, access, offset, end, wait);
             }
             if !self.inline_to_extents(inode, access, wait)? {
                 return Ok(None);
             }
         }
-        if keep_space && !self.allocate_all(inode, access, blocks_of(offset, end - offset), true, wait)? {
+        if keeps_space && !self.allocate_all(inode, access, blocks_of(offset, end - offset), true, wait)? {
             return Ok(None);
         }
         let from = offset.div_ceil(BLOCK_U64);
         let to = end / BLOCK_U64;
         let parts = if from > to { [(offset, end), (0, 0)] } else { [(offset, from * BLOCK_U64), (to * BLOCK_U64, end)] };
-        for (start, end) in parts.into_iter().filter(|(start, end)| start < end) {
-            if !self.copy_inherited(inode, access, blocks_of(start, end - start), wait)? {
+        let parts: Vec<Range<u64>> = parts.into_iter().filter(|(start, end)| start < end).map(|(start, end)| start..end).collect();
+        // With `keeps_space`, inherited blocks have their new locations by now.
+        let has_space = keeps_space || deferred.is_some() && !parts.is_empty() && self.has_ample_space(inode, access)?;
+        for part in parts.iter().filter(|_| deferred.is_none() || !has_space) {
+            if !self.copy_inherited(inode, access, blocks_of(part.start, part.end - part.start), wait)? {
                 return Ok(None);
             }
         }
-        parts.into_iter().try_for_each(|part| self.zero_part_of_block(inode, access, part))?;
+        match deferred {
+            Some(deferred) => *deferred.borrow_mut() = self.parts_with_data(inode, access, parts)?,
+            None => parts.iter().try_for_each(|part| self.zero_part_of_block(inode, access, (part.start, part.end)))?,
+        }
         let ino = inode.ino;
         let run = |step: fn(&mut Tx<'_>, Ino, u64, u64, usize) -> Step<Option<u64>>| {
             self.run_in_steps(inode, access, wait, from, |tx, at| step(tx, ino, at, to, PUNCH_STEP))
         };
-        let is_zeroed = match (from < to, keep_space) {
+        let is_zeroed = match (from < to, keeps_space) {
             (false, _) => true,
             (true, false) => run(extent::punch)?,
             (true, true) => run(extent::blank)? && run(extent::blank_inherited)?,
@@ -257,6 +297,25 @@ impl FileIo {
             return Ok(None);
         }
         self.update_times(inode, access, 0, wait)
+    }
+
+    /// Whether a few copy-on-writes will find space. Only the transaction that allocates them could tell that for a quota.
+    fn has_ample_space(&self, inode: &OpenInode, access: &InodeAccess) -> Result<bool, FsError> {
+        let quota = self.transact(inode, access, Wait::Yes, |tx| Ok(inode::get(tx, inode.ino)?.quota))?;
+        Ok(matches!(quota, Some((0, _))) && self.volume.free_data_blocks() >= MIN_FREE_BLOCKS_TO_DEFER)
+    }
+
+    /// Those parts of blocks that may not read as zeroes yet.
+    fn parts_with_data(&self, inode: &OpenInode, access: &InodeAccess, parts: Vec<Range<u64>>) -> Result<Vec<Range<u64>>, FsError> {
+        let mut with_data = Vec::new();
+        for part in parts {
+            let block = part.start / BLOCK_U64;
+            let mapping = self.map_range(inode, access, block, block + 1)?;
+            if part.start < mapping.size && mapping.runs().iter().any(|run| run.kind.data().is_some()) {
+                with_data.push(part);
+            }
+        }
+        Ok(with_data)
     }
 
     /// Updates the times of a file. If `upto` is past its end, an application has requested blocks there, and the last close keeps them.
@@ -275,9 +334,6 @@ impl FileIo {
 
     /// Zeroes `from..to`, which lies inside one block. Its data is not inherited.
     fn zero_part_of_block(&self, inode: &OpenInode, access: &InodeAccess, (from, to): (u64, u64)) -> Result<(), FsError> {
-        if from >= to {
-            return Ok(());
-        }
         let b = from / BLOCK_U64;
         let runs = self.map_range(inode, access, b, b + 1)?.runs();
         let [Run { kind: RunKind::Written(at), .. }] = runs[..] else { return Ok(()) };

@@ -3,7 +3,7 @@
 //! Invariant: the redo leaves no writer epoch and keeps the ring as it is, so that another daemon can start over if this one fails too.
 
 use crate::error::FsError;
-use crate::file::allocation::fallocate::{FALLOC_KEEP_SIZE, FALLOC_ZERO_RANGE};
+use crate::file::allocation::fallocate::{FALLOC_KEEP_SIZE, FALLOC_ZERO_RANGE, Zeroing};
 use crate::file::io::FileIo;
 use crate::file::mirror::redo_plan::newest_content;
 use crate::file::mirror::ring::{Change, Content};
@@ -46,8 +46,8 @@ impl FileIo {
         let size = self.map_range(inode, &access, 0, 1)?.size.next_multiple_of(BLOCK_U64);
         for Change { range, content, .. } in parts.iter().filter(|part| part.range.start < size) {
             if let Content::Zeroes(mode) = content {
-                let keeps_space = mode & FALLOC_ZERO_RANGE != 0;
-                self.zero_range(inode, &access, range.start, range.end.min(size), keeps_space, Wait::Yes)?.ok_or(FsError::WouldBlock)?;
+                let how = Zeroing { keeps_space: mode & FALLOC_ZERO_RANGE != 0, deferred: None };
+                self.zero_range(inode, &access, range.start..range.end.min(size), how, Wait::Yes)?.ok_or(FsError::WouldBlock)?;
             }
         }
         Ok(())

@@ -1,7 +1,7 @@
 //! The I/O lock of one file: a reader-writer lock between the threads of this host.
 //!
 //! The lock manager orders hosts; this lock orders the threads of one host. Reads and overwrites take it shared and keep the guard until
-//! the completion, on whichever thread that runs. Truncation, allocation and partial-block writes take it exclusively.
+//! the completion, on whichever thread that runs. Truncation, fallocate(2) and writes of partial sectors take it exclusively.
 //!
 //! Invariants:
 //! - Take the inode lock first, then the I/O lock. While a thread has the I/O lock, it waits only for locks of allocation groups. Otherwise

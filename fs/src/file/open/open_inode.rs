@@ -20,7 +20,9 @@ use crate::file::pool::Pool;
 use crate::file::qos::limiter::Limiter;
 use crate::file::usage::{FileUsage, TransferTimes};
 use crate::file::write::append_buffer::AppendBuffer;
+use crate::file::write::block_locks::BlockLocks;
 use crate::file::write::pending::AllocatingWrites;
+use crate::file::write::write_through::FlushPattern;
 use crate::metadata::change_time::is_wrong;
 use crate::metadata::lock_names;
 use crate::metadata::transaction::SweepLimit;
@@ -116,6 +118,10 @@ pub(crate) struct OpenInode {
     pub(in crate::file) write_tracker: WriteTracker,
     /// Allocating writes in progress.
     pub(in crate::file) allocating_writes: AllocatingWrites,
+    pub(in crate::file) block_locks: Arc<BlockLocks>,
+    pub(in crate::file) flush_pattern: FlushPattern,
+    /// A journal batch that an fsync must wait for, even if its transactions belong to unacknowledged writes (`write_through.rs`).
+    pub(in crate::file) awaited_change: AtomicU64,
     /// What applications read and write.
     pub(crate) usage: Arc<FileUsage>,
     /// The QoS limit of the image (`luna limit`), and the requests that wait for it.
@@ -168,6 +174,9 @@ impl OpenInode {
             defrag: DefragSchedule::default(),
             write_tracker: WriteTracker::default(),
             allocating_writes: AllocatingWrites::default(),
+            block_locks: Arc::default(),
+            flush_pattern: FlushPattern::default(),
+            awaited_change: AtomicU64::new(0),
             usage: FileUsage::new(Arc::clone(&mount.times)),
             limiter: Limiter::default(),
             last_change: AtomicU64::new(0),

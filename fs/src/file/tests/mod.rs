@@ -12,6 +12,7 @@ mod hosts_tests;
 mod image_for_tests;
 mod mtime_tests;
 mod passthrough_tests;
+mod sector_tests;
 mod seek_tests;
 mod space_tests;
 mod stuck_tests;
@@ -157,7 +158,8 @@ pub(super) fn step(fs: &Arc<Fs>, p: &mut Pair, rng: &mut fastrand::Rng, fill: u8
     let most = if rng.bool() { 9000 } else { 300_000 };
     let mut len = rng.u64(1..=most);
     if rng.bool() {
-        (at, len) = (at & !4095, len.next_multiple_of(4096));
+        let unit = if rng.bool() { 4096 } else { 512 };
+        (at, len) = (at / unit * unit, len.next_multiple_of(unit));
     }
     match rng.u8(..22) {
         20.. => {

@@ -1,4 +1,4 @@
-//! Allocating writes: writes of whole blocks that are holes, allocated but unwritten, or inherited from a snapshot (copy-on-write). VMs write
+//! Allocating writes: writes to blocks that are holes, allocated but unwritten, or inherited from a snapshot (copy-on-write). VMs write
 //! most blocks of a thin-provisioned image in this way.
 //!
 //! An allocating write needs blocks before its data is sent, and a transaction that marks them as written afterwards. Most writes find their
@@ -11,7 +11,8 @@
 //! | the LUN completes the data | the one that receives the completion |
 //! | mark the blocks as written, reply | that thread, for the writes that AIO has completed together; otherwise another worker per file |
 //!
-//! A write that is alone has no batch to wait for. It first tries each transaction on the thread where it is, without waiting for anything.
+//! A write that is alone has no batch to wait for. It first tries each transaction on the thread where it is, without waiting for anything. A
+//! large write does that for its allocation even if it is not alone, because the transaction costs less than a copy of its data.
 //!
 //! Invariants:
 //! - Blocks are marked as written only after the LUN has completed their data, and after that completion was recorded for the next flush (R9).
@@ -20,8 +21,8 @@
 //! - Extending writes run concurrently. The size grows to cover every completed write; the range of a write that is still in flight reads
 //!   as zeroes until it completes.
 
-use super::pending::{AllocatingWrite, Guards, LockedWrite, PendingWrite, WriteReply};
-use super::request::WriteRequest;
+use super::pending::{AllocatingWrite, Guards, PendingWrite};
+use super::request::{Padding, WriteRequest};
 use crate::error::FsError;
 use crate::file::allocation::ahead::range_to_allocate;
 use crate::file::allocation::allocate::{convert_runs_of_batch, update_inode_after_write};
@@ -29,7 +30,6 @@ use crate::file::allocation::spare::assign_fitted;
 use crate::file::blocks_of;
 use crate::file::extent_cache::clip;
 use crate::file::io::FileIo;
-use crate::file::open::mapping::FileMapping;
 use crate::file::open::open_inode::OpenInode;
 use crate::file::open::privileges::Privileges;
 use crate::file::write::payload::WriteData;
@@ -39,7 +39,7 @@ use crate::metadata::transaction::{MAX_CHANGED_BLOCKS, Tx};
 use crate::metadata::{inode, lock_names};
 use crate::volume::{Needs, RunResult, Ticket, Wait, forget_groups, statfs};
 use luna_dlm::Mode;
-use luna_format::{BLOCK_U64, Ino};
+use luna_format::BLOCK_U64;
 use luna_journal::Sequence;
 use luna_lun::{Durability, Parts};
 use std::collections::BTreeSet;
@@ -48,22 +48,26 @@ use std::sync::atomic::Ordering;
 
 /// The maximum number of allocation group locks that are remembered for the next allocation.
 const MAX_REMEMBERED_GROUPS: usize = 4;
+/// From this size on, copying the data for the worker takes longer than a transaction.
+const MIN_LARGE_WRITE_BYTES: u32 = 256 << 10;
 
 impl FileIo {
     /// Starts an allocating write, given the mapping of its range. Never blocks. Its guards contain its admission.
     pub(super) fn start_allocating_write(
         self: &Arc<Self>,
         inode: &Arc<OpenInode>,
-        (write, data): (LockedWrite<impl WriteReply>, WriteData<'_>),
-        mapping: &FileMapping,
+        (write, data): (AllocatingWrite, WriteData<'_>),
+        runs: Vec<Run>,
     ) {
         debug_assert_eq!(write.access().mode(), Mode::Ex, "an allocating write needs EX");
-        debug_assert!(write.request.has_whole_blocks(), "an allocating write covers whole blocks");
-        let runs = mapping.runs();
+        debug_assert!(write.guards.blocks.is_some() || self.disabled.contains(Rule::LockPartialBlocks), "the blocks must be locked");
+        if let Some(blocks) = write.guards.blocks.as_ref().filter(|_| write.request.writes_through) {
+            blocks.mark_unjournaled();
+        }
         let fitted_slot = inode.spare.take_fitted_slots(&runs);
-        let write = AllocatingWrite { request: write.request, guards: write.guards, reply: Box::new(write.reply) };
         let allocate_here = || {
-            let mut needs = inode.allocating_writes.needs.try_lock().filter(|_| !self.has_transfers())?.clone();
+            let is_worthwhile = write.request.len >= MIN_LARGE_WRITE_BYTES || !self.has_transfers();
+            let mut needs = inode.allocating_writes.needs.try_lock().filter(|_| is_worthwhile)?.clone();
             needs.retain(|name, mode| self.volume.locks.mode(name).covers(*mode));
             self.allocate_batch(inode, &[(&write, fitted_slot)], &mut needs, Wait::Never).ok()?.pop()
         };
@@ -94,17 +98,19 @@ impl FileIo {
         if !needs_conversion {
             inode.note_write(self.volume.now_ns());
         }
-        self.submit_runs(ino, &submitted, data, Durability::Plain, move |result| {
+        let durability = write.request.durability_of_new_blocks();
+        self.submit_runs(ino, &submitted, (write.request.padded_offset(), data), durability, move |result| {
             let (write, runs) = match result {
                 Ok(rest) => io.defer_rest(&inode, write, runs, rest),
                 Err(e) => return write.finish(Err(e)),
             };
             if runs.is_empty() || !needs_conversion && !write.request.sync {
+                inode.await_last_change();
                 return write.finish(Ok(()));
             }
             if !needs_conversion {
                 let seq = io.volume.last_change(&lock_names::inode(ino)).unwrap_or(0);
-                return io.finish_allocating_writes(ino, vec![write], seq);
+                return io.finish_allocating_writes(&inode, vec![write], seq);
             }
             io.start_conversion(inode, write, runs);
         });
@@ -137,7 +143,7 @@ impl FileIo {
             && let Ok((count, seq)) = self.convert_batch(&inode, &batch, Wait::Never)
         {
             inode.recently_written.store(true, Ordering::Relaxed);
-            self.finish_allocating_writes(inode.ino, batch.drain(..count).map(|(write, _)| write).collect(), seq);
+            self.finish_allocating_writes(&inode, batch.drain(..count).map(|(write, _)| write).collect(), seq);
             if batch.is_empty() && !inode.allocating_writes.unconverted.has_more() {
                 return;
             }
@@ -162,14 +168,15 @@ impl FileIo {
             // Each retry would take new slots and leave the old ones allocated. An unbatched write uses the same blocks every time.
             let unbatched = runs.iter().any(|run| matches!(run.kind, RunKind::Spare { .. }));
             for (start, data) in &rest {
-                // The LUN divides a request of whole blocks into whole blocks.
-                let (first, last) = blocks_of(write.request.offset + *start as u64, data.len() as u64);
+                // New blocks are written whole, and the LUN divides such a request into whole blocks.
+                let (first, last) = blocks_of(write.request.padded_offset() + *start as u64, data.len() as u64);
                 runs = runs.iter().flat_map(|run| [clip(run, 0, first), clip(run, last, u64::MAX)]).flatten().collect();
             }
             let io = Arc::clone(self);
             let inode = Arc::clone(inode);
             let kept = write.access().for_wait();
-            let request = WriteRequest { unbatched, ..write.request };
+            let rest = rest.into_iter().map(|(start, data)| strip_padding(&write.request, start, &data)).collect();
+            let request = WriteRequest { unbatched, padding: Padding::default(), ..write.request };
             let reply = std::mem::replace(&mut write.reply, Box::new(drop));
             write.reply = Box::new(move |result| match result {
                 Ok(_) => io.write_rest(&inode, kept, request, rest, reply),
@@ -236,6 +243,8 @@ impl FileIo {
         inode.spare.note_space(space.free, is_crowded);
         let mut ahead = None;
         let ran = self.volume.run_given(&held, needs, wait, |tx| {
+            // An fsync need not wait for blocks that read as before. The conversion follows in the journal.
+            tx.is_unacknowledged = true;
             let i = inode::get(tx, ino)?;
             let mut all = Vec::with_capacity(batch.len());
             for (write, fitted_slot) in batch {
@@ -267,7 +276,7 @@ impl FileIo {
                 extent::allocate_spare(tx, ino, inode.spare.upcoming(inherited + ahead), space.min_gap_blocks())?;
             }
             let fitted = batch[..all.len()].iter().filter(|(_, fitted_slot)| fitted_slot.is_some());
-            let lengths: BTreeSet<u64> = fitted.map(|(write, _)| u64::from(write.request.len) / BLOCK_U64).collect();
+            let lengths: BTreeSet<u64> = fitted.map(|(write, _)| write.request.end_block() - write.request.offset / BLOCK_U64).collect();
             for len in lengths {
                 // Blocks in advance could exceed a quota that the writes themselves fit into.
                 if tx.changed() < limit && i.quota == 0 {
@@ -290,10 +299,11 @@ impl FileIo {
     /// Retries a write outside its batch. This way only the write that caused an error fails, and each write gets its own search for free space
     /// on a nearly full volume.
     fn retry_unbatched(self: &Arc<Self>, inode: &Arc<OpenInode>, write: AllocatingWrite, data: WriteData<'static>) {
-        let AllocatingWrite { request, guards: Guards { no_pages, access, io_guard, admission }, reply } = write;
-        // The next attempt takes both guards again, and would deadlock if they were still held.
-        drop((no_pages, io_guard, admission));
-        let request = WriteRequest { unbatched: true, ..request };
+        let AllocatingWrite { request, guards: Guards { no_pages, access, blocks, io_guard, admission }, reply } = write;
+        // The next attempt takes these guards again, and would deadlock if they were still held.
+        drop((no_pages, blocks, io_guard, admission));
+        let data = WriteData::Request(&data.bytes()[request.padding.head_bytes.into()..][..request.len as usize]);
+        let request = WriteRequest { unbatched: true, padding: Padding::default(), ..request };
         self.continue_on_worker(inode, PendingWrite { request, data, ticket: Ticket::default(), reply }, Mode::Ex, Some(access));
     }
 
@@ -316,7 +326,7 @@ impl FileIo {
                 if batch.len() > 1 { self.convert_batch(inode, &batch[..1], Wait::Yes) } else { Err(e) }
             });
             match converted {
-                Ok((count, seq)) => self.finish_allocating_writes(inode.ino, batch.drain(..count).map(|(w, _)| w).collect(), seq),
+                Ok((count, seq)) => self.finish_allocating_writes(inode, batch.drain(..count).map(|(w, _)| w).collect(), seq),
                 Err(e) if self.volume.may_wait_for_space(&e) => {
                     // Try a different write first next time: it may not need a new tree node.
                     batch.rotate_left(1);
@@ -380,6 +390,9 @@ impl FileIo {
                 count += 1;
             }
             adoption.finish(tx)?;
+            let requests = || batch[..count].iter().map(|(write, _)| &write.request);
+            tx.reveals_data &= requests().any(|request| request.durability_of_new_blocks() == Durability::Plain);
+            tx.is_unacknowledged = requests().all(|request| request.writes_through);
             update_inode_after_write(tx, ino, (end > old_end).then_some(end * BLOCK_U64), Privileges::NONE)?;
             Ok((count, None))
         };
@@ -393,14 +406,21 @@ impl FileIo {
         Ok((count, seq))
     }
 
-    /// Replies to completed writes. The replies to synchronous writes wait until journal batch `seq` is durable.
-    fn finish_allocating_writes(self: &Arc<Self>, ino: Ino, writes: Vec<AllocatingWrite>, seq: Sequence) {
-        let (sync, plain): (Vec<_>, Vec<_>) = writes.into_iter().partition(|w| w.request.sync);
+    /// Replies to completed writes. Those that are synchronous or written through wait until journal batch `seq` is durable.
+    fn finish_allocating_writes(self: &Arc<Self>, inode: &OpenInode, writes: Vec<AllocatingWrite>, seq: Sequence) {
+        let ino = inode.ino;
+        let is_written_through = |request: &WriteRequest| request.writes_through && !self.disabled.contains(Rule::JournalWriteThrough);
+        let (sync, plain): (Vec<_>, Vec<_>) = writes.into_iter().partition(|w| w.request.sync || is_written_through(&w.request));
+        if plain.iter().any(|write| !write.request.writes_through) {
+            inode.await_last_change();
+        }
         plain.into_iter().for_each(|w| w.finish(Ok(())));
         if !sync.is_empty() {
             let io = Arc::clone(self);
             self.pool.spawn_transaction(move || {
-                let failed = io.volume.sync_file_to(ino, seq).err().map(|e| e.to_string());
+                let needs_flush = sync.iter().any(|write| write.request.sync);
+                let synced = if needs_flush { io.volume.sync_file_to(ino, seq) } else { io.volume.sync_records_to(seq) };
+                let failed = synced.err().map(|e| e.to_string());
                 sync.into_iter().for_each(|w| w.finish(failed.clone().map_or(Ok(()), |e| Err(FsError::Withdrawn(e)))));
             });
         }
@@ -411,6 +431,14 @@ impl FileIo {
 /// while the caller holds the I/O lock.
 fn destinations(inode: &OpenInode, runs: &[Run]) -> Option<Vec<Run>> {
     if runs.is_empty() || has_holes(runs) { None } else { inode.spare.assign(&inode.cache.read().extents, runs) }
+}
+
+/// Reduces a part of the padded data of a write, which begins at byte `start` of it, to a part of the original data.
+fn strip_padding(request: &WriteRequest, start: usize, data: &[u8]) -> (usize, Vec<u8>) {
+    let head_bytes = usize::from(request.padding.head_bytes);
+    let from = start.max(head_bytes);
+    let to = (start + data.len()).min(head_bytes + request.len as usize);
+    (from - head_bytes, data[from - start..to - start].to_vec())
 }
 
 /// The next batch of completed writes, sorted so that those in one leaf follow each other.

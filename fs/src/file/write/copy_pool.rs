@@ -11,7 +11,7 @@
 //!   are exempt, so that the fast path stays free of this mutex.
 //! - No thread waits here for longer than [`MAX_WAIT`], so the pool cannot cause a deadlock. After that time, the admitted writes are
 //!   considered stuck (on a freeze, a quota or an unreachable LUN) and stop counting, so that they do not slow down other files.
-//! - A write that is known to wait for another host, for space or for its QoS limit is copied without admission. Only the queue depth of its
+//! - A write that is known to wait for another host, for another write, for space or for its QoS limit is copied without admission. Only the queue depth of its
 //!   application limits those copies.
 //! - Unused buffers have the same limit, and keep at most [`MAX_RESERVE_BYTES`] after an interval without copies.
 
@@ -111,15 +111,21 @@ impl CopyPool {
 
     /// Copies `data`. Never waits.
     pub(in crate::file) fn copy(self: &Arc<Self>, data: &[u8]) -> PooledCopy {
-        let len = data.len();
+        self.copy_padded(0, data, 0)
+    }
+
+    /// Like [`Self::copy`], with so many zeroes before and after the data.
+    pub(in crate::file) fn copy_padded(self: &Arc<Self>, head_bytes: usize, data: &[u8], tail_bytes: usize) -> PooledCopy {
+        let len = head_bytes + data.len() + tail_bytes;
         let size = len.max(MIN_BUFFER_BYTES).next_power_of_two();
         let mapping = self.take_spare(size).or_else(|| MmapMut::map_anon(size).ok());
-        let mut buffer = mapping.map_or_else(|| Buffer::Heap(AlignedBuf::new(len)), Buffer::Mapped);
-        match &mut buffer {
-            Buffer::Mapped(mapping) => mapping[..len].copy_from_slice(data),
-            Buffer::Heap(pages) => pages.bytes_mut()[..len].copy_from_slice(data),
-        }
-        PooledCopy { pool: Arc::clone(self), buffer, len }
+        let buffer = mapping.map_or_else(|| Buffer::Heap(AlignedBuf::new(len)), Buffer::Mapped);
+        let mut copy = PooledCopy { pool: Arc::clone(self), buffer, len };
+        let bytes = copy.bytes_mut();
+        bytes[..head_bytes].fill(0);
+        bytes[head_bytes..len - tail_bytes].copy_from_slice(data);
+        bytes[len - tail_bytes..].fill(0);
+        copy
     }
 
     fn take_spare(&self, size: usize) -> Option<MmapMut> {
@@ -153,6 +159,13 @@ impl PooledCopy {
         match &self.buffer {
             Buffer::Mapped(mapping) => &mapping[..self.len],
             Buffer::Heap(pages) => &pages.bytes()[..self.len],
+        }
+    }
+
+    pub(in crate::file) fn bytes_mut(&mut self) -> &mut [u8] {
+        match &mut self.buffer {
+            Buffer::Mapped(mapping) => &mut mapping[..self.len],
+            Buffer::Heap(pages) => &mut pages.bytes_mut()[..self.len],
         }
     }
 }

@@ -46,10 +46,10 @@ impl Steps<'_> {
         ticket.pin()?;
         let size = probe.size;
         let pos = if request.append { size } else { request.offset };
-        let limit = if request.is_writeback { size } else { MAX_SIZE };
+        let limit = if request.keeps_size { size } else { MAX_SIZE };
         if pos >= limit {
             // The kernel may write back mapped pages past the end of the file; that data is discarded.
-            return if request.is_writeback { Ok(Some(request.len)) } else { Err(FsError::TooBig) };
+            return if request.keeps_size { Ok(Some(request.len)) } else { Err(FsError::TooBig) };
         }
         let data = &data[..data.len().min((limit - pos) as usize)];
         let end = pos + data.len() as u64;
@@ -62,7 +62,7 @@ impl Steps<'_> {
                 && io.copy_inherited(inode, access, (first, last), wait)?
                 && self.write_blocks(size, pos, data)?
         };
-        Ok(is_done.then_some(if request.is_writeback { request.len } else { data.len() as u32 }))
+        Ok(is_done.then_some(if request.keeps_size { request.len } else { data.len() as u32 }))
     }
 
     /// Writes `data` at `pos` of a file of `size` bytes. None of its blocks is inherited.
@@ -82,6 +82,7 @@ impl Steps<'_> {
             convert_runs(tx, ino, &runs)?;
             update_inode_after_write(tx, ino, (end > size).then_some(end), lost)
         })?;
+        inode.await_last_change();
         inode.recently_written.fetch_or(ran.is_some(), Ordering::Relaxed);
         self.sync_if_requested(ran.map(|((), seq)| seq))
     }

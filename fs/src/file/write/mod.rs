@@ -1,10 +1,10 @@
-//! The write path. `plan.rs` classifies a request, and each kind of write has an executor: `buffer.rs`, `overwrite.rs`, `allocating.rs`,
-//! `zeroes.rs` or `exclusive.rs`. This file moves a write from stage to stage until an executor can run.
+//! The write path. `plan.rs` classifies a request, and each kind of write has an executor: `buffer.rs`, `overwrite.rs`, `allocating.rs`
+//! (after `partial.rs`), `zeroes.rs` or `exclusive.rs`. This file moves a write from stage to stage until an executor can run.
 //!
 //! Invariants:
 //! - An extent is marked as written only after the LUN has completed the write of its data (R9). Otherwise a crash would show old data.
-//! - A partial-block write holds the exclusive I/O lock, unless the LUN can write those sectors without a read-modify-write. So does a write
-//!   that changes the file size, unless it is an allocating write. Otherwise two concurrent writes could lose data.
+//! - A write that reads and rewrites a block holds the lock of that block (`block_locks.rs`) or the exclusive I/O lock. A write that changes the
+//!   file size holds the exclusive I/O lock, unless it is an allocating write. Otherwise two concurrent writes could lose data.
 //! - A synchronous write returns when the data and the metadata that leads to it are durable.
 //! - O_APPEND writes at the size that is read under EX, not at the offset from the kernel.
 //! - A write-back of mapped pages never extends a file.
@@ -14,17 +14,20 @@
 mod allocating;
 pub(super) mod append_buffer;
 pub(super) mod appends;
+pub(super) mod block_locks;
 mod buffer;
 pub(super) mod copy_pool;
 mod exclusive;
 mod guest;
 pub(super) mod lease;
 mod overwrite;
+mod partial;
 pub(super) mod payload;
 pub(super) mod pending;
 mod plan;
 pub(super) mod request;
 pub(super) mod write_gate;
+pub(super) mod write_through;
 mod zeroes;
 
 use crate::error::FsError;
@@ -35,9 +38,11 @@ use crate::file::open::mapping::FileMapping;
 use crate::file::open::open_inode::OpenInode;
 use crate::file::pages::InodeAccess;
 use crate::file::write::payload::{WriteData, is_zeroes};
+use crate::metadata::rule::Rule;
 use crate::volume::{Ticket, Wait};
+use block_locks::{BlockGuard, Claim};
 use exclusive::Steps;
-use luna_dlm::Mode;
+use luna_dlm::{Answer, Mode};
 use luna_format::BLOCK_U64;
 use luna_format::inode::BODY_BYTES;
 use luna_lun::Parts;
@@ -45,6 +50,7 @@ use luna_sys::lane;
 use pending::{BoxedReply, Guards, NoPages, PendingWrite, WriteReply};
 use plan::{Known, Plan, Stage, plan};
 use request::{SECTOR, WriteOptions, WriteRequest};
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
@@ -54,9 +60,18 @@ enum Attempt {
     /// The number of bytes written, or `None` if the next stage must retry the write.
     Ended(Option<u32>),
     /// The write can be submitted. The executor of [`Plan::Submit`], [`Plan::AllocatingWrite`] or [`Plan::SkipHoles`] takes these guards.
-    Ready(Plan, NoPages, SharedGuard, FileMapping),
+    Ready(Plan, NoPages, LockedRange),
+    /// The write has changed nothing, and must wait for another one with which it shares a block.
+    Blocked,
     /// The write has changed nothing, and must wait for the lease (`lease.rs`).
     Paused,
+}
+
+/// The range of a write under the shared I/O lock.
+struct LockedRange {
+    blocks: Option<BlockGuard>,
+    io_guard: SharedGuard,
+    mapping: FileMapping,
 }
 
 impl FileIo {
@@ -84,26 +99,23 @@ impl FileIo {
         let append = options.append.unwrap_or(flags.append) && !is_writeback;
         let sync = flags.sync || options.sync || self.is_synchronous.load(Ordering::Relaxed);
         let allows_concurrent_writers = !is_writeback && (flags.direct || !flags.read);
-        let alignment_bits = offset | u64::from(len);
-        let is_sector_aligned =
-            || alignment_bits.is_multiple_of(SECTOR) && alignment_bits.is_multiple_of(u64::from(self.volume.disk.geometry().block_bytes));
-        let has_whole_sectors = allows_concurrent_writers && !append && (alignment_bits.is_multiple_of(BLOCK_U64) || is_sector_aligned());
         let is_attached = !is_writeback && file.inode.bypass.attachments.has_any();
-        let is_sparse = is_attached && flags.direct && has_whole_sectors && is_zeroes(data);
-        let request = WriteRequest {
+        let mut request = WriteRequest {
             offset,
             len,
             append,
             sync,
             direct: flags.direct,
             is_writeback,
+            keeps_size: is_writeback,
             kill_priv,
             allows_concurrent_writers,
-            has_whole_sectors,
-            unbatched: false,
             is_attached,
-            is_sparse,
+            ..WriteRequest::default()
         };
+        self.classify_alignment(&mut request);
+        let is_sparse = is_attached && flags.direct && request.has_whole_sectors && is_zeroes(data);
+        request.is_sparse = is_sparse;
         let data = if is_sparse { WriteData::Zeroes(data.len()) } else { WriteData::Request(data) };
         if is_writeback {
             let reply: BoxedReply = Box::new(self.count_pages(u64::from(len), reply));
@@ -116,7 +128,50 @@ impl FileIo {
             let reply = self.reply_for_guest(&file.inode, &request, reply);
             return self.start(&file.inode, PendingWrite { request, data, ticket, reply });
         }
+        if file.inode.flush_pattern.has_recent_flush() && request.direct && request.is_sector_aligned && !sync {
+            let (writes_through, reply) = file.inode.count_write(reply);
+            request.writes_through = writes_through;
+            return self.record_and_start(&file.inode, PendingWrite { request, data, ticket, reply });
+        }
         self.record_and_start(&file.inode, PendingWrite { request, data, ticket, reply });
+    }
+
+    /// Sets the flags that say which paths the alignment of a write allows.
+    fn classify_alignment(&self, request: &mut WriteRequest) {
+        let alignment_bits = request.offset | u64::from(request.len);
+        if request.append || request.is_writeback || !alignment_bits.is_multiple_of(SECTOR) {
+            return;
+        }
+        request.has_whole_sectors =
+            alignment_bits.is_multiple_of(BLOCK_U64) || alignment_bits.is_multiple_of(u64::from(self.volume.disk.geometry().block_bytes));
+        // With FUSE bypass, the kernel overwrites blocks without their locks.
+        request.is_sector_aligned = request.has_whole_sectors || self.has_large_sectors && !request.is_attached;
+    }
+
+    /// Overwrites parts of blocks with zeroes, all at the same time, and waits for them. The caller holds no lock.
+    pub(super) fn write_zeroes_and_wait(self: &Arc<Self>, inode: &Arc<OpenInode>, parts: &[Range<u64>]) -> Result<(), FsError> {
+        let mut answers = Vec::new();
+        for part in parts {
+            let len = (part.end - part.start) as u32;
+            let mut request = WriteRequest {
+                offset: part.start,
+                len,
+                direct: true,
+                keeps_size: true,
+                allows_concurrent_writers: true,
+                is_attached: inode.is_attached(),
+                ..WriteRequest::default()
+            };
+            self.classify_alignment(&mut request);
+            let answer = Arc::new(Answer::default());
+            answers.push(Arc::clone(&answer));
+            let reply: BoxedReply = Box::new(move |result| answer.give(result));
+            let write = PendingWrite { request, data: WriteData::Zeroes(len as usize), ticket: Ticket::default(), reply };
+            if request.is_attached { self.start(inode, write) } else { self.record_and_start(inode, write) }
+        }
+        self.poll_completions();
+        let results: Vec<_> = answers.iter().map(|answer| answer.take(self.volume.threads())).collect();
+        results.into_iter().try_for_each(|result| result.map(drop))
     }
 
     fn record_and_start(self: &Arc<Self>, inode: &Arc<OpenInode>, write: PendingWrite<'_, impl WriteReply>) {
@@ -128,7 +183,8 @@ impl FileIo {
 
     /// Starts a write for a caller that holds EX until the reply.
     pub(super) fn write_borrowed(self: &Arc<Self>, inode: &Arc<OpenInode>, offset: u64, data: &[u8], reply: BoxedReply) {
-        let request = WriteRequest { offset, len: data.len() as u32, direct: true, ..WriteRequest::default() };
+        let mut request = WriteRequest { offset, len: data.len() as u32, direct: true, ..WriteRequest::default() };
+        self.classify_alignment(&mut request);
         let write = PendingWrite { request, data: WriteData::Request(data), ticket: Ticket::default(), reply };
         self.run_stage(inode, write, InodeAccess::Borrowed, Stage::Queued);
     }
@@ -183,22 +239,23 @@ impl FileIo {
     ) {
         let attempt = || self.attempt(inode, &access, &write.request, write.data.bytes(), &write.ticket, stage);
         match (if stage == Stage::Quick { lane::briefly(attempt) } else { attempt() }, stage) {
-            (Ok(Attempt::Ready(plan, no_pages, io_guard, mapping)), _) => {
+            (Ok(Attempt::Ready(plan, no_pages, LockedRange { blocks, io_guard, mapping })), _) => {
                 debug_assert!(!write.ticket.may_be_abandoned(), "a write must be pinned before it changes anything");
                 // The LUN's queue copies the data too, so a write that needs no copy here counts as well.
                 let is_limited = plan == Plan::AllocatingWrite || plan == Plan::Submit && write.request.is_attached;
                 let admission = write.data.take_admission().or_else(|| is_limited.then(|| self.admit_write(write.request.len as usize))?);
-                let (write, data) = write.lock(Guards { no_pages, access, io_guard, admission });
+                let (write, data) = write.lock(Guards { no_pages, access, blocks, io_guard, admission });
                 match plan {
                     Plan::Submit => self.submit_overwrite(inode, (write, data), &mapping),
                     Plan::SkipHoles => self.write_zeroes_over_data(inode, write, &mapping),
-                    _ => self.start_allocating_write(inode, (write, data), &mapping),
+                    _ => self.start_padded_write(inode, (write, data), mapping.runs()),
                 }
                 if stage == Stage::Worker {
                     self.poll_completions();
                 }
             }
             (Ok(Attempt::Ended(Some(n))), _) => (write.reply)(Ok(n)),
+            (Ok(Attempt::Blocked), _) => self.continue_when_unblocked(inode, write, access),
             (Ok(Attempt::Paused), _) => {
                 drop(access);
                 self.continue_when_resumed(inode, write);
@@ -240,25 +297,22 @@ impl FileIo {
             return LATER;
         }
         let mode = access.mode();
-        let may_block = matches!(stage, Stage::Quick | Stage::Worker);
         let (no_pages, had_pages) = match NoPages::try_take(&inode.pages, request) {
             Some(no_pages) => (no_pages, false),
             None if wait == Wait::Yes && mode == Mode::Ex => (NoPages(Some(inode.pages.direct_write())), true),
             None => return LATER,
         };
-        let mut locked_mapping = None;
-        if request.is_whole() {
-            let Some(io_guard) = self.lock_shared_with(inode, wait) else { return LATER };
-            let (first, last) = request.blocks();
-            inode.write_tracker.note_write(first..last);
-            let mapping =
-                if may_block { Some(self.map_range(inode, access, first, last)?) } else { Self::cached_mapping(inode, first, last) };
-            let Some(mapping) = mapping else { return LATER };
-            locked_mapping = Some((io_guard, mapping));
+        let mut locked = None;
+        if request.is_whole() || request.is_sector_aligned {
+            match self.lock_range(inode, access, request, stage)? {
+                Ok(range) => locked = Some(range),
+                // Its caller may be waiting for the result, so it waits for the exclusive I/O lock instead.
+                Err(Attempt::Blocked) if request.unbatched && wait == Wait::Yes && mode == Mode::Ex => {}
+                Err(outcome) => return Ok(outcome),
+            }
         }
         let needs_journal = &|| request.sync && self.last_change_to_sync(inode).is_some();
-        let plan =
-            plan(request, &Known { stage, mode, had_pages, mapping: locked_mapping.as_ref().map(|(_, mapping)| mapping), needs_journal });
+        let plan = plan(request, &Known { stage, mode, had_pages, mapping: locked.as_ref().map(|range| &range.mapping), needs_journal });
         if plan != Plan::Later && self.must_wait_for_lease(inode, request, ticket) {
             return Ok(Attempt::Paused);
         }
@@ -279,23 +333,67 @@ impl FileIo {
             inode.bypass.changes.fetch_add(u64::from(plan != Plan::Overwrite), Ordering::Relaxed);
         }
         let steps = Steps { io: self, inode, access, request, wait };
-        let written = match (plan, locked_mapping) {
-            (Plan::Submit | Plan::AllocatingWrite | Plan::SkipHoles, Some((io_guard, mapping))) => {
-                return Ok(Attempt::Ready(plan, no_pages, io_guard, mapping));
+        let written = match (plan, locked) {
+            (Plan::Submit | Plan::AllocatingWrite | Plan::SkipHoles, Some(range)) => return Ok(Attempt::Ready(plan, no_pages, range)),
+            (Plan::PunchInherited, Some(range)) => {
+                let mapping = self.punch_inherited(inode, access, request, &range.mapping)?;
+                return Ok(Attempt::Ready(Plan::SkipHoles, no_pages, LockedRange { mapping, ..range }));
             }
-            (Plan::PunchInherited, Some((io_guard, mapping))) => {
-                let mapping = self.punch_inherited(inode, access, request, &mapping)?;
-                return Ok(Attempt::Ready(Plan::SkipHoles, no_pages, io_guard, mapping));
-            }
-            (Plan::Overwrite, Some((_io_guard, mapping))) => Some(self.overwrite(inode, request, &mapping, data)?),
-            (Plan::FillHoles, Some((_io_guard, mapping))) => steps.fill_holes(mapping.size, data)?,
-            (Plan::Exclusive, locked_mapping) => {
-                drop(locked_mapping);
+            (Plan::Overwrite, Some(range)) => Some(self.overwrite(inode, request, &range.mapping, data)?),
+            (Plan::FillHoles, Some(range)) => steps.fill_holes(range.mapping.size, data)?,
+            (Plan::Exclusive, locked) => {
+                drop(locked);
                 steps.write_exclusive(data, ticket)?
             }
             _ => None,
         };
         Ok(Attempt::Ended(written))
+    }
+
+    /// Takes the shared I/O lock and the locks of the blocks, and then reads the mapping. The inner error says why the attempt has ended.
+    fn lock_range(
+        &self,
+        inode: &Arc<OpenInode>,
+        access: &InodeAccess,
+        request: &WriteRequest,
+        stage: Stage,
+    ) -> Result<Result<LockedRange, Attempt>, FsError> {
+        let wait = if stage == Stage::Worker { Wait::Yes } else { Wait::No };
+        let Some(io_guard) = self.lock_shared_with(inode, wait) else { return Ok(Err(Attempt::Ended(None))) };
+        let may_remap = stage != Stage::Fast && access.mode() == Mode::Ex;
+        let mut blocks = None;
+        if (may_remap || self.has_large_sectors) && !self.disabled.contains(Rule::LockPartialBlocks) {
+            blocks = inode.block_locks.try_lock(Claim::of(request));
+            if blocks.is_none() {
+                return Ok(Err(Attempt::Blocked));
+            }
+        }
+        let (first, last) = request.blocks();
+        inode.write_tracker.note_write(first..last);
+        let mapping = match stage {
+            Stage::Quick | Stage::Worker => Some(self.map_range(inode, access, first, last)?),
+            Stage::Fast | Stage::Queued => Self::cached_mapping(inode, first, last),
+        };
+        if inode.block_locks.has_unjournaled(first..last) && !self.disabled.contains(Rule::AwaitOverwrittenMapping) {
+            inode.await_last_change();
+        }
+        Ok(mapping.map(|mapping| LockedRange { blocks, io_guard, mapping }).ok_or(Attempt::Ended(None)))
+    }
+
+    /// Retries a write after the one with which it shares a block. It keeps the inode lock, which that write holds too.
+    fn continue_when_unblocked(self: &Arc<Self>, inode: &Arc<OpenInode>, write: PendingWrite<'_, impl WriteReply>, access: InodeAccess) {
+        let io = Arc::clone(self);
+        let job_inode = Arc::clone(inode);
+        let claim = Claim::of(&write.request);
+        let PendingWrite { request, data, ticket, reply } = write.with_copy(&self.copies, |_| None);
+        let write = PendingWrite { request, data, ticket, reply: Box::new(reply) as BoxedReply };
+        let retry = move || {
+            Arc::clone(&io.pool).spawn_disk(move || {
+                io.run_stage(&job_inode, write, access, Stage::Queued);
+                io.poll_completions();
+            });
+        };
+        inode.block_locks.when_released(&claim, Box::new(retry));
     }
 
     /// Whether a write would be submitted only to wait at the lease gate. A write to a small file needs no LUN, and a write to an attached image

@@ -14,6 +14,7 @@ use luna_dlm::Mode;
 use luna_format::{BLOCK_U64, Ino};
 use luna_journal::Sequence;
 use luna_lun::{Durability, Join, Parts, given_back};
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -21,6 +22,18 @@ use std::sync::atomic::Ordering;
 fn lun_offset(request: &WriteRequest, mapping: &FileMapping) -> Option<u64> {
     let Coverage::One(Run { kind: RunKind::Written(at), .. }) = mapping.coverage else { return None };
     Some(at * BLOCK_U64 + request.offset % BLOCK_U64)
+}
+
+/// Divides the bytes from `offset` of a file on among their allocated `runs`. Yields the byte offset of each part on the LUN, and its range in
+/// the data.
+fn divide(runs: &[Run], offset: u64, len: usize) -> impl Iterator<Item = (u64, Range<usize>)> {
+    runs.iter().filter_map(move |run| {
+        let run_start = run.logical * BLOCK_U64;
+        let start = run_start.max(offset);
+        let end = (run_start + run.len * BLOCK_U64).min(offset + len as u64);
+        debug_assert!(matches!(run.kind, RunKind::Written(_)) || end - start == run.len * BLOCK_U64, "a new block must be filled: {run:?}");
+        Some((run.kind.write_target()? * BLOCK_U64 + (start - run_start), (start - offset) as usize..(end - offset) as usize))
+    })
 }
 
 impl FileIo {
@@ -48,7 +61,7 @@ impl FileIo {
             );
         }
         let inode = Arc::clone(inode);
-        self.submit_runs(ino, &mapping.runs(), data.bytes(), durability, move |result| match result {
+        self.submit_runs(ino, &mapping.runs(), (write.request.offset, data.bytes()), durability, move |result| match result {
             Ok(rest) if !rest.is_empty() => io.write_rest(&inode, write.access().for_wait(), write.request, rest, Box::new(write.reply)),
             result => write.finish(result.map(drop)),
         });
@@ -93,39 +106,42 @@ impl FileIo {
         write.finish(result);
     }
 
-    /// Submits the data of several allocated runs of file `ino`. Calls `done` after the last completion, with the parts whose wait for space
-    /// was canceled.
+    /// Submits `data`, which belongs at `offset` of file `ino`, to its allocated runs. Calls `done` after the last completion, with the parts
+    /// whose wait for space was canceled.
     pub(super) fn submit_runs(
         self: &Arc<Self>,
         ino: Ino,
         runs: &[Run],
-        data: &[u8],
+        (offset, data): (u64, &[u8]),
         durability: Durability,
         done: impl FnOnce(Result<Parts, FsError>) + Send + 'static,
     ) {
         debug_assert!(runs.iter().all(|run| run.kind.write_target().is_some()), "a write to a hole or to shared blocks: {runs:?}");
-        debug_assert_eq!(runs.iter().map(|run| run.len * BLOCK_U64).sum::<u64>(), data.len() as u64, "the runs must cover the data");
+        debug_assert_eq!(
+            divide(runs, offset, data.len()).map(|(_, part)| part.len()).sum::<usize>(),
+            data.len(),
+            "the runs must cover the data"
+        );
         let io = Arc::clone(self);
-        let mut start = 0;
         self.in_flight.fetch_add(1, Ordering::AcqRel);
         let join = Join::new(runs.len(), move |result| {
-            io.volume.note_data_write_of(ino);
+            if durability == Durability::Plain || result.is_err() {
+                io.volume.note_data_write_of(ino);
+            }
             done(result.map_or_else(given_back, |()| Ok(Parts::new())).map_err(FsError::from));
             // An unmount waits for this counter, and then for the job that `done` may have started.
             io.in_flight.fetch_sub(1, Ordering::AcqRel);
         });
-        for (at, len) in runs.iter().filter_map(|r| Some((r.kind.write_target()?, (r.len * BLOCK_U64) as usize))) {
-            self.queue.write(ino, at * BLOCK_U64, &data[start..start + len], durability, join.part(start));
-            start += len;
+        for (at, part) in divide(runs, offset, data.len()) {
+            self.queue.write(ino, at, &data[part.clone()], durability, join.part(part.start));
         }
     }
 
     /// Overwrites the data and waits for the LUN, but not for space on it.
     pub(super) fn overwrite(&self, inode: &OpenInode, request: &WriteRequest, mapping: &FileMapping, data: &[u8]) -> Result<u32, FsError> {
         inode.note_write(self.volume.now_ns());
-        match lun_offset(request, mapping) {
-            Some(at) => self.write_at(inode.ino, at, data, request.durability())?,
-            None => self.write_runs(inode.ino, &mapping.runs(), data, request.durability())?,
+        for (at, part) in divide(&mapping.runs(), request.offset, data.len()) {
+            self.write_at(inode.ino, at, &data[part], request.durability())?;
         }
         if let Some(seq) = request.sync.then(|| self.last_change_to_sync(inode)).flatten() {
             self.volume.sync_to(seq)?;

@@ -1,6 +1,7 @@
 //! The states of a write in progress: [`PendingWrite`] until an executor takes it, and [`LockedWrite`] from then until the reply. This module
 //! also has the queues in which the allocating writes of a file wait for a batch transaction.
 
+use super::block_locks::BlockGuard;
 use super::request::WriteRequest;
 use crate::error::FsError;
 use crate::file::open::io_lock::SharedGuard;
@@ -53,6 +54,8 @@ impl<'a, R> PendingWrite<'a, R> {
 pub(super) struct Guards {
     pub(super) no_pages: NoPages,
     pub(super) access: InodeAccess,
+    /// Most overwrites need none.
+    pub(super) blocks: Option<BlockGuard>,
     pub(super) io_guard: SharedGuard,
     /// The share of the write in the mount's limit on buffered write data.
     pub(super) admission: Option<Admission>,
@@ -77,7 +80,7 @@ impl<R: WriteReply> LockedWrite<R> {
     }
 }
 
-/// A write of whole blocks, of which some were never written.
+/// A write to blocks of which some were never written. It covers those completely, with padding if necessary.
 pub(super) type AllocatingWrite = LockedWrite<BoxedReply>;
 
 /// The maximum number of writes in one transaction.

@@ -6,8 +6,8 @@
 //! | whole blocks or sectors, all written, inside the size, no set-id bits to clear | `Submit`, `Overwrite` | CW or EX, shared |
 //! | only zeroes for an attached image, inside the size, no whole block inherited | `SkipHoles` | CW or EX, shared |
 //! | as above, but some whole blocks are inherited | `PunchInherited` | EX, shared |
-//! | whole blocks, some unwritten or inherited (copy-on-write); the file grows only from a block boundary | `AllocatingWrite` | EX, shared |
-//! | as above, but inside the size, not inherited, and unbatched on a thread that may block | `FillHoles` | EX, shared |
+//! | other whole sectors; the file grows only from and to a block boundary | `AllocatingWrite` | EX, shared |
+//! | whole blocks inside the size, not inherited, and unbatched on a thread that may block | `FillHoles` | EX, shared |
 //! | everything else | `Exclusive` | EX, exclusive |
 //! | the write needs a stronger lock, or a thread that may block | `Later` | |
 
@@ -39,7 +39,7 @@ pub(super) struct Known<'a> {
     pub(super) mode: Mode,
     /// Processes are reading the file through the page cache. On a full LUN, an allocating write would block them.
     pub(super) had_pages: bool,
-    /// The mapping of the written range, if [`WriteRequest::is_whole`].
+    /// The mapping of the written range, if the write has the shared I/O lock.
     pub(super) mapping: Option<&'a FileMapping>,
     /// The write is synchronous, and the metadata that leads to its blocks is not durable: a FUA write alone would be lost in a crash.
     /// This is evaluated last, because another thread may have just marked these blocks as written.
@@ -79,13 +79,17 @@ pub(super) fn plan(request: &WriteRequest, known: &Known<'_>) -> Plan {
     // Writing inline data or removing privileges modifies the inode, so those writes take the exclusive path.
     let keeps_mode = known.mapping.filter(|m| request.keeps(m.privileges));
     let mapping = keeps_mode.filter(|m| !m.is_inline);
-    let is_inside = |m: &&FileMapping| request.offset + u64::from(request.len) <= m.size;
+    let is_inside = |m: &&FileMapping| request.end() <= m.size;
     let inside = mapping.filter(is_inside);
     let has_inherited = |m: &FileMapping| m.runs().iter().any(|r| matches!(r.kind, RunKind::Inherited(_)));
-    // A blocking copy-on-write would read the old data first, however quick the LUN is.
-    let may_batch = || !request.unbatched && !known.had_pages && (known.stage != Stage::Quick || mapping.is_some_and(has_inherited));
+    // A blocking copy-on-write or partial write would lock the whole file, however quick the LUN is.
+    let is_quicker_alone = || known.stage == Stage::Quick && request.has_whole_blocks() && !mapping.is_some_and(has_inherited);
+    let may_batch = || !request.unbatched && !known.had_pages && !is_quicker_alone();
     if inside.is_some_and(|m| is_overwrite(request, m)) {
+        // A blocking overwrite would send the runs one after the other.
+        let is_divided = || known.stage == Stage::Worker && inside.is_some_and(|m| matches!(m.coverage, Coverage::Many(_)));
         match may_block {
+            true if is_divided() && request.direct && !(request.sync || request.unbatched || known.had_pages) => Plan::Submit,
             true => Plan::Overwrite,
             false if (known.needs_journal)() => Plan::Later,
             false => Plan::Submit,
@@ -114,7 +118,7 @@ pub(super) fn plan(request: &WriteRequest, known: &Known<'_>) -> Plan {
 /// The inherited blocks that the write covers completely.
 pub(super) fn inherited_whole_blocks(request: &WriteRequest, mapping: &FileMapping) -> impl Iterator<Item = Run> {
     let first = request.offset.div_ceil(BLOCK_U64);
-    let end = (request.offset + u64::from(request.len)) / BLOCK_U64;
+    let end = request.end() / BLOCK_U64;
     mapping.runs().into_iter().filter(|run| matches!(run.kind, RunKind::Inherited(_))).filter_map(move |run| clip(&run, first, end))
 }
 
@@ -122,13 +126,13 @@ fn is_written(run: &Run) -> bool {
     matches!(run.kind, RunKind::Written(_))
 }
 
-/// Only whole blocks can be divided among several runs.
 fn is_overwrite(request: &WriteRequest, mapping: &FileMapping) -> bool {
-    match &mapping.coverage {
-        Coverage::One(run) => is_written(run),
-        Coverage::Many(runs) => request.has_whole_blocks() && runs.iter().all(is_written),
-        Coverage::Unknown => false,
-    }
+    request.is_whole()
+        && match &mapping.coverage {
+            Coverage::One(run) => is_written(run),
+            Coverage::Many(runs) => runs.iter().all(is_written),
+            Coverage::Unknown => false,
+        }
 }
 
 /// A write with an unknown mapping does not qualify, because it may be an overwrite. An overwrite must not wait for space or for the end of
@@ -138,9 +142,9 @@ fn is_allocating_write(request: &WriteRequest, mapping: &FileMapping) -> bool {
     let end = request.end_block() * BLOCK_U64;
     // The end of a block that the file only partly uses would have to be zeroed. Written blocks past the end of the file are left over
     // from a crash, and are freed when the file grows.
-    let may_grow = !request.is_writeback && size.is_multiple_of(BLOCK_U64) && end <= MAX_SIZE;
+    let may_grow = !request.keeps_size && (size | request.end()).is_multiple_of(BLOCK_U64) && end <= MAX_SIZE;
     let is_not_stale = |r: &Run| r.kind.data().is_none() || r.logical + r.len <= size.div_ceil(BLOCK_U64);
-    request.has_whole_blocks()
+    (request.has_whole_blocks() || request.is_sector_aligned)
         && mapping.coverage != Coverage::Unknown
         && (end <= size || may_grow && mapping.runs().iter().all(is_not_stale))
 }

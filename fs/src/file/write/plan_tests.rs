@@ -20,7 +20,7 @@ fn case(size: u64, kinds: &[RunKind]) -> (WriteRequest, FileMapping) {
 
 /// The plans of all stages.
 fn plans((request, mapping): &(WriteRequest, FileMapping), mode: Mode, needs_journal: bool) -> [Plan; 4] {
-    let mapping = request.is_whole().then_some(mapping);
+    let mapping = (request.is_whole() || request.is_sector_aligned).then_some(mapping);
     [Stage::Fast, Stage::Queued, Stage::Quick, Stage::Worker]
         .map(|stage| plan(request, &Known { stage, mode, had_pages: false, mapping, needs_journal: &|| needs_journal }))
 }
@@ -33,6 +33,7 @@ fn with((mut request, mut mapping): (WriteRequest, FileMapping), change: fn(&mut
 fn set_sectors(request: &mut WriteRequest, len: u32) {
     request.len = len;
     request.has_whole_sectors = true;
+    request.is_sector_aligned = true;
 }
 
 #[test]
@@ -66,6 +67,22 @@ fn new_blocks_are_first_writes() {
 }
 
 #[test]
+fn sectors_need_no_exclusive_lock() {
+    let fragmented = || case(8192, &[Written(9), Written(5)]);
+    assert_eq!(with(fragmented(), |r, _| set_sectors(r, 4608)), [Submit, Submit, Overwrite, Overwrite]);
+    assert_eq!(with(fragmented(), |r, _| r.direct = true), [Submit, Submit, Overwrite, Submit], "runs are sent in parallel");
+    let padded = [Later, AllocatingWrite, AllocatingWrite, AllocatingWrite];
+    for kind in [Hole, Unwritten(7), Inherited(7)] {
+        assert_eq!(with(case(8192, &[Written(9), kind]), |r, _| set_sectors(r, 4608)), padded);
+    }
+    let smaller_than_lun_sectors: fn(&mut WriteRequest, &mut FileMapping) = |request, _| {
+        set_sectors(request, 4608);
+        request.has_whole_sectors = false;
+    };
+    assert_eq!(with(fragmented(), smaller_than_lun_sectors), padded);
+}
+
+#[test]
 fn a_thread_that_waits_fills_holes_itself() {
     assert_eq!(plans(&case(8192, &[Written(9), Hole]), Mode::Ex, false), [Later, AllocatingWrite, FillHoles, AllocatingWrite]);
     assert_eq!(with(case(4096, &[Hole]), |r, _| r.unbatched = true), [Later, Later, FillHoles, FillHoles]);
@@ -85,10 +102,10 @@ fn everything_else_is_exclusive() {
         mapping.privileges.set_id = true;
     };
     assert_eq!(with(written(), clears_set_id), all);
-    assert_eq!(with(written(), |r, _| set_sectors(r, 4608)), all, "sectors of two runs");
+    assert_eq!(with(case(0, &[Hole]), |r, _| set_sectors(r, 512)), all, "the file grows to the middle of a block");
     assert_eq!(with(written(), |_, m| m.size = 4096), all, "a block that a crash has left behind the end");
     assert_eq!(with(case(100, &[Written(9), Hole]), |_, _| ()), all, "the last block is not full");
-    assert_eq!(with(case(0, &[Hole]), |r, _| r.is_writeback = true), all, "pages make no file longer");
+    assert_eq!(with(case(0, &[Hole]), |r, _| r.keeps_size = true), all, "pages make no file longer");
     assert_eq!(with(case(0, &[Hole]), |_, m| m.is_inline = true), all);
     assert_eq!(with(case(4096, &[Inherited(7)]), |r, _| r.unbatched = true), all);
 }

@@ -22,6 +22,15 @@ pub struct WriteOptions {
     pub append: Option<bool>,
 }
 
+/// The bytes that were added to the data of a write, to fill its first and last blocks (`partial.rs`).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(in crate::file) struct Padding {
+    pub(in crate::file) head_bytes: u16,
+    pub(in crate::file) tail_bytes: u16,
+    /// Some of them were copied from a shared block.
+    pub(in crate::file) is_inherited: bool,
+}
+
 /// The flags of a write and of its handle together.
 #[derive(Clone, Copy, Debug, Default)]
 pub(in crate::file) struct WriteRequest {
@@ -36,6 +45,13 @@ pub(in crate::file) struct WriteRequest {
     pub(in crate::file) allows_concurrent_writers: bool,
     /// The write covers whole sectors of the LUN, which can be smaller than file system blocks. The LUN preserves the rest of the block.
     pub(in crate::file) has_whole_sectors: bool,
+    /// The write covers whole sectors of a guest, so the lock of a block is enough to fill the rest of it.
+    pub(in crate::file) is_sector_aligned: bool,
+    pub(in crate::file) padding: Padding,
+    /// The data and its mapping become durable before the reply, although the application has not asked for that (`write_through.rs`).
+    pub(in crate::file) writes_through: bool,
+    /// Data past the end of the file is discarded.
+    pub(in crate::file) keeps_size: bool,
     /// The write must not be batched, because the transaction of its batch failed or because the caller is waiting for it.
     pub(in crate::file) unbatched: bool,
     /// The file is attached as a block device on this host.
@@ -65,6 +81,16 @@ impl WriteRequest {
         self.has_whole_sectors || self.has_whole_blocks()
     }
 
+    /// The offset after the last byte of the write.
+    pub(in crate::file) fn end(&self) -> u64 {
+        self.offset + u64::from(self.len)
+    }
+
+    /// The offset of the first byte of its data, including the padding.
+    pub(in crate::file) fn padded_offset(&self) -> u64 {
+        self.offset - u64::from(self.padding.head_bytes)
+    }
+
     /// The first block of the write, and the block after its last one.
     pub(in crate::file) fn blocks(&self) -> (u64, u64) {
         blocks_of(self.offset, u64::from(self.len))
@@ -81,6 +107,11 @@ impl WriteRequest {
     }
 
     pub(in crate::file) fn durability(&self) -> Durability {
-        if self.sync { Durability::Fua } else { Durability::Plain }
+        if self.sync || self.writes_through { Durability::Fua } else { Durability::Plain }
+    }
+
+    /// Like [`Self::durability`], for an allocating write. Synchronous ones share a flush instead.
+    pub(in crate::file) fn durability_of_new_blocks(&self) -> Durability {
+        if self.writes_through || self.padding.is_inherited { Durability::Fua } else { Durability::Plain }
     }
 }

@@ -59,9 +59,9 @@ impl FileIo {
         if parts.is_empty() {
             return write.finish(Ok(()));
         }
-        let LockedWrite { request, guards: Guards { no_pages, access, io_guard, admission }, reply } = write;
+        let LockedWrite { request, guards: Guards { no_pages, access, blocks, io_guard, admission }, reply } = write;
         // Each part takes its own guards, and may need the exclusive I/O lock.
-        drop((no_pages, io_guard, admission));
+        drop((no_pages, blocks, io_guard, admission));
         let whole = Arc::new(Mutex::new(Some(DividedWrite { parts_left: parts.len(), result: Ok(request.len), reply: Box::new(reply) })));
         for part in parts {
             let len = (part.end - part.start) as u32;
@@ -107,7 +107,7 @@ fn punch_first_inherited(tx: &mut Tx<'_>, ino: Ino, start: u64, end: u64) -> Ste
 
 /// The byte ranges of a write that may not read as zeroes yet. Each lies within one run, so that whole sectors can be overwritten in place.
 fn ranges_with_data(request: &WriteRequest, mapping: &FileMapping) -> Vec<Range<u64>> {
-    let whole = request.offset..request.offset + u64::from(request.len);
+    let whole = request.offset..request.end();
     let unknown = (mapping.coverage == Coverage::Unknown).then(|| whole.clone());
     let inline = mapping.inline.as_ref().filter(|bytes| !bytes.is_empty()).map(|_| 0..BLOCK_U64);
     let runs = mapping.runs().into_iter().filter(|run| run.kind.data().is_some());

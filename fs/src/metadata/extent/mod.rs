@@ -297,6 +297,9 @@ pub fn blank(tx: &mut Tx<'_>, ino: Ino, start: u64, end: u64, budget: usize) -> 
     let mut pos = start;
     let mut left = budget.max(1);
     while pos < end {
+        if pos > start {
+            tree::expect_scan(tx, ino, pos)?;
+        }
         let mut leaf = tree::load(tx, ino, pos)?;
         let stop = end.min(leaf.next.unwrap_or(u64::MAX));
         let version = leaf.version;
@@ -346,6 +349,9 @@ fn unmap(tx: &mut Tx<'_>, ino: Ino, (start, end): (u64, u64), budget: usize, eac
     let mut pos = start;
     let mut left = budget.max(1);
     while pos < end {
+        if pos > start {
+            tree::expect_scan(tx, ino, pos)?;
+        }
         let mut leaf = tree::load(tx, ino, pos)?;
         let stop = end.min(leaf.next.unwrap_or(u64::MAX));
         let (taken, upto) = take_from_leaf(tx, &mut leaf, (pos, stop), left, each)?;

@@ -105,6 +105,7 @@ pub(super) const OPS: &[Op] = &[
     Op::Mkdir("B/D"),
     Op::Write("foo", 0, 4096),
     Op::Write("foo", 5000, 3000),
+    Op::Write("foo", 7680, 1024),
     Op::Write("foo", 8192, 16384),
     Op::Write("foo", 40960, 4096),
     Op::Write("A/foo", 6000, 5000),
