@@ -12,6 +12,8 @@ pub struct Counters {
     pub meta_blocks: usize,
     /// Those of them that are not written back yet.
     pub meta_dirty: usize,
+    /// Metadata blocks that were read from the LUN.
+    pub meta_blocks_read: u64,
     /// Operations on metadata.
     pub runs: u64,
     /// How often one of them began again.

@@ -265,6 +265,7 @@ fn counters(mount: &MountState, v: &luna_fs::Volume, blocks: usize, dirty: usize
     Counters {
         meta_blocks: blocks,
         meta_dirty: dirty,
+        meta_blocks_read: v.meta_blocks_read(),
         runs: v.runs.load(Relaxed),
         restarts: v.restarts.load(Relaxed),
         lock_requests: c.requests,

@@ -24,6 +24,8 @@ pub(super) struct Counters {
     pub(super) transactions: u64,
     pub(super) lun_reads: u64,
     pub(super) cached_blocks: u64,
+    /// 0 for a release that does not report it.
+    pub(super) blocks_read: u64,
     dirty_blocks: u64,
     /// The backlogs are `None` for a release that does not report them.
     discard_backlog_bytes: Option<u64>,
@@ -41,6 +43,7 @@ impl Counters {
             transactions: required("/counters/runs")?,
             lun_reads: required("/times/lun_read/count")?,
             cached_blocks: required("/counters/meta_blocks")?,
+            blocks_read: optional("/counters/meta_blocks_read").unwrap_or(0),
             dirty_blocks: required("/counters/meta_dirty")?,
             discard_backlog_bytes: optional("/counters/discard_backlog_bytes"),
             defrag_backlog_bytes: optional("/counters/defrag_backlog_bytes"),

@@ -94,6 +94,8 @@ pub struct MapWork {
     pub lun_reads: u64,
     /// Distinct metadata blocks that were read.
     pub loaded_blocks: u64,
+    /// The same, counting each time that a block was read.
+    pub blocks_read: u64,
 }
 
 /// Writes `extents` separate blocks to a thin image, and maps the image on another host.
@@ -119,6 +121,7 @@ pub fn map_work(extents: usize, seed: u64) -> Result<MapWork> {
     Ok(MapWork {
         transactions: after.transactions - before.transactions,
         lun_reads: after.lun_reads - before.lun_reads,
+        blocks_read: after.blocks_read - before.blocks_read,
         loaded_blocks: after.cached_blocks.saturating_sub(before.cached_blocks),
     })
 }

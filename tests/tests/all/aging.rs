@@ -89,7 +89,8 @@ fn the_work_of_seeking_data_and_holes_grows_linearly() -> Result {
     ensure!(large.transactions <= 12 * small.transactions, "ten times the extents: {large:?} instead of {small:?}");
     // Read-ahead depends on the latency of the LUN, so the reads of two walks cannot be compared with each other.
     for work in [small, large] {
-        ensure!((1..=work.loaded_blocks).contains(&work.lun_reads), "the walk must read each block of the tree once: {work:?}");
+        let is_read_once = work.blocks_read == work.loaded_blocks && (1..=work.blocks_read).contains(&work.lun_reads);
+        ensure!(is_read_once, "the walk must read each block of the tree once: {work:?}");
     }
     Ok(())
 }
