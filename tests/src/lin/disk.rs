@@ -1,5 +1,5 @@
-//! What a run does for the loads `image` and `attached`: it makes snapshots of their images, and defragments them. It also attaches the
-//! latter on all hosts but the last.
+//! What a run does for the loads `image`, `sectors` and `attached`: it makes snapshots of their images, and defragments them. It also attaches the
+//! last of them on all hosts but the last.
 //!
 //! A snapshot counts as a read of every block, which lasts as long as `luna snapshot`. It must have the same content when it is removed.
 //! `luna defrag` is not part of the history, because it must have no visible effect.
@@ -7,7 +7,7 @@
 use super::{
     Run, UNMOUNT,
     log::{Event, now_ns},
-    objects::{DISK, IMAGE, read_blocks},
+    objects::{DISK, IMAGE, SECTORS, read_blocks},
 };
 use crate::{
     Result,
@@ -74,13 +74,13 @@ impl Run<'_> {
         if !(self.disk.next_snapshot_ns..self.end_ns).contains(&now_ns()) {
             return Ok(());
         }
-        let images: Vec<_> = [IMAGE, DISK].into_iter().filter_map(|image| Some((image, self.first_block(image)?))).collect();
+        let images: Vec<_> = [IMAGE, SECTORS, DISK].into_iter().filter_map(|image| Some((image, self.first_block(image)?))).collect();
         let Some((image, first)) = self.rng.choice(images) else { return Ok(()) };
         self.take_snapshot(image, first)?;
         let within_ns = if self.first_block(DISK).is_some() { SNAPSHOT_WITHIN } else { UNATTACHED_SNAPSHOT_WITHIN };
         self.disk.next_snapshot_ns = now_ns() + self.rng.u64(..within_ns);
         // Defragmenting unshares the blocks, but the FUSE bypass must also be tested on blocks that stay shared.
-        if image == IMAGE || self.rng.bool() {
+        if image != DISK || self.rng.bool() {
             let delay = Duration::from_nanos(self.rng.u64(..within_ns / 4));
             self.run_for(delay)?;
             self.defragment(image)?;
@@ -103,7 +103,7 @@ impl Run<'_> {
         let (host, name) = (self.rng.usize(..self.options.hosts), self.report.snapshots.to_string());
         let (call, ret, values) = self.mounts.during("a snapshot", UNMOUNT, || {
             let (call, made) = (now_ns(), snapshot(&self.path_on(host, image), &name)?);
-            Ok((call, now_ns(), read_blocks(&made, self.options.files)?))
+            Ok((call, now_ns(), read_blocks(&made, image, self.options.files)?))
         })?;
         let host = self.cluster.hosts[host].name.chars().last().unwrap_or('?');
         self.disk.reads.extend(values.iter().enumerate().map(|(n, answer)| {
@@ -122,7 +122,7 @@ impl Run<'_> {
             let host = self.rng.usize(..self.options.hosts);
             let path = self.path_on(host, &name);
             self.mounts.during("removing a snapshot", UNMOUNT, || {
-                let now = read_blocks(&path, before.len())?;
+                let now = read_blocks(&path, name.split_once('@').map_or(&name, |(image, _)| image), before.len())?;
                 ensure!(now == before, "the snapshot {name} has changed from {before:?} to {now:?}");
                 Ok(std::fs::remove_file(&path)?)
             })?;

@@ -43,6 +43,13 @@ fn blocks_of_an_image_beside_snapshots_and_defrag() -> Result {
 }
 
 #[test]
+fn sectors_that_share_their_blocks_beside_snapshots() -> Result {
+    let report = holds("sectors", 8, false)?;
+    ensure!(report.snapshots > 0, "no snapshot");
+    Ok(())
+}
+
+#[test]
 fn attributes_and_names() -> Result {
     holds("size,mtime,owner,xattr,symlink,replace,append,flock,fcntl,ofd,create,mkdir,link,move,list", 1, false).map(drop)
 }

@@ -102,6 +102,7 @@ mod snapshot_space;
 mod soak;
 mod sparse;
 mod sqlite;
+mod stalls;
 mod standalone;
 mod suites;
 mod supply;

@@ -18,6 +18,8 @@ use std::{
 pub(in crate::lin) const DISK: &str = "attached";
 /// Name of the kind that no host attaches, and of its file.
 pub(in crate::lin) const IMAGE: &str = "image";
+/// Like that, for registers that begin at the last sector of a block, so that each shares its blocks with two others.
+pub(in crate::lin) const SECTORS: &str = "sectors";
 /// Variable in the environment of a worker: the device of the disk on its host.
 pub(in crate::lin) const DEVICE: &str = "LUNA_LINEAR_DEVICE";
 
@@ -45,6 +47,15 @@ pub(super) fn prepare_image(path: &Path, n: usize) -> io::Result<()> {
     extend(&path.with_file_name(IMAGE), n, n % 8 < 4)
 }
 
+pub(super) fn prepare_sectors(path: &Path, n: usize) -> io::Result<()> {
+    extend(&path.with_file_name(SECTORS), n, false)
+}
+
+/// The offset of register `n` in the file of a kind.
+fn offset_of(kind: &str, n: usize) -> u64 {
+    if kind == SECTORS { ((n + 1) * BLOCK - 512) as u64 } else { n as u64 * STRIDE }
+}
+
 /// Appends the range of register `n` to an image, as written zeros or as a hole.
 fn extend(image: &Path, n: usize, is_written: bool) -> io::Result<()> {
     let file = File::options().write(true).create(true).truncate(false).open(image)?;
@@ -55,25 +66,37 @@ fn extend(image: &Path, n: usize, is_written: bool) -> io::Result<()> {
     file.sync_all()
 }
 
-pub(super) fn open_image(path: &Path, n: usize) -> Box<dyn Object> {
-    Box::new(Block { paths: [path.with_file_name(IMAGE), PathBuf::new()], n, verbs: FILE, files: [None, None], last: 0 })
+pub(super) fn open_image(path: &Path, kind: &str, n: usize) -> Box<dyn Object> {
+    Box::new(Block {
+        paths: [path.with_file_name(kind), PathBuf::new()],
+        offset: offset_of(kind, n),
+        verbs: FILE,
+        files: [None, None],
+        last: 0,
+    })
 }
 
 pub(super) fn open(path: &Path, n: usize) -> Box<dyn Object> {
     let device = std::env::var_os(DEVICE).map(PathBuf::from);
     let verbs = [[FILE, FILE_SELDOM], [BOTH, BOTH_SELDOM[n / 2 % 2]]][usize::from(device.is_some())][n % 2];
-    Box::new(Block { paths: [path.with_file_name(DISK), device.unwrap_or_default()], n, verbs, files: [None, None], last: 0 })
+    Box::new(Block {
+        paths: [path.with_file_name(DISK), device.unwrap_or_default()],
+        offset: offset_of(DISK, n),
+        verbs,
+        files: [None, None],
+        last: 0,
+    })
 }
 
 /// The values of the first `count` blocks of a disk or snapshot.
-pub(in crate::lin) fn read_blocks(path: &Path, count: usize) -> io::Result<Vec<u64>> {
+pub(in crate::lin) fn read_blocks(path: &Path, kind: &str, count: usize) -> io::Result<Vec<u64>> {
     let file = File::options().read(true).custom_flags(libc::O_DIRECT).open(path)?;
-    (0..count).map(|n| read(&file, n, &mut Aligned::new(BLOCK))).collect()
+    (0..count).map(|n| read(&file, offset_of(kind, n), &mut Aligned::new(BLOCK))).collect()
 }
 
 /// Only the first sector counts: the LUN may mix those of requests that run at the same time.
-fn read(file: &File, n: usize, room: &mut Aligned) -> io::Result<u64> {
-    file.read_exact_at(room.bytes_mut(), n as u64 * STRIDE)?;
+fn read(file: &File, offset: u64, room: &mut Aligned) -> io::Result<u64> {
+    file.read_exact_at(room.bytes_mut(), offset)?;
     Ok(room.bytes().first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes)))
 }
 
@@ -83,7 +106,7 @@ struct Block {
     files: [Option<File>; 2],
     /// Which of them was used last.
     last: usize,
-    n: usize,
+    offset: u64,
     verbs: &'static [&'static str],
 }
 
@@ -102,10 +125,10 @@ impl Object for Block {
         };
         let mut room = Aligned::new(BLOCK);
         if verb.starts_with("read") {
-            return Done::timed(|| read(file, self.n, &mut room)).at("read");
+            return Done::timed(|| read(file, self.offset, &mut room)).at("read");
         }
         room.bytes_mut().copy_from_slice(&value.to_le_bytes().repeat(BLOCK / 8));
-        Done::timed(|| file.write_all_at(room.bytes(), self.n as u64 * STRIDE).map(|()| value)).at("write")
+        Done::timed(|| file.write_all_at(room.bytes(), self.offset).map(|()| value)).at("write")
     }
 
     fn sync(&mut self) -> Step<()> {

@@ -3,7 +3,7 @@
 //! | kinds | object | checked by |
 //! |---|---|---|
 //! | `reopen` to `replace` | a register: a read returns the last written value | [`super::register`] |
-//! | `image`, `attached` | the same: a block of an image with snapshots; attaching it needs device-mapper | [`super::register`] |
+//! | `image`, `sectors`, `attached` | the same: a block of an image with snapshots; attaching it needs device-mapper | [`super::register`] |
 //! | `append`, `flock`, `fcntl`, `ofd` | a sequence: each change has a position in one order | [`super::sequence`] |
 //! | `create`, `mkdir`, `link`, `move` | a name that exists or not | [`super::search`] |
 //! | `list` | a directory with entries that are created and removed | `judge` |
@@ -16,7 +16,7 @@ mod fields;
 mod names;
 mod shared;
 
-pub(super) use disk::{DEVICE, DISK, IMAGE, read_blocks};
+pub(super) use disk::{DEVICE, DISK, IMAGE, SECTORS, read_blocks};
 pub(super) use names::{BROKEN, OWN};
 pub(super) use shared::record;
 
@@ -128,7 +128,8 @@ pub const KINDS: &[Kind] = kinds! {
     "link" Name names::prepare, |d, n, _| names::open(d, n, &["link", "link", "unlink", "stat", "nlink"]);
     "move" Name names::prepare_move, |d, n, _| names::open(d, n, &["forth", "back", "stat", "stat-back"]);
     "list" Listing names::prepare_list, |d, n, id| names::open_list(d, n, id);
-    "image" Register disk::prepare_image, |d, n, _| disk::open_image(d, n);
+    "image" Register disk::prepare_image, |d, n, _| disk::open_image(d, IMAGE, n);
+    "sectors" Register disk::prepare_sectors, |d, n, _| disk::open_image(d, SECTORS, n);
     "attached" Register disk::prepare, |d, n, _| disk::open(d, n);
 };
 

@@ -15,6 +15,8 @@ use std::time::Duration;
 
 pub(crate) const ENGINES: [&str; 3] = ["io_uring", "native", "threads"];
 const BLOCK_BYTES: usize = 8192;
+/// Such blocks share those of the volume with their neighbors.
+const UNALIGNED_BLOCK_BYTES: usize = 7680;
 const BLOCKS: usize = 4096;
 const QUEUE_DEPTH: usize = 16;
 
@@ -22,6 +24,7 @@ const QUEUE_DEPTH: usize = 16;
 pub(crate) struct Guest {
     qemu: Child,
     output: BufReader<ChildStdout>,
+    block_bytes: usize,
     patterns: Vec<u8>,
 }
 
@@ -32,7 +35,8 @@ fn is_qcow2(image: &Path) -> bool {
 impl Guest {
     /// Creates the image, which is raw unless its name ends in `.qcow2`.
     pub(crate) fn start(image: &Path, engine: &str) -> Result<Self> {
-        let size = BLOCKS * BLOCK_BYTES;
+        let block_bytes = if is_qcow2(image) || engine == "threads" { BLOCK_BYTES } else { UNALIGNED_BLOCK_BYTES };
+        let size = BLOCKS * block_bytes;
         if is_qcow2(image) {
             // With clusters of one block, the guest keeps allocating and discarding them.
             tool("qemu-img", &["create", "-f", "qcow2", "-o", "cluster_size=8k", &image.to_string_lossy(), &size.to_string()])?;
@@ -43,7 +47,7 @@ impl Guest {
         command.args(["-f", if is_qcow2(image) { "qcow2" } else { "raw" }, "-t", "none", "-d", "unmap", "-i", engine]).arg(image);
         let mut qemu = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
         let output = BufReader::new(qemu.stdout.take().context("no pipe")?);
-        let mut guest = Self { qemu, output, patterns: vec![0; BLOCKS] };
+        let mut guest = Self { qemu, output, block_bytes, patterns: vec![0; BLOCKS] };
         guest.wait_for_prompt()?;
         Ok(guest)
     }
@@ -63,15 +67,17 @@ impl Guest {
 
     /// Each block is verified before it is changed again, so no lost write can hide behind a later one.
     pub(crate) fn round(&mut self, random: &mut fastrand::Rng) -> Result {
-        let blocks = random.choose_multiple(0..BLOCKS, QUEUE_DEPTH);
+        let block_bytes = self.block_bytes;
+        let pairs = random.choose_multiple(0..BLOCKS / 2, QUEUE_DEPTH / 2);
+        let blocks: Vec<usize> = pairs.into_iter().flat_map(|pair| [2 * pair, 2 * pair + 1]).collect();
         for block in &blocks {
-            self.execute(&format!("aio_read -q -P {} {} {BLOCK_BYTES}", self.patterns[*block], block * BLOCK_BYTES))?;
+            self.execute(&format!("aio_read -q -P {} {} {block_bytes}", self.patterns[*block], block * block_bytes))?;
         }
         self.execute("aio_flush")?;
         for block in blocks {
             let pattern = if random.u8(..8) == 0 { 0 } else { self.patterns[block] % 255 + 1 };
             let content = if pattern == 0 { "-z -u".to_owned() } else { format!("-P {pattern}") };
-            self.execute(&format!("aio_write -q {content} {} {BLOCK_BYTES}", block * BLOCK_BYTES))?;
+            self.execute(&format!("aio_write -q {content} {} {block_bytes}", block * block_bytes))?;
             self.patterns[block] = pattern;
         }
         // This waits for the requests, but sends no flush.
@@ -86,8 +92,9 @@ impl Guest {
             tool("qemu-img", &["convert", &image.to_string_lossy(), &raw.to_string_lossy()])?;
         }
         let data = fs::read(raw)?;
-        let wrong = data.chunks(BLOCK_BYTES).zip(&self.patterns).filter(|(block, pattern)| **block != [**pattern; BLOCK_BYTES]).count();
-        ensure!(wrong == 0 && data.len() == BLOCKS * BLOCK_BYTES, "{wrong} wrong blocks in {}", image.display());
+        let wrong =
+            data.chunks(self.block_bytes).zip(&self.patterns).filter(|(block, pattern)| block.iter().any(|byte| byte != *pattern)).count();
+        ensure!(wrong == 0 && data.len() == BLOCKS * self.block_bytes, "{wrong} wrong blocks in {}", image.display());
         Ok(())
     }
 }
