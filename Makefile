@@ -131,7 +131,7 @@ bench-csi: setup-test-all
 	tests/nextest.sh build-csi
 	tests/csi/run.sh --bench
 
-# Compares Luna with OCFS2 and GFS2 on NVMe/TCP, then measures attached images on iSCSI (docs/reference/performance.md).
+# Compares Luna with LVM, qcow2, OCFS2 and GFS2 behind QEMU, then measures attached images on iSCSI (docs/reference/performance.md).
 # With options, such as BENCH_SAN="--quick --lanes 4", only the first part runs. LUNA_BIN names another binary.
 bench-san: setup-test-all
 	[ -n "$(LUNA_BIN)" ] || cargo build --release --locked -p luna

@@ -3,109 +3,97 @@
 
     report.py CONSOLE
 
-The guest's clock counts one nanosecond per instruction. Each figure is from the median round. Rounds that took much longer than the
-fastest one are listed with the threads that used the extra time.
+The guest's clock counts one nanosecond per instruction, and its LUN takes 1 ms per request. Each figure is the median of the rounds.
 """
 
 import json
-import re
+import statistics
 import sys
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Callable
 from dataclasses import dataclass
 
-SUBJECTS = {"bare": "bare LUN", "file": "Luna file", "attached": "Luna attached", "ocfs2": "OCFS2", "gfs2": "GFS2"}
-ROWS = {
-    "read-32": "read, depth 32",
-    "overwrite-32": "overwrite, depth 32",
-    "thin-32": "write to a thin image, depth 32",
-    "snapshot-32": "write after a snapshot, depth 32",
-    "read-1": "read, depth 1",
-    "overwrite-1": "overwrite, depth 1",
+SUBJECTS = {"lv": "LV", "lv-qcow2": "qcow2 on LV", "ocfs2": "OCFS2", "gfs2": "GFS2", "luna": "Luna", "luna-qcow2": "qcow2 on Luna"}
+INSTRUCTION_ROWS = {
+    "read-4k-1": "4 KiB read, depth 1",
+    "write-4k-1": "4 KiB overwrite, depth 1",
+    "read-4k-32": "4 KiB read, depth 32",
+    "write-4k-32": "4 KiB overwrite, depth 32",
+    "thin-4k-32": "4 KiB write to a thin image, depth 32",
+    "snapshot-4k-32": "4 KiB write after a snapshot, depth 32",
+    "read-64k": "64 KiB read",
+    "write-64k": "64 KiB overwrite",
+    "thin-64k": "64 KiB write to a thin image",
+    "snapshot-64k": "64 KiB write after a snapshot",
+    "read-1m": "1 MiB read",
+    "write-1m": "1 MiB overwrite",
+    "thin-1m": "1 MiB write to a thin image",
+    "snapshot-1m": "1 MiB write after a snapshot",
+    "commit": "overwrite and flush",
 }
-MAX_SPREAD = 1.05
-DAEMON = "Luna's daemon"
-IDLE = "idle"
-LOAD = "load-job"
-TRANSPORT = "NVMe/TCP workers"
+# The key is the row and the index of its stream.
+LATENCY_ROWS = {
+    ("read-4k-1", 0): "4 KiB read",
+    ("write-4k-1", 0): "4 KiB overwrite",
+    ("commit", 0): "overwrite and flush",
+    ("commit-8", 0): "the same, 8 writers",
+    ("thin-commit-seq", 0): "thin image: sequential write and flush",
+    ("thin-commit-rand", 0): "thin image: random write and flush",
+    ("thin-commit-8", 0): "the same, 8 writers",
+    ("thin-unaligned", 0): "thin image: unaligned write, 8 writers",
+    ("snapshot-commit-seq", 0): "after a snapshot: sequential write and flush",
+    ("snapshot-commit-512", 0): "the same with 512 bytes",
+    ("snapshot-commit-rand", 0): "after a snapshot: random write and flush",
+    ("snapshot-commit-8", 0): "the same, 8 writers",
+    ("snapshot-unaligned", 0): "after a snapshot: unaligned write, 8 writers",
+    ("snapshot-unaligned", 1): "a read beside them",
+    ("database", 0): "database: commit",
+    ("database", 2): "database: read",
+    ("snapshot-database", 0): "database after a snapshot: commit",
+    ("snapshot-database", 1): "database after a snapshot: write",
+    ("snapshot-database", 2): "database after a snapshot: read",
+    ("zero-1m", 0): "zeroing 1 MiB",
+    ("discard-64k", 0): "discard of 64 KiB",
+    ("discard-1m-8", 0): "discard of 1 MiB, depth 8",
+    ("discard-beside", 1): "a write beside discards",
+    ("convert", 0): "`qemu-img convert` of 32 MiB",
+    ("copy", 0): "`cp` of that image",
+    ("delete", 0): "`rm` of the copy",
+}
 
 
 @dataclass
 class Sample:
-    """All figures are per I/O."""
+    """The figures of one operation."""
 
-    elapsed_ns: float
-    ns_by_consumer: Counter
-    switches: float
-
-    @property
-    def instructions(self) -> float:
-        return self.elapsed_ns - self.ns_by_consumer[IDLE]
-
-
-def parse_sample(text: str, daemon_pid: int) -> Sample:
-    figures = json.loads(text)
-    ios = figures["ios"]
-    sample = Sample(figures["elapsed_ns"] / ios, Counter(), 0)
-    # The main thread of the load generator runs only outside the measured time.
-    for thread in (thread for thread in figures["threads"] if thread["name"] != "load"):
-        # The host and the target share their kernel workers, whose names change with each work item.
-        name = TRANSPORT if re.match(r"kworker/\d+:\d+H", thread["name"]) else thread["name"]
-        sample.ns_by_consumer[DAEMON if thread["pid"] == daemon_pid else name] += thread["cpu_ns"] / ios
-        sample.switches += thread["switches"] / ios
-    sample.ns_by_consumer[IDLE] = max(0, sample.elapsed_ns - sample.ns_by_consumer.total())
-    return sample
+    cpu_ns: int
+    latencies_ns: list[int]
 
 
 class Report:
     def __init__(self, lines: list[str]):
-        self.kernel = None
-        self.samples = defaultdict(list)
-        daemon_pid = 0
+        self.kernel: str | None = None
+        self.samples: dict[tuple[str, str], list[Sample]] = defaultdict(list)
         for line in lines:
             match line.split(maxsplit=3):
-                case ["daemon", pid]:
-                    daemon_pid = int(pid)
                 case ["sample", subject, row, text]:
-                    self.samples[subject, row].append(parse_sample(text, daemon_pid))
+                    self.samples[subject, row].append(Sample(**json.loads(text)))
                 case ["finished", kernel]:
                     self.kernel = kernel
+        self.subjects = [subject for subject in SUBJECTS if (subject, "read-4k-1") in self.samples]
 
-    def median(self, subject: str, row: str) -> Sample | None:
-        samples = sorted(self.samples.get((subject, row), []), key=lambda sample: sample.elapsed_ns)
-        return samples[(len(samples) - 1) // 2] if samples else None
+    def print_header(self, title: str) -> None:
+        print(f"\n| {title} | {' | '.join(SUBJECTS[subject] for subject in self.subjects)} |")
+        print("|---" * (len(self.subjects) + 1) + "|")
 
-    def print_table(self, title: str, subjects: list[str], cell: Callable[[Sample, Sample], str]) -> None:
-        """`cell` gets the sample of the subject and that of the bare LUN."""
-        subjects = [subject for subject in subjects if self.median(subject, "read-32")]
-        print(f"| {title} | {' | '.join(SUBJECTS[subject] for subject in subjects)} |")
-        print("|---" * (len(subjects) + 1) + "|")
-        for row, row_title in ROWS.items():
-            bare = self.median("bare", row) or self.median("bare", "overwrite-32")
-            samples = [self.median(subject, row) for subject in subjects]
-            print(f"| {row_title} | {' | '.join(cell(sample, bare) if sample else '-' for sample in samples)} |")
-        print()
+    def print_row(self, title: str, row: str, figure: Callable[[Sample], float]) -> None:
+        def cell(samples: list[Sample] | None) -> str:
+            if not samples:
+                return "-"
+            median = statistics.median(map(figure, samples))
+            return f"{median:,.{0 if median >= 100 else 1 if median >= 10 else 2}f}"
 
-    def print_consumers(self) -> None:
-        """Shows where the time went even if all rounds of a boot are equally slow."""
-        expected = [DAEMON, LOAD, TRANSPORT, IDLE]
-        print(f"| Luna file, ns per I/O | {' | '.join(expected)} | other threads | the busiest of them |")
-        print("|---" * (len(expected) + 3) + "|")
-        for row, row_title in ROWS.items():
-            others = self.median("file", row).ns_by_consumer.copy()
-            cells = [f"{others.pop(name, 0):,.0f}" for name in expected]
-            print(f"| {row_title} | {' | '.join(cells)} | {others.total():,.0f} | {max(others, key=others.get, default='-')} |")
-        print()
-
-    def print_slow_rounds(self) -> None:
-        for (subject, row), samples in self.samples.items():
-            fastest = min(samples, key=lambda sample: sample.elapsed_ns)
-            for number, sample in enumerate(samples, 1):
-                factor = sample.elapsed_ns / fastest.elapsed_ns
-                if factor > MAX_SPREAD:
-                    extra = (sample.ns_by_consumer - fastest.ns_by_consumer).most_common(2)
-                    causes = ", ".join(f"{name} +{ns:,.0f}" for name, ns in extra)
-                    print(f"- {SUBJECTS[subject]}, {ROWS[row]}: round {number} took {factor:.2f} times the fastest ({causes})")
+        print(f"| {title} | {' | '.join(cell(self.samples.get((subject, row))) for subject in self.subjects)} |")
 
 
 def main() -> None:
@@ -117,13 +105,13 @@ def main() -> None:
     if not report.kernel:
         messages = [line for line in lines if not line.startswith("sample ")]
         sys.exit("\n".join([*messages[-10:], f"report.py: the guest did not finish; see {sys.argv[1]}"]))
-    print(f"4 KiB random I/O on NVMe/TCP with Linux {report.kernel}. The host and the target share one emulated core.\n")
-    everything = list(SUBJECTS)
-    report.print_table("IOPS relative to the bare LUN", everything[1:], lambda sample, bare: f"{bare.elapsed_ns / sample.elapsed_ns:.2f}")
-    report.print_table("instructions per I/O", everything, lambda sample, _: f"{sample.instructions:,.0f}")
-    report.print_table("context switches per I/O", everything, lambda sample, _: f"{sample.switches:.2f}")
-    report.print_consumers()
-    report.print_slow_rounds()
+    print(f"Behind QEMU on dm-multipath, with Linux {report.kernel}, one emulated core, and a LUN with 1 ms of latency.")
+    report.print_header("thousands of instructions")
+    for row, title in INSTRUCTION_ROWS.items():
+        report.print_row(title, row, lambda sample: sample.cpu_ns / 1e3)
+    report.print_header("mean latency, ms")
+    for (row, stream), title in LATENCY_ROWS.items():
+        report.print_row(title, row, lambda sample, stream=stream: sample.latencies_ns[stream] / 1e6)
 
 
 if __name__ == "__main__":
