@@ -119,7 +119,7 @@ pub(crate) struct OpenInode {
     /// Allocating writes in progress.
     pub(in crate::file) allocating_writes: AllocatingWrites,
     pub(in crate::file) block_locks: Arc<BlockLocks>,
-    pub(in crate::file) flush_pattern: FlushPattern,
+    pub(in crate::file) flush_pattern: Arc<FlushPattern>,
     /// A journal batch that an fsync must wait for, even if its transactions belong to unacknowledged writes (`write_through.rs`).
     pub(in crate::file) awaited_change: AtomicU64,
     /// What applications read and write.
@@ -175,7 +175,7 @@ impl OpenInode {
             write_tracker: WriteTracker::default(),
             allocating_writes: AllocatingWrites::default(),
             block_locks: Arc::default(),
-            flush_pattern: FlushPattern::default(),
+            flush_pattern: Arc::default(),
             awaited_change: AtomicU64::new(0),
             usage: FileUsage::new(Arc::clone(&mount.times)),
             limiter: Limiter::default(),
@@ -238,6 +238,11 @@ impl OpenInode {
             self.pending_mtime.store(now_ns, Ordering::Release);
         }
         self.recently_written.store(true, Ordering::Relaxed);
+    }
+
+    /// Makes the next fsync wait for all changes of the mapping so far, including those of unacknowledged writes.
+    pub(in crate::file) fn await_last_change(&self) {
+        self.awaited_change.fetch_max(self.last_change.load(Ordering::SeqCst), Ordering::SeqCst);
     }
 
     /// Whether a new handle for reading should use the kernel's page cache: no host writes the file. Another writer would have taken PR

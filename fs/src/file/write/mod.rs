@@ -129,7 +129,7 @@ impl FileIo {
             return self.start(&file.inode, PendingWrite { request, data, ticket, reply });
         }
         if file.inode.flush_pattern.has_recent_flush() && request.direct && request.is_sector_aligned && !sync {
-            let (writes_through, reply) = file.inode.count_write(reply);
+            let (writes_through, reply) = file.inode.flush_pattern.count_write(reply);
             request.writes_through = writes_through;
             return self.record_and_start(&file.inode, PendingWrite { request, data, ticket, reply });
         }

@@ -6,14 +6,13 @@
 //!
 //! Invariants:
 //! - An fsync skips only transactions whose writes have not been acknowledged, and will wait for the journal themselves
-//!   ([`Tx::is_unacknowledged`](crate::metadata::transaction::Tx::is_unacknowledged)).
-//! - Any other write that may rely on such a transaction makes the next fsync wait for it ([`OpenInode::await_last_change`]).
+//!   (`Tx::is_unacknowledged`).
+//! - Any other write that may rely on such a transaction makes the next fsync wait for it (`OpenInode::await_last_change`).
 //! - Apart from that, this is only a policy: whichever way a write is handled, a later fsync makes it durable.
 
 use super::pending::{BoxedReply, WriteReply};
-use crate::file::open::open_inode::OpenInode;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::Relaxed, Ordering::SeqCst};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::Relaxed};
 
 /// Up to this many rounds per flush, waiting for the journal in each round costs no more than waiting for it in the flush.
 const MAX_PAYING_ROUNDS: u32 = 2;
@@ -48,6 +47,18 @@ impl FlushPattern {
         self.writes.load(Relaxed) < MAX_WRITES
     }
 
+    /// Counts a write that follows a recent flush. Returns whether it is written through, and the reply that it must use.
+    pub(super) fn count_write(self: &Arc<Self>, reply: impl WriteReply) -> (bool, BoxedReply) {
+        let opener = self.note_write().then(|| Arc::clone(self));
+        let reply = move |result| {
+            if let Some(pattern) = opener {
+                pattern.is_round_open.store(false, Relaxed);
+            }
+            reply(result);
+        };
+        (self.is_write_through(), Box::new(reply))
+    }
+
     /// Counts a write. Returns whether it begins a round.
     fn note_write(&self) -> bool {
         self.writes.fetch_add(1, Relaxed);
@@ -72,25 +83,6 @@ impl FlushPattern {
             (_, MAX_ROUNDS..) => score.saturating_sub(1),
         };
         self.score.store(new_score, Relaxed);
-    }
-}
-
-impl OpenInode {
-    /// Counts a write that follows a recent flush. Returns whether it is written through, and the reply that it must use.
-    pub(super) fn count_write(self: &Arc<Self>, reply: impl WriteReply) -> (bool, BoxedReply) {
-        let opener = self.flush_pattern.note_write().then(|| Arc::clone(self));
-        let reply = move |result| {
-            if let Some(inode) = opener {
-                inode.flush_pattern.is_round_open.store(false, Relaxed);
-            }
-            reply(result);
-        };
-        (self.flush_pattern.is_write_through(), Box::new(reply))
-    }
-
-    /// Makes the next fsync wait for all changes of the mapping so far, including those of unacknowledged writes.
-    pub(super) fn await_last_change(&self) {
-        self.awaited_change.fetch_max(self.last_change.load(SeqCst), SeqCst);
     }
 }
 
