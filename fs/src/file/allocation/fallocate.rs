@@ -81,10 +81,22 @@ impl FileIo {
         let parts = DeferredParts::default();
         let may_defer = wait == Wait::Yes && file.how.direct && (offset | len).is_multiple_of(SECTOR);
         let done = self.change_blocks(ticket, &file.inode, mode, (offset, len), may_defer.then_some(&parts), wait)?;
-        self.write_zeroes_and_wait(&file.inode, &parts.take())?;
+        self.zero_deferred_parts(&file.inode, &parts.take())?;
         // Guests use fallocate(2) to write zeroes, so it needs the same durability as their writes.
         done.and(self.awaited_for_guest(&file.inode)).map_or(Ok(()), |seq| self.volume.sync_records_to(seq))?;
         Ok(done)
+    }
+
+    fn zero_deferred_parts(self: &Arc<Self>, inode: &Arc<OpenInode>, parts: &[Range<u64>]) -> Result<(), FsError> {
+        if parts.is_empty() {
+            return Ok(());
+        }
+        self.write_zeroes_and_wait(inode, parts)?;
+        // This transaction keeps later changes from surviving a crash without these zeroes.
+        self.volume.until_space(|| {
+            let hold = self.volume.locks.hold(inode.handle.name(), Mode::Ex).map_err(|e| FsError::Withdrawn(e.to_string()))?;
+            self.update_times(inode, &InodeAccess::Held(hold), 0, Wait::Yes).map(drop)
+        })
     }
 
     fn change_blocks(
@@ -312,7 +324,7 @@ impl FileIo {
             let block = part.start / BLOCK_U64;
             let mapping = self.map_range(inode, access, block, block + 1)?;
             if part.start < mapping.size && mapping.runs().iter().any(|run| run.kind.data().is_some()) {
-                with_data.push(part);
+                with_data.push(part.start..part.end.min(mapping.size));
             }
         }
         Ok(with_data)

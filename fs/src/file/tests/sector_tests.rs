@@ -1,5 +1,6 @@
 //! Writes of sectors that share their blocks, and write-through, on a slow LUN that completes them in any order.
 
+use crate::file::mirror::{Mirror, ring::Content};
 use crate::file::tests::first_write_tests::end;
 use crate::file::tests::{fresh, make, mounted_through, open, power_cut, replayed, write};
 use crate::file::{FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, FALLOC_ZERO_RANGE, OpenFile, WriteOptions};
@@ -282,6 +283,32 @@ fn the_partial_blocks_of_a_discard_are_zeroed_by_ordinary_writes() {
     assert_eq!(stamps(fs, file)[..48], [&[1; 7][..], &[0; 32], &[1; 9]].concat());
 }
 
+#[test]
+fn the_zeroes_at_the_ends_of_a_discard_survive_with_any_later_change() {
+    let rig = Rig::new(512, None);
+    rig.fs.fallocate_wait(&rig.file, FALLOC_PUNCH_HOLE | FALLOC_KEEP_SIZE, 7 * 512, 16384).expect("punch");
+    make(&rig.fs, "later");
+    rig.fs.volume.sync_records_to(rig.fs.volume.journal.running()).expect("journal");
+    for seed in 0..6 {
+        assert_eq!(rig.after_power_cut(rig.recording.events(), &mut fastrand::Rng::with_seed(seed))[7..39], [0; 32]);
+    }
+}
+
+/// A redo extends the file to the end of its data.
+#[test]
+fn the_ring_gets_no_zeroes_from_beyond_the_end_of_the_file() {
+    let Rig { fs, file, .. } = &Rig::new(512, None);
+    fs.ftruncate(file, 41_984).expect("truncate");
+    let memory = Mirror::create().expect("memory");
+    fs.io.mirror.set(Arc::new(Mirror::open(&memory).expect("mirror"))).expect("the first");
+    fs.fallocate_wait(file, FALLOC_PUNCH_HOLE | FALLOC_KEEP_SIZE, 36_864, 4096).expect("punch");
+    fs.fallocate_wait(file, FALLOC_PUNCH_HOLE | FALLOC_KEEP_SIZE, 41_472, 3584).expect("punch");
+    let changes = Mirror::open(&memory).expect("mirror").ring.inherited();
+    let data: Vec<_> =
+        changes.into_iter().filter(|change| matches!(change.content, Content::Data(_))).map(|change| change.range.end).collect();
+    assert_eq!(data, [41_984]);
+}
+
 /// Whether each commit of a database survives a power cut. Its flushes must send no request.
 fn are_commits_durable(broken: Option<Rule>) -> bool {
     let rig = Rig::new(512, broken);
@@ -305,10 +332,11 @@ fn a_flush_of_a_busy_image_finds_nothing_to_do() {
 }
 
 /// Whether an fsync returns while the journal still lacks the mapping of an unacknowledged write. `then` runs before it.
-fn is_flush_instant(broken: Option<Rule>, then: impl Fn(&Rig)) -> bool {
+fn is_flush_instant(broken: Option<Rule>, data_only: bool, then: impl Fn(&Rig)) -> bool {
     let rig = Rig::new(512, broken);
     let Rig { fs, file, .. } = &rig;
     rig.commit_a_few_times();
+    write(fs, file, 0, &[1; SECTOR]).expect("overwrite");
     let closed_gate = rig.journal_gate.write();
     fs.io.write(file, 400 * 512, &[2; SECTOR], WriteOptions::default(), drop);
     luna_wait::wait_until("the block is mapped", LONG, || stamps(fs, file)[400] == 2).expect("mapped");
@@ -316,7 +344,7 @@ fn is_flush_instant(broken: Option<Rule>, then: impl Fn(&Rig)) -> bool {
     assert!(file.inode.last_change.load(Ordering::SeqCst) > fs.volume.journal.durable());
     let (sender, done) = mpsc::channel();
     std::thread::scope(|scope| {
-        scope.spawn(|| sender.send(fs.io.sync_file(&file.inode, true, Wait::Yes, &Default::default())));
+        scope.spawn(|| sender.send(fs.io.sync_file(&file.inode, data_only, Wait::Yes, &Default::default())));
         let is_instant = done.recv_timeout(Duration::from_secs(2)).is_ok();
         drop(closed_gate);
         is_instant
@@ -326,7 +354,8 @@ fn is_flush_instant(broken: Option<Rule>, then: impl Fn(&Rig)) -> bool {
 #[test]
 fn a_flush_waits_for_an_unacknowledged_mapping_only_if_another_write_has_used_it() {
     let overwrite = |sector: u64| move |rig: &Rig| _ = write(&rig.fs, &rig.file, sector * 512, &[3; SECTOR]).expect("write");
-    assert!(is_flush_instant(None, overwrite(9)));
-    assert!(!is_flush_instant(None, overwrite(401)));
-    assert!(is_flush_instant(Some(Rule::AwaitOverwrittenMapping), overwrite(401)));
+    assert!(is_flush_instant(None, true, overwrite(9)));
+    assert!(!is_flush_instant(None, false, |_| ()), "only that transaction has the modification time of the overwrite before it");
+    assert!(!is_flush_instant(None, true, overwrite(401)));
+    assert!(is_flush_instant(Some(Rule::AwaitOverwrittenMapping), true, overwrite(401)));
 }

@@ -389,6 +389,9 @@ impl FileIo {
         let write = PendingWrite { request, data, ticket, reply: Box::new(reply) as BoxedReply };
         let retry = move || {
             Arc::clone(&io.pool).spawn_disk(move || {
+                if io.has_ended() {
+                    return (write.reply)(Err(FsError::ended()));
+                }
                 io.run_stage(&job_inode, write, access, Stage::Queued);
                 io.poll_completions();
             });

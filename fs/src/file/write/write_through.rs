@@ -5,7 +5,7 @@
 //! round ends when its first write has completed. Other images keep using the LUN's cache and the journal's batches.
 //!
 //! Invariants:
-//! - An fsync skips only transactions whose writes have not been acknowledged, and will wait for the journal themselves
+//! - An fdatasync skips only transactions whose writes have not been acknowledged, and will wait for the journal themselves
 //!   (`Tx::is_unacknowledged`).
 //! - Any other write that may rely on such a transaction makes the next fsync wait for it (`OpenInode::await_last_change`).
 //! - Apart from that, this is only a policy: whichever way a write is handled, a later fsync makes it durable.

@@ -149,6 +149,8 @@ fn seek_data_ranges(file: &File, start: u64, end: u64) -> impl Iterator<Item = R
         position = found.as_ref().map_or(end, Range::end);
         Some(found)
     })
+    // While the file is being written, a long search for data may end in a hole.
+    .filter(|found| !matches!(found, Ok(Range { length: 0, .. })))
 }
 
 /// Says what an error of the comparison means to the user. `None` if it has no special meaning.
