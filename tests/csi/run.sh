@@ -12,6 +12,16 @@ LUNA_CSI_BIN=$(realpath -e "${LUNA_CSI_BIN:-target/debug/luna-csi}")
 export LUNA_BIN LUNA_CSI_BIN PYTHONPATH=$PWD/target/grpcio PYTHONDONTWRITEBYTECODE=1
 python=$(python3 -c 'import sys; print(sys.executable)')
 
+if ! "$python" -c 'import grpc' 2>/dev/null || ! unshare --net true 2>/dev/null; then
+    missing="the tests of the CSI driver: needs grpcio, and root for a network namespace"
+    if [ "${LUNA_ALLOW_SKIP:-}" != 1 ]; then
+        echo "$missing; run 'make setup-test' as root, or set LUNA_ALLOW_SKIP=1 to skip them" >&2
+        exit 1
+    fi
+    echo "$missing" | tee -a target/skipped
+    exit 0
+fi
+
 case ${1:-} in
 --san)
     export SAN=$PWD/target/san SAN_luna=$LUNA_BIN SAN_csi=$LUNA_CSI_BIN SAN_python=$python SAN_tree=$PWD SAN_limit=600
