@@ -407,7 +407,7 @@ impl FileIo {
     }
 
     /// Replies to completed writes. Those that are synchronous or written through wait until journal batch `seq` is durable.
-    fn finish_allocating_writes(self: &Arc<Self>, inode: &OpenInode, writes: Vec<AllocatingWrite>, seq: Sequence) {
+    fn finish_allocating_writes(self: &Arc<Self>, inode: &Arc<OpenInode>, writes: Vec<AllocatingWrite>, seq: Sequence) {
         let ino = inode.ino;
         let is_written_through = |request: &WriteRequest| request.writes_through && !self.disabled.contains(Rule::JournalWriteThrough);
         let (sync, plain): (Vec<_>, Vec<_>) = writes.into_iter().partition(|w| w.request.sync || is_written_through(&w.request));
@@ -415,15 +415,24 @@ impl FileIo {
             inode.await_last_change();
         }
         plain.into_iter().for_each(|w| w.finish(Ok(())));
-        if !sync.is_empty() {
-            let io = Arc::clone(self);
-            self.pool.spawn_transaction(move || {
-                let needs_flush = sync.iter().any(|write| write.request.sync);
-                let synced = if needs_flush { io.volume.sync_file_to(ino, seq) } else { io.volume.sync_records_to(seq) };
-                let failed = synced.err().map(|e| e.to_string());
-                sync.into_iter().for_each(|w| w.finish(failed.clone().map_or(Ok(()), |e| Err(FsError::Withdrawn(e)))));
-            });
+        if sync.is_empty() {
+            return;
         }
+        let io = Arc::clone(self);
+        let inode = Arc::clone(inode);
+        let count = sync.iter().filter(|write| write.request.writes_through).count() as u32;
+        let delay = inode.flush_pattern.join_commit(count, inode.block_locks.unjournaled());
+        self.pool.spawn_transaction(move || {
+            if !delay.is_zero() {
+                io.volume.sleep(delay);
+            }
+            let begun = io.volume.monotonic();
+            let needs_flush = sync.iter().any(|write| write.request.sync);
+            let synced = if needs_flush { io.volume.sync_file_to(ino, seq) } else { io.volume.sync_records_to(seq) };
+            inode.flush_pattern.leave_commit(count, io.volume.monotonic().saturating_sub(begun));
+            let failed = synced.err().map(|e| e.to_string());
+            sync.into_iter().for_each(|w| w.finish(failed.clone().map_or(Ok(()), |e| Err(FsError::Withdrawn(e)))));
+        });
     }
 }
 

@@ -101,11 +101,15 @@ impl BlockLocks {
         job();
     }
 
+    /// The number of writes that have called [`BlockGuard::mark_unjournaled`].
+    pub(super) fn unjournaled(&self) -> u32 {
+        self.unjournaled.load(Ordering::SeqCst)
+    }
+
     /// Whether the mapping of one of these blocks may come from a write that called [`BlockGuard::mark_unjournaled`].
     pub(super) fn has_unjournaled(&self, blocks: Range<u64>) -> bool {
         let overlaps = |holder: &Holder| holder.claim.blocks.start < blocks.end && blocks.start < holder.claim.blocks.end;
-        self.unjournaled.load(Ordering::SeqCst) > 0
-            && self.table.lock().holders.iter().any(|holder| holder.is_unjournaled && overlaps(holder))
+        self.unjournaled() > 0 && self.table.lock().holders.iter().any(|holder| holder.is_unjournaled && overlaps(holder))
     }
 }
 

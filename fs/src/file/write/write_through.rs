@@ -11,8 +11,11 @@
 //! - Apart from that, this is only a policy: whichever way a write is handled, a later fsync makes it durable.
 
 use super::pending::{BoxedReply, WriteReply};
+use parking_lot::Mutex;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::Relaxed};
+use std::time::Duration;
 
 /// Up to this many rounds per flush, waiting for the journal in each round costs no more than waiting for it in the flush.
 const MAX_PAYING_ROUNDS: u32 = 2;
@@ -23,6 +26,10 @@ const MAX_WRITES: u32 = 64;
 /// Write-through begins at this score.
 const MIN_SCORE: u32 = 2;
 const MAX_SCORE: u32 = 4;
+/// A journal write waits for the other writes in flight for the time of the last one, divided by this.
+const COMMIT_DELAY_DIVISOR: u32 = 5;
+/// Timers cannot keep shorter delays, and a longer one follows an outage rather than a slow LUN.
+const COMMIT_DELAYS: RangeInclusive<Duration> = Duration::from_micros(50)..=Duration::from_millis(2);
 
 /// How an application alternates between writes and flushes of a file. Races only blur the counts.
 pub(crate) struct FlushPattern {
@@ -33,11 +40,19 @@ pub(crate) struct FlushPattern {
     is_round_open: AtomicBool,
     /// Rises with each flush for which write-through pays, and falls with each one for which it does not.
     score: AtomicU32,
+    commits: Mutex<Commits>,
+}
+
+/// The allocating writes that wait for the journal.
+#[derive(Default)]
+struct Commits {
+    writes: u32,
+    last_wait: Duration,
 }
 
 impl Default for FlushPattern {
     fn default() -> Self {
-        Self { writes: MAX_WRITES.into(), rounds: 0.into(), is_round_open: false.into(), score: 0.into() }
+        Self { writes: MAX_WRITES.into(), rounds: 0.into(), is_round_open: false.into(), score: 0.into(), commits: Mutex::default() }
     }
 }
 
@@ -71,6 +86,21 @@ impl FlushPattern {
 
     fn is_write_through(&self) -> bool {
         self.has_recent_flush() && self.score.load(Relaxed) >= MIN_SCORE
+    }
+
+    /// `count` of the file's `total` allocating writes are about to wait for the journal. Returns how long they should wait for the others
+    /// first. A write that just misses a journal write waits for two, and writes that were sent together complete almost together.
+    pub(super) fn join_commit(&self, count: u32, total: u32) -> Duration {
+        let mut commits = self.commits.lock();
+        commits.writes += count;
+        let delay = (commits.last_wait / COMMIT_DELAY_DIVISOR).min(*COMMIT_DELAYS.end());
+        if count > 0 && commits.writes < total && COMMIT_DELAYS.contains(&delay) { delay } else { Duration::ZERO }
+    }
+
+    pub(super) fn leave_commit(&self, count: u32, waited: Duration) {
+        let mut commits = self.commits.lock();
+        commits.writes -= count;
+        commits.last_wait = waited;
     }
 
     pub(in crate::file) fn note_flush(&self) {
