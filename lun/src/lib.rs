@@ -194,7 +194,7 @@ pub struct Geometry {
     pub block_bytes: u32,
     /// The longest single request in bytes. This crate splits longer ones.
     pub max_io_bytes: u32,
-    /// A single write can be forced to stable storage (FUA).
+    /// One request can force a write to stable storage (FUA). Otherwise such a write is followed by a flush of the whole cache.
     pub can_fua: bool,
     /// The target supports flush. A LUN without it can only be read.
     pub can_flush: bool,

@@ -49,6 +49,8 @@ pub(crate) struct FileIo {
     pub(super) queue: FairQueue,
     /// The LUN cannot write single sectors of a guest, so even a block that the file owns must be read and rewritten for them.
     pub(super) has_large_sectors: bool,
+    /// Without FUA, write-through would flush the LUN's cache for each write.
+    pub(super) can_write_through: bool,
     /// Memory for the data of writes that leave the thread of their request.
     pub(crate) copies: Arc<CopyPool>,
     /// Asynchronous LUN requests without a completion.
@@ -92,6 +94,7 @@ impl FileIo {
         Self {
             queue: FairQueue::new(Arc::clone(&volume.queue)),
             has_large_sectors: u64::from(volume.disk.geometry().block_bytes) > super::SECTOR,
+            can_write_through: volume.disk.geometry().can_fua,
             volume,
             pool,
             counters,

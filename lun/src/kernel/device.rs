@@ -293,6 +293,11 @@ pub(crate) fn is_read_only(number: u64) -> bool {
     std::fs::read_to_string(sysfs_link(Path::new(SYSFS), number).join("ro")).is_ok_and(|text| text.trim_end() == "1")
 }
 
+/// Whether the kernel sends flushes to the block device with this number.
+pub(crate) fn has_write_cache(number: u64) -> bool {
+    disk_dir(Path::new(SYSFS), number).is_none_or(|dir| read_text(dir.join("queue/write_cache")) == "write back")
+}
+
 /// Whether the block device with this number supports discard.
 pub(crate) fn can_discard(number: u64) -> bool {
     disk_dir(Path::new(SYSFS), number).is_none_or(|dir| read_text(dir.join("queue/discard_max_bytes")) != "0")

@@ -97,7 +97,8 @@ impl FileDisk {
             return Err(LunError::Refused(format!("{}: read-only; a mount must write to the LUN, even with -o ro", path.display())));
         }
         let can_trim = !device || super::device::can_discard(meta.rdev());
-        let geometry = Geometry { block_bytes, can_trim, read_only: read_only || options.read_only, ..Geometry::able(size_bytes) };
+        let can_fua = !device || !super::device::has_write_cache(meta.rdev());
+        let geometry = Geometry { block_bytes, can_trim, can_fua, read_only: read_only || options.read_only, ..Geometry::able(size_bytes) };
         Ok(Self {
             file,
             path: path.to_owned(),
