@@ -146,8 +146,7 @@ impl FileIo {
         }
         let name = inode.handle.name();
         // The transaction of an unacknowledged write may be the only one that has the modification time of earlier writes.
-        let seq =
-            if data_only { self.volume.meta.lock().last_awaited_change(name) } else { self.volume.last_change(name) }.unwrap_or(0);
+        let seq = if data_only { self.volume.meta.lock().last_awaited_change(name) } else { self.volume.last_change(name) }.unwrap_or(0);
         self.volume.sync_file_to(inode.ino, seq.max(inode.awaited_change.load(Ordering::SeqCst))).map(Some)
     }
 
