@@ -87,4 +87,9 @@ impl Fs {
     pub fn fsync(&self, file: &OpenFile) -> Result<(), FsError> {
         self.io.sync_handle(file, false, Wait::Yes, &Ticket::default()).map(|_| ())
     }
+
+    /// fdatasync(2).
+    pub fn fdatasync(&self, file: &OpenFile) -> Result<(), FsError> {
+        self.io.sync_handle(file, true, Wait::Yes, &Ticket::default()).map(|_| ())
+    }
 }

@@ -248,7 +248,8 @@ impl GuestContext {
             Call::Scatter => self.scatter(file).unwrap_or_else(|e| failed(&e)),
             Call::Fsync => {
                 self.report(JobReport::SyncBegins(id));
-                match self.sync(|| fs.fsync(file)) {
+                // QEMU uses O_DIRECT and fdatasync, which waits for fewer transactions.
+                match self.sync(|| if file.how.direct { fs.fdatasync(file) } else { fs.fsync(file) }) {
                     Ok(()) => self.report(JobReport::Synced(session, id)),
                     Err(e) => failed(&e),
                 }
@@ -346,7 +347,8 @@ impl World {
             && self.setup.at_once > 1
             && self.rng.bool()
         {
-            all.extend((0..self.rng.usize(1..4)).map(|_| beside(&mut self.rng, file)));
+            let is_defragmenting = matches!(all[0], Work::Defrag(_));
+            all.extend((0..self.rng.usize(1..4)).map(|_| beside(&mut self.rng, file, is_defragmenting)));
         }
         for work in all {
             self.add_to_trace(i, 7, format!("{work:?}").as_bytes());

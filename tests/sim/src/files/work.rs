@@ -131,16 +131,16 @@ fn session(rng: &mut Rng, file: Ino) -> Work {
 
 /// Another program that uses the file at the same time: a random one, one that zeroes parts of blocks, or one that writes a log and syncs each
 /// line. With O_DIRECT, that log is written through.
-pub(crate) fn beside(rng: &mut Rng, file: Ino) -> Work {
+pub(crate) fn beside(rng: &mut Rng, file: Ino, is_defragmenting: bool) -> Work {
     let log = |lines: &mut dyn Iterator<Item = usize>, len| lines.flat_map(|n| [Call::Write(n, n + len), Call::Fsync]).collect();
     match rng.u8(0..6) {
-        0 | 1 => session(rng, file),
-        2 | 3 => {
+        1..4 if is_defragmenting => {
             // A defragmentation moves these blocks.
             let cells = (0..8).flat_map(|cell| [2, 5, 9].map(|block| block * 8 + cell));
             let zero = |cell| [Call::Pause(rng.u64(1..4)), Call::Punch(cell, cell + 1)];
             Work::Session(file, libc::O_RDWR, cells.flat_map(zero).chain([Call::Read(0, CELLS)]).collect())
         }
+        0..4 => session(rng, file),
         4 => Work::Session(file, libc::O_RDWR, log(&mut (rng.usize(0..CELLS / 2)..).take(rng.usize(2..20)), 1)),
         _ => Work::Session(file, libc::O_RDWR | libc::O_DIRECT, log(&mut (0..CELLS).step_by(8), 8)),
     }
