@@ -8,7 +8,7 @@ use luna_tests::{Cluster, Result, Setup, luna_bin, wait_until};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-fn mounted(volume_gib: u64, image_gib: u64, rewrites: &[u64], is_crowded: bool) -> Result<LargeVolume> {
+pub(crate) fn mounted(volume_gib: u64, image_gib: u64, rewrites: &[u64], is_crowded: bool) -> Result<LargeVolume> {
     let shape = Shape { volume_bytes: volume_gib * GIB, image_bytes: image_gib * GIB, rewrites: rewrites.to_vec(), is_crowded };
     let volume = LargeVolume::generate(&shape)?;
     volume.cluster.mount(0)?;

@@ -1,10 +1,11 @@
 //! What guests, QEMU and Proxmox VE do must not stall a disk. The tests count round trips in series, on a LUN so slow that other delays vanish.
 
+use crate::large::mounted;
 use anyhow::ensure;
 use luna_tests::Result;
 use luna_tests::aging::{GIB, wait_for_rest};
 use luna_tests::io::{Aligned, direct};
-use luna_tests::large::{LargeVolume, Shape};
+use luna_tests::large::LargeVolume;
 use rustix::fs::{FallocateFlags, SeekFrom, fallocate, seek};
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
@@ -15,13 +16,6 @@ const WRITERS: u64 = 8;
 const WRITES_EACH: u64 = 8;
 /// A partition that begins at sector 63 has this offset within a block.
 const SKEW_BYTES: u64 = 3584;
-
-fn mounted(image_gib: u64, rewrites: &[u64]) -> Result<LargeVolume> {
-    let shape = Shape { volume_bytes: 4 * image_gib * GIB, image_bytes: image_gib * GIB, rewrites: rewrites.to_vec(), is_crowded: false };
-    let volume = LargeVolume::generate(&shape)?;
-    volume.cluster.mount(0)?;
-    Ok(volume)
-}
 
 fn round_trips(volume: &LargeVolume, action: impl FnOnce() -> Result) -> Result<u64> {
     wait_for_rest(&volume.cluster.hosts[0].dir)?;
@@ -47,7 +41,7 @@ fn write_unaligned(image: &File, start: u64, bytes: u64) -> Result {
 
 #[test]
 fn unaligned_writes_run_in_parallel() -> Result {
-    let volume = mounted(1, &[0, 0])?;
+    let volume = mounted(4, 1, &[0, 0], false)?;
     let image = direct(&volume.image)?;
     let block = Aligned::pattern(4096, 1);
     // In descending order, no two of these blocks follow each other on the LUN.
@@ -67,7 +61,7 @@ fn unaligned_writes_run_in_parallel() -> Result {
 #[test]
 fn seeking_a_hole_in_an_aged_image_keeps_its_writers_waiting_only_briefly() -> Result {
     // The tree has about 3,000 leaves.
-    let volume = mounted(16, &[200_000])?;
+    let volume = mounted(64, 16, &[200_000], false)?;
     let image = direct(&volume.image)?;
     let seeking = round_trips(&volume, || {
         ensure!(seek(&image, SeekFrom::Hole(0))? == 16 * GIB, "data was reported as a hole");
@@ -80,7 +74,7 @@ fn seeking_a_hole_in_an_aged_image_keeps_its_writers_waiting_only_briefly() -> R
 
 #[test]
 fn a_large_discard_reads_the_extent_tree_ahead() -> Result {
-    let volume = mounted(2, &[30_000, 0])?;
+    let volume = mounted(8, 2, &[30_000, 0], false)?;
     let image = direct(&volume.image)?;
     let discard = round_trips(&volume, || Ok(fallocate(&image, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, 0, 2 * GIB)?))?;
     let leaves = volume.meter.traffic().node_reads.max(volume.extents / 168);
@@ -91,7 +85,7 @@ fn a_large_discard_reads_the_extent_tree_ahead() -> Result {
 
 #[test]
 fn the_flushes_of_a_database_need_no_round_trip() -> Result {
-    let volume = mounted(1, &[0])?;
+    let volume = mounted(4, 1, &[0], false)?;
     let image = direct(&volume.image)?;
     volume.cluster.luna(&["snapshot", &volume.image.to_string_lossy(), "--name", "old"])?.ok("snapshot")?;
     let record = Aligned::pattern(4096, 1);
@@ -113,7 +107,7 @@ fn the_flushes_of_a_database_need_no_round_trip() -> Result {
 
 #[test]
 fn listing_a_storage_with_a_directory_for_each_vm_reads_ahead() -> Result {
-    let volume = mounted(1, &[0])?;
+    let volume = mounted(4, 1, &[0], false)?;
     let images = volume.cluster.path(0, "images");
     for vm in 100..200 {
         fs::create_dir_all(images.join(vm.to_string()))?;

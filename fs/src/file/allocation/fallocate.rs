@@ -226,12 +226,16 @@ impl FileIo {
         if blocks == 0 || !self.volume.retention().may_have_images() {
             return Ok(false);
         }
-        let quota = self.transact(inode, access, Wait::Yes, |tx| Ok(inode::get(tx, inode.ino)?.quota))?;
-        let quota = quota.map_or(0, |(quota, _)| quota);
+        let quota = self.quota_of(inode, access)?.unwrap_or(0);
         if blocks < MIN_IMAGE_BYTES / BLOCK_U64 && self.volume.retention().retained_in_quota(quota).files == 0 {
             return Ok(false);
         }
         self.volume.retention().exceeds_quota_anyway(quota, blocks, purpose)
+    }
+
+    fn quota_of(&self, inode: &OpenInode, access: &InodeAccess) -> Result<Option<u64>, FsError> {
+        let read = self.transact(inode, access, Wait::Yes, |tx| Ok(inode::get(tx, inode.ino)?.quota))?;
+        Ok(read.map(|(quota, _)| quota))
     }
 
     fn find_holes(&self, inode: &OpenInode, access: &InodeAccess, (from, to): (u64, u64)) -> Result<Holes, FsError> {
@@ -286,10 +290,16 @@ impl FileIo {
         let parts = if from > to { [(offset, end), (0, 0)] } else { [(offset, from * BLOCK_U64), (to * BLOCK_U64, end)] };
         let parts: Vec<Range<u64>> = parts.into_iter().filter(|(start, end)| start < end).map(|(start, end)| start..end).collect();
         // With `keeps_space`, inherited blocks have their new locations by now.
-        let has_space = keeps_space || deferred.is_some() && !parts.is_empty() && self.has_ample_space(inode, access)?;
-        for part in parts.iter().filter(|_| deferred.is_none() || !has_space) {
-            if !self.copy_inherited(inode, access, blocks_of(part.start, part.end - part.start), wait)? {
-                return Ok(None);
+        let needs_no_space = keeps_space || parts.is_empty();
+        let copies_first = match deferred {
+            None => true,
+            Some(_) => !needs_no_space && !self.has_ample_space(inode, access)?,
+        };
+        if copies_first {
+            for part in &parts {
+                if !self.copy_inherited(inode, access, blocks_of(part.start, part.end - part.start), wait)? {
+                    return Ok(None);
+                }
             }
         }
         match deferred {
@@ -313,8 +323,7 @@ impl FileIo {
 
     /// Whether a few copy-on-writes will find space. Only the transaction that allocates them could tell that for a quota.
     fn has_ample_space(&self, inode: &OpenInode, access: &InodeAccess) -> Result<bool, FsError> {
-        let quota = self.transact(inode, access, Wait::Yes, |tx| Ok(inode::get(tx, inode.ino)?.quota))?;
-        Ok(matches!(quota, Some((0, _))) && self.volume.free_data_blocks() >= MIN_FREE_BLOCKS_TO_DEFER)
+        Ok(self.quota_of(inode, access)? == Some(0) && self.volume.free_data_blocks() >= MIN_FREE_BLOCKS_TO_DEFER)
     }
 
     /// Those parts of blocks that may not read as zeroes yet.

@@ -24,7 +24,7 @@ fn seems_overwrite(inode: &OpenInode, request: &WriteRequest) -> bool {
     let (first, end) = request.blocks();
     let is_written = |run: &Run| matches!(run.kind, RunKind::Written(_));
     request.is_whole()
-        && request.offset + u64::from(request.len) <= cache.size
+        && request.end() <= cache.size
         && match cache.extents.lookup(first, end) {
             Coverage::One(run) => is_written(&run),
             Coverage::Many(runs) => runs.iter().all(is_written),
@@ -36,7 +36,7 @@ fn seems_overwrite(inode: &OpenInode, request: &WriteRequest) -> bool {
 fn can_repeat(inode: &OpenInode, request: &WriteRequest) -> bool {
     let cache = inode.cache.read();
     let keeps_mode = cache.loaded && cache.privileges == Privileges::NONE;
-    keeps_mode && !request.append && !request.is_writeback && request.offset + u64::from(request.len) <= MAX_SIZE
+    keeps_mode && !request.append && !request.is_writeback && request.end() <= MAX_SIZE
 }
 
 impl FileIo {

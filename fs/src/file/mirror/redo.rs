@@ -11,7 +11,6 @@ use crate::file::open::open_inode::OpenInode;
 use crate::file::pages::InodeAccess;
 use crate::metadata::rule::Rule;
 use crate::volume::Wait;
-use luna_dlm::Answer;
 use luna_format::BLOCK_U64;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
@@ -54,17 +53,10 @@ impl FileIo {
     }
 
     fn redo_writes(self: &Arc<Self>, inode: &Arc<OpenInode>, batch: &[Change]) -> Result<(), FsError> {
-        let mut answers = Vec::new();
-        for Change { range, content, .. } in batch {
-            if let Content::Data(data) = content {
-                let answer = Arc::new(Answer::default());
-                answers.push(Arc::clone(&answer));
-                self.write_borrowed(inode, range.start, data, Box::new(move |result| answer.give(result)));
-            }
-        }
-        self.poll_completions();
-        // Even after an error, every write must end before the caller releases the lock.
-        let results: Vec<_> = answers.iter().map(|answer| answer.take(self.volume.threads())).collect();
-        results.into_iter().try_for_each(|result| result.map(drop))
+        let writes = batch.iter().filter_map(|change| match &change.content {
+            Content::Data(data) => Some((change.range.start, data)),
+            _ => None,
+        });
+        self.start_writes_and_wait(writes, |(offset, data), reply| self.write_borrowed(inode, offset, data, reply))
     }
 }

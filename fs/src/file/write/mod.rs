@@ -145,13 +145,13 @@ impl FileIo {
         request.has_whole_sectors =
             alignment_bits.is_multiple_of(BLOCK_U64) || alignment_bits.is_multiple_of(u64::from(self.volume.disk.geometry().block_bytes));
         // With FUSE bypass, the kernel overwrites blocks without their locks.
-        request.is_sector_aligned = request.has_whole_sectors || self.has_large_sectors && !request.is_attached;
+        let can_complete_sectors = self.has_large_sectors && !request.is_attached;
+        request.is_sector_aligned = request.has_whole_sectors || can_complete_sectors;
     }
 
     /// Overwrites parts of blocks with zeroes, all at the same time, and waits for them. The caller holds no lock.
     pub(super) fn write_zeroes_and_wait(self: &Arc<Self>, inode: &Arc<OpenInode>, parts: &[Range<u64>]) -> Result<(), FsError> {
-        let mut answers = Vec::new();
-        for part in parts {
+        self.start_writes_and_wait(parts, |part, reply| {
             let len = (part.end - part.start) as u32;
             let mut request = WriteRequest {
                 offset: part.start,
@@ -163,11 +163,22 @@ impl FileIo {
                 ..WriteRequest::default()
             };
             self.classify_alignment(&mut request);
-            let answer = Arc::new(Answer::default());
-            answers.push(Arc::clone(&answer));
-            let reply: BoxedReply = Box::new(move |result| answer.give(result));
             let write = PendingWrite { request, data: WriteData::Zeroes(len as usize), ticket: Ticket::default(), reply };
             if request.is_attached { self.start(inode, write) } else { self.record_and_start(inode, write) }
+        })
+    }
+
+    /// Starts all writes and returns the first error. Even then all of them have ended, so the caller may release its locks.
+    pub(super) fn start_writes_and_wait<T>(
+        &self,
+        writes: impl IntoIterator<Item = T>,
+        start: impl Fn(T, BoxedReply),
+    ) -> Result<(), FsError> {
+        let mut answers = Vec::new();
+        for write in writes {
+            let answer = Arc::new(Answer::default());
+            answers.push(Arc::clone(&answer));
+            start(write, Box::new(move |result| answer.give(result)));
         }
         self.poll_completions();
         let results: Vec<_> = answers.iter().map(|answer| answer.take(self.volume.threads())).collect();
