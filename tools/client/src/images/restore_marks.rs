@@ -9,6 +9,8 @@ use std::path::Path;
 
 /// The name of each mark begins with this.
 pub const RESTORE_MARK: &str = ".luna-restore";
+/// An empty file of root in the top directory of a test copy. The policies above that directory leave the tree alone.
+pub const TEST_COPY_MARK: &str = ".luna-test-copy";
 const MAX_MARK_BYTES: u64 = 1 << 20;
 
 /// The content of a mark.
