@@ -30,6 +30,7 @@ pub mod mkfs;
 pub mod mount;
 pub mod mount_args;
 mod mount_checks;
+mod overrides;
 mod patience;
 mod predecessor;
 pub mod protect;

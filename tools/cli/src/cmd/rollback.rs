@@ -1,5 +1,6 @@
 //! `luna rollback`: reverts an image to one of its snapshots ([`luna_client::snapshots`]).
 
+use crate::cmd::overrides::ImageOverrides;
 use crate::cmd::patience::Patience;
 use crate::output::print_json;
 use anyhow::{Context, Result, bail, ensure};
@@ -12,6 +13,8 @@ use luna_client::snapshots::rollback::{in_use, roll_back};
 use luna_client::snapshots::source::{Source, look_up};
 use luna_client::snapshots::users;
 use luna_format::attribute::MakeAction;
+use luna_guests::recovery::Recovery;
+use luna_recovery::{Kind, Presence, Request};
 use rustix::io::Errno;
 use std::path::{Path, PathBuf};
 
@@ -20,6 +23,8 @@ use std::path::{Path, PathBuf};
 #[command(
     after_help = "No process on any host may have the image or its attached device open. Attachments that no process has open are removed, on all \
 hosts. The image's current content is lost, so take a snapshot first if you want to keep it. Other snapshots are not affected.
+
+To roll back all disks of a VM, with its definition and firmware state, use 'luna vm rollback'.
 
 Examples:
   luna rollback /srv/vms/web.raw /srv/vms/web.raw@before-upgrade"
@@ -34,6 +39,8 @@ pub struct RollbackArgs {
     /// other hosts, and needs root
     #[arg(long)]
     pub dry_run: bool,
+    #[command(flatten)]
+    overrides: ImageOverrides,
     /// Print JSON
     #[arg(long)]
     pub json: bool,
@@ -68,10 +75,18 @@ pub fn run(args: &RollbackArgs) -> Result<()> {
         bail!("{shown} does not exist; to create it from {kept}, run: luna clone {swapped}");
     }
     ensure!(!is_snapshot_beside(disk, snapshot), "{shown} is a snapshot; the image comes first: luna rollback {swapped}");
-    let token = source.token()?;
+    source.token()?;
     source.require_mount_of(disk).with_context(context)?;
+    let request = Request { kind: Kind::ImageRollback, replaces: true, registers: false, overrides: args.overrides.into() };
+    let recovery = Recovery::of_image(disk, Presence::Different, request).with_context(context)?;
+    // Tokens expire quickly.
+    let token = source.token()?;
     let done = if args.dry_run { dry_run(disk, snapshot, &token, args.json) } else { roll_back(disk, snapshot, &token) };
     done.with_context(context)?;
+    if let Some(recovery) = recovery {
+        let outcome = if args.dry_run { recovery.preview() } else { recovery.finish().context("the image has been rolled back")? };
+        outcome.steps.iter().for_each(luna_client::progress::notice);
+    }
     if args.json {
         print_json(&RollbackJson {
             format: 1,

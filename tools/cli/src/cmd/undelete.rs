@@ -14,6 +14,8 @@ use luna_client::size::human;
 use luna_client::{daemon, duration, mounts};
 use luna_control::Command;
 use luna_control::retained::{Handled, Retained, RetainedImage};
+use luna_guests::recovery::Recovery;
+use luna_recovery::{Kind, Presence, Request};
 use serde::Serialize;
 use std::ffi::OsStr;
 use std::os::unix::{ffi::OsStrExt, fs::MetadataExt};
@@ -55,8 +57,8 @@ pub struct UndeleteArgs {
     /// Free the selected images now instead of restoring or listing them. This cannot be undone
     #[arg(long, requires = "path")]
     pub purge: bool,
-    /// With --purge: list the images that would be freed, and free none
-    #[arg(long, requires = "purge")]
+    /// Show what would be restored or freed, and change nothing
+    #[arg(long)]
     pub dry_run: bool,
     /// Print JSON, with sizes in bytes
     #[arg(long)]
@@ -158,7 +160,7 @@ pub fn run(args: &UndeleteArgs) -> Result<()> {
         );
         Ok(())
     };
-    if args.dry_run {
+    if args.dry_run && args.purge {
         retained.images.retain(|image| image.expires_ms.is_some());
         list(&location, &retained, args.json);
         return Ok(());
@@ -258,7 +260,16 @@ fn restore(location: &Location, image: &RetainedImage, older_count: usize, args:
         bail!("{}: it is a directory; --to needs the new path of the image", context());
     }
     let to = destination.map(|destination| destination.relative.as_os_str().as_bytes().to_vec());
-    location.ask(&Command::Undelete { ino: image.inode, generation: image.generation, to }).with_context(context)?;
+    if args.dry_run {
+        ensure!(path.symlink_metadata().is_err(), "{}: it exists; choose another path with --to", context());
+    } else {
+        location.ask(&Command::Undelete { ino: image.inode, generation: image.generation, to }).with_context(context)?;
+    }
+    // The image may be about to expire, and its return harms no guest. So the planner comes second, and only advises.
+    match Recovery::of_image(path, Presence::Absent, Request { kind: Kind::Undelete, ..Request::default() }) {
+        Ok(recovery) => drop(recovery.as_ref().map(Recovery::preview)),
+        Err(error) => luna_client::progress::warn(luna_client::failure::one_line(&error)),
+    }
     if image.expires_ms.is_none() && mounts::absolute(path)? != former {
         let former = escaped(&former);
         luna_client::progress::warn(format!("its VM will open {former} at its next start; move the image there, or change the VM"));
@@ -268,7 +279,8 @@ fn restore(location: &Location, image: &RetainedImage, older_count: usize, args:
         return Ok(());
     }
     let time = local_time::from_unix_ms(image.time_ms).unwrap_or_default();
-    println!("restored {} ({}, {} at {time})", escaped(path), human(image.size), image.cause);
+    let verb = if args.dry_run { "would restore" } else { "restored" };
+    println!("{verb} {} ({}, {} at {time})", escaped(path), human(image.size), image.cause);
     if older_count > 0 {
         println!("older images with this path: {older_count}; 'luna undelete {}' lists them", paste::path(&location.mount.dir));
     }

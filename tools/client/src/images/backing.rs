@@ -9,6 +9,7 @@ use crate::snapshots::names::dir_of;
 use anyhow::{Context, Result, ensure};
 use luna_format::BLOCK_U64;
 use std::ffi::OsStr;
+use std::ops::Range;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
@@ -46,10 +47,46 @@ pub(super) fn backing_name(file: &std::fs::File) -> Result<Option<PathBuf>> {
     Ok(Some(PathBuf::from(OsStr::from_bytes(&name.bytes()[padding as usize..]))))
 }
 
+/// Where the name is in an image that begins with `head`.
+pub(super) fn backing_name_range(head: &[u8]) -> Option<Range<usize>> {
+    let offset = usize::try_from(u64::from_be_bytes(*head.get(8..)?.first_chunk()?)).ok()?;
+    let length = u32::from_be_bytes(*head.get(16..)?.first_chunk()?) as usize;
+    (head.starts_with(MAGIC) && offset > 0 && length > 0).then_some(offset..offset.checked_add(length)?)
+}
+
+/// The first bytes of an overlay, with another name for its backing file. `None` if that does not fit into its first cluster and block.
+pub fn rebased_header(head: &[u8], backing_file: &Path) -> Option<Vec<u8>> {
+    let old = backing_name_range(head)?;
+    let name = backing_file.as_os_str().as_bytes();
+    let cluster_bytes = 1_u64.checked_shl(u32::from_be_bytes(*head.get(20..)?.first_chunk()?))?;
+    let end = old.start.checked_add(name.len())?;
+    let fits = name.len() as u64 <= MAX_NAME_BYTES && end as u64 <= cluster_bytes.min(BLOCK_U64);
+    let mut header = head.get(..end.max(old.end)).filter(|_| fits && old.start as u64 >= HEADER_BYTES)?.to_vec();
+    header[16..20].copy_from_slice(&(name.len() as u32).to_be_bytes());
+    header[old.clone()].fill(0);
+    header[old.start..end].copy_from_slice(name);
+    Some(header)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::temporary::Scratch;
+
+    #[test]
+    fn a_new_name_stays_within_the_first_cluster() {
+        let mut head = [MAGIC, &[0, 0, 0, 3], &500_u64.to_be_bytes(), &4_u32.to_be_bytes(), &9_u32.to_be_bytes()].concat();
+        head.resize(1024, 7);
+        let header = rebased_header(&head, Path::new("/new/base.12")).expect("it fits");
+        assert_eq!(backing_name_range(&header).map(|range| &header[range]), Some(&b"/new/base.12"[..]));
+        assert_eq!(rebased_header(&head, Path::new("/new/base.123")), None);
+        let mut rng = fastrand::Rng::with_seed(1);
+        for _ in 0..20_000 {
+            let mut bytes = head[..rng.usize(24..1024)].to_vec();
+            (0..3).for_each(|_| bytes[rng.usize(8..24)] = [0, 255, rng.u8(..)][rng.usize(..3)]);
+            assert!(rebased_header(&bytes, Path::new("base")).is_none_or(|header| header.len() <= bytes.len()));
+        }
+    }
 
     #[test]
     fn the_name_is_resolved_and_checked() -> Result<()> {

@@ -15,8 +15,8 @@ mod references;
 pub mod restore_marks;
 pub mod vm;
 
-pub use backing::backing_file;
+pub use backing::{backing_file, rebased_header};
 pub use entry::{Auxiliary, Entry, IMAGE_EXTENSIONS, Kind, has_image_extension, is_auxiliary, is_medium, is_temporary};
 pub use policy::{Listing, Policy};
-pub use references::{Format, data_files, references};
-pub(crate) use references::{Reference, references_as};
+pub(crate) use references::references_as;
+pub use references::{Format, HEAD_BYTES, Reference, data_files, references, references_in};

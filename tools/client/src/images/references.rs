@@ -1,6 +1,6 @@
 //! The other files that QEMU opens together with an image: backing files, external data files, and the extents and parents of a VMDK.
 
-use super::backing::backing_name;
+use super::backing::{backing_name, backing_name_range};
 use crate::escape::escaped;
 use crate::snapshots::chunks::{Chunk, open_direct};
 use anyhow::{Context, Result};
@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 /// QEMU writes the extensions of a qcow2 header into the first few hundred bytes.
 const QCOW2_HEAD_BYTES: u64 = 4096;
 /// Holds a VMDK descriptor with thousands of extents.
-const VMDK_HEAD_BYTES: u64 = 1 << 20;
+pub const HEAD_BYTES: u64 = 1 << 20;
 const EXTENSION_DATA_FILE: u32 = u32::from_be_bytes(*b"DATA");
 const EXTENSION_BACKING_FORMAT: u32 = 0xe279_2aca;
 const QCOW2_VERSION_2_HEADER_BYTES: u32 = 72;
@@ -56,12 +56,13 @@ impl Format {
 }
 
 /// A file that a header names.
-pub(crate) struct Reference {
+pub struct Reference {
     /// As it stands there.
-    pub(crate) name: PathBuf,
+    pub name: PathBuf,
     /// `None` if the header does not say.
-    pub(crate) format: Option<Format>,
-    is_written: bool,
+    pub format: Option<Format>,
+    /// It is a data file or an extent, rather than a backing file.
+    pub is_written: bool,
 }
 
 impl Reference {
@@ -89,7 +90,7 @@ pub(crate) fn references_as(image: &Path, format: Format) -> Result<Vec<Referenc
     let head_bytes = match format {
         Format::Raw => return Ok(Vec::new()),
         Format::Qcow2 => QCOW2_HEAD_BYTES,
-        Format::Vmdk => VMDK_HEAD_BYTES,
+        Format::Vmdk => HEAD_BYTES,
     };
     let read = || -> Result<Vec<Reference>> {
         let file = open_direct(image)?;
@@ -98,14 +99,28 @@ pub(crate) fn references_as(image: &Path, format: Format) -> Result<Vec<Referenc
             return Ok(Vec::new());
         }
         let head = Chunk::read(&file, 0, length)?;
-        if format == Format::Vmdk {
-            return Ok(vmdk_descriptor(head.bytes()).map_or_else(Vec::new, vmdk_files));
-        }
-        let format = qcow2_extension(head.bytes(), EXTENSION_BACKING_FORMAT).map(|name| Format::named(&String::from_utf8_lossy(name)));
-        let backing = backing_name(&file)?.map(|name| Reference { name, format, is_written: false });
-        Ok(backing.into_iter().chain(qcow2_extension(head.bytes(), EXTENSION_DATA_FILE).map(Reference::data_file)).collect())
+        let backing_file = if format == Format::Qcow2 { backing_name(&file)? } else { None };
+        Ok(parse(head.bytes(), format, backing_file))
     };
     read().with_context(|| format!("cannot read the header of {}", escaped(image)))
+}
+
+/// What the first [`HEAD_BYTES`] of an image name.
+pub fn references_in(head: &[u8], format: Format) -> Vec<Reference> {
+    let backing_file = backing_name_range(head).and_then(|range| head.get(range));
+    parse(head, format, backing_file.map(|name| OsStr::from_bytes(name).into()))
+}
+
+fn parse(head: &[u8], format: Format, backing_file: Option<PathBuf>) -> Vec<Reference> {
+    match format {
+        Format::Raw => Vec::new(),
+        Format::Vmdk => vmdk_descriptor(head).map_or_else(Vec::new, vmdk_files),
+        Format::Qcow2 => {
+            let format = qcow2_extension(head, EXTENSION_BACKING_FORMAT).map(|name| Format::named(&String::from_utf8_lossy(name)));
+            let backing = backing_file.map(|name| Reference { name, format, is_written: false });
+            backing.into_iter().chain(qcow2_extension(head, EXTENSION_DATA_FILE).map(Reference::data_file)).collect()
+        }
+    }
 }
 
 fn qcow2_extension(head: &[u8], wanted: u32) -> Option<&[u8]> {

@@ -86,8 +86,13 @@ impl Catalog {
         // The owner of a shared disk must be one that has jobs.
         let mut candidates = Vec::from_iter(&self.descriptions);
         candidates.sort_by_key(|(source, _)| self.excluded.contains(*source));
+        let with_jobs = candidates.iter().filter(|(source, _)| !self.excluded.contains(*source)).map(|(_, guest)| *guest);
+        let claimed: BTreeSet<&Path> =
+            with_jobs.flat_map(|guest| guest.images().filter(|image| !guest.borrowed.contains(*image))).collect();
         for (source, description) in candidates {
-            let named = description.images().map(Path::to_owned).chain(description.firmware.iter().cloned());
+            let is_yielded = |image: &Path| description.borrowed.contains(image) && claimed.contains(image);
+            let named =
+                description.images().filter(|image| !is_yielded(image)).map(Path::to_owned).chain(description.firmware.iter().cloned());
             for path in named.chain(description.saved_files()).chain(description.directories.iter().cloned()) {
                 let owner = owners.entry(self.root.join(&path)).or_insert_with(|| source.clone());
                 if path.parent() == Some(&description.source) {

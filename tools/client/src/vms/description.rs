@@ -28,6 +28,9 @@ pub struct Description {
     pub uuid: Option<String>,
     /// Those of the definition, and those that were attached while it runs.
     pub disks: Vec<DescribedDisk>,
+    /// The images that it leaves to another guest, because that one had them first, or because no host defines this one any more.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub borrowed: BTreeSet<PathBuf>,
     /// The firmware, UEFI variables and TPM state that it uses directly on the volume.
     pub firmware: Vec<PathBuf>,
     /// The copies of the UEFI variables and the TPM state that it has on its host.

@@ -82,7 +82,10 @@ impl Inventory {
 
     /// Fails while a restore has yet to finish a file of this guest.
     pub fn require_restored(&self, description: &Description) -> Result<()> {
-        let files = description.images().map(Path::to_owned).chain(description.saved_files());
+        let source = self.catalog.absolute(&description.source);
+        let own_layers = description.layers().filter(|layer| self.catalog.owner_of(&self.catalog.absolute(&layer.path)) == Some(&source));
+        let images = description.images().chain(own_layers.map(|layer| layer.path.as_path()));
+        let files = images.map(Path::to_owned).chain(description.saved_files());
         let files: BTreeSet<PathBuf> = files.map(|path| self.catalog.absolute(&path)).collect();
         let directories: BTreeSet<&Path> = files.iter().map(|path| dir_of(path)).collect();
         directories.into_iter().try_for_each(|directory| self.require_finished_in(directory, |path| files.contains(path)))
@@ -132,6 +135,11 @@ impl Inventory {
         }
         assembly.follow_references();
         Ok(assembly.vm.files.into_iter().filter(|file| file.role == Role::Dependency).map(|file| file.path).collect())
+    }
+
+    /// The images of which a VM gets snapshots, even if it is being restored.
+    pub fn disks(&self, source: &Path) -> Result<Vec<PathBuf>> {
+        Ok(self.assemble(source, Depth::Full)?.vm.disks().map(|disk| disk.path.clone()).collect())
     }
 
     /// Takes images, and all files directly in directories, as one VM.

@@ -5,7 +5,6 @@ use anyhow::{Result, ensure};
 use luna_client::escape::escaped;
 use luna_client::images::links;
 use luna_client::images::vm::{FileId, Role};
-use luna_client::vms::description::DESCRIPTION_SUFFIX;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fs::{File, Permissions};
@@ -133,12 +132,6 @@ impl Manifest {
     pub(crate) fn essential_files(&self) -> impl Iterator<Item = &SavedFile> {
         let role = if self.disks().next().is_some() { Role::Disk } else { Role::Other };
         self.files.iter().filter(move |file| file.role == role)
-    }
-
-    /// Whether this is a copy of the guest's definition or firmware, which the service keeps current.
-    pub(crate) fn is_saved_by_luna(&self, file: &SavedFile) -> bool {
-        let mut definitions = self.files.iter().filter_map(|other| other.path.strip_suffix(DESCRIPTION_SUFFIX));
-        file.role == Role::Other && definitions.any(|definition| file.path.starts_with(definition))
     }
 
     /// Whether it is older than its retention by the calendar.

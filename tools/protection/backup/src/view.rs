@@ -6,12 +6,16 @@ use super::verify::Verified;
 use anyhow::{Context, Result, ensure};
 use fuser::{
     Config, Errno, FileAttr, FileHandle, FileType, Filesystem, Generation, INodeNo, LockOwner, MountOption, OpenFlags, ReplyAttr,
-    ReplyData, ReplyDirectory, ReplyEntry, Request, Session,
+    ReplyData, ReplyDirectory, ReplyEntry, Request, Session, SessionACL,
 };
 use luna_client::escape::escaped;
 use luna_client::failure::one_line;
+use luna_client::images::vm::Role;
+use luna_client::images::{HEAD_BYTES, rebased_header};
 use luna_client::{progress, signals};
 use luna_export::Reader;
+use luna_guests::recovery::{Recovery, Site};
+use luna_recovery::{Kind, Presence, Step};
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
@@ -24,7 +28,13 @@ const THREADS: usize = 4;
 enum Content {
     Directory,
     Link(PathBuf),
-    File { reader: Reader, size: u64 },
+    /// `header` hides the first bytes, so that an overlay finds its backing file in the view.
+    File {
+        reader: Reader,
+        size: u64,
+        header: Vec<u8>,
+        is_image: bool,
+    },
 }
 
 struct Node {
@@ -36,11 +46,21 @@ struct View {
     /// Sorted by path, so the root is the first. The inode number is the index plus one.
     nodes: Vec<Node>,
     time: SystemTime,
+    allows_others: bool,
+}
+
+/// Decides which headers the view must change.
+pub fn plan(choice: &Choice, mount_point: &Path) -> Result<Recovery> {
+    choice.backup.files.iter().try_for_each(|file| choice.set.check_chain(file))?;
+    let site = Site::new(None, mount_point, luna_recovery::Request { kind: Kind::View, ..Default::default() })?;
+    choice.plan(choice, &site.into(), mount_point, &vec![Presence::Absent; choice.backup.files.len()])
 }
 
 impl View {
-    fn open(Choice { set, backup }: &Choice, mount_point: &Path) -> Result<Self> {
-        backup.files.iter().try_for_each(|file| set.check_chain(file))?;
+    fn open(choice: &Choice, mount_point: &Path, allows_others: bool) -> Result<Self> {
+        let Choice { set, backup } = choice;
+        let plan = plan(choice, mount_point)?.plan;
+        plan.notes.iter().for_each(|note| progress::warn(note.to_string()));
         if let Err(damage) = set.check(backup) {
             progress::warn(format!("{}, so some of the data is wrong", one_line(&damage)));
         } else if Verified::read(set).since_ms(backup).is_none() {
@@ -48,14 +68,24 @@ impl View {
         }
         let mut contents = BTreeMap::new();
         for file in &backup.files {
-            contents.insert(PathBuf::from(&file.path), Content::File { reader: Reader::open(&set.top_of(file))?, size: file.size });
+            let reader = Reader::open(&set.top_of(file))?;
+            let mut header = Vec::new();
+            for step in &plan.steps {
+                if let Step::Rebase { image, backing_file } = step
+                    && *image == mount_point.join(&file.path)
+                {
+                    header = rebased_header(&reader.read(0..file.size.min(HEAD_BYTES))?, backing_file).context("a header has changed")?;
+                }
+            }
+            contents
+                .insert(PathBuf::from(&file.path), Content::File { reader, size: file.size, header, is_image: file.role != Role::Other });
         }
         contents
             .extend(backup.links.iter().map(|(path, target)| (path.into(), Content::Link(backup.link_target_below(target, mount_point)))));
         let directories: Vec<PathBuf> = contents.keys().flat_map(|path| path.ancestors().skip(1)).map(PathBuf::from).collect();
         contents.extend(directories.into_iter().map(|path| (path, Content::Directory)));
         let nodes = contents.into_iter().map(|(path, content)| Node { path, content }).collect();
-        Ok(Self { nodes, time: SystemTime::UNIX_EPOCH + Duration::from_millis(backup.time_ms.max(0).cast_unsigned()) })
+        Ok(Self { nodes, allows_others, time: SystemTime::UNIX_EPOCH + Duration::from_millis(backup.time_ms.max(0).cast_unsigned()) })
     }
 
     /// The kernel asks only for the numbers that it was given.
@@ -69,8 +99,11 @@ impl View {
 
     fn attributes(&self, ino: INodeNo) -> FileAttr {
         let (kind, perm, size) = match &self.node(ino).content {
+            Content::Directory if self.allows_others => (FileType::Directory, 0o555, 0),
             Content::Directory => (FileType::Directory, 0o500, 0),
             Content::Link(target) => (FileType::Symlink, 0o777, target.as_os_str().len() as u64),
+            // The saved definition and firmware state have passwords and keys.
+            Content::File { size, is_image: true, .. } if self.allows_others => (FileType::RegularFile, 0o444, *size),
             Content::File { size, .. } => (FileType::RegularFile, 0o400, *size),
         };
         FileAttr {
@@ -123,9 +156,12 @@ impl Filesystem for View {
         _: Option<LockOwner>,
         reply: ReplyData,
     ) {
-        let Content::File { reader, size } = &self.node(inode).content else { return reply.error(Errno::EISDIR) };
+        let Content::File { reader, size, header, .. } = &self.node(inode).content else { return reply.error(Errno::EISDIR) };
         match reader.read(offset.min(*size)..(offset + u64::from(length)).min(*size)) {
-            Ok(bytes) => reply.data(&bytes),
+            Ok(mut bytes) => {
+                bytes.iter_mut().zip(header.iter().skip(offset as usize)).for_each(|(byte, new)| *byte = *new);
+                reply.data(&bytes);
+            }
             Err(error) => {
                 reply.error(Errno::EIO);
                 progress::warn(one_line(&error));
@@ -149,7 +185,7 @@ impl Filesystem for View {
 }
 
 /// Serves a backup until it is unmounted, and holds it for that time. A signal unmounts it as soon as it is no longer in use.
-pub fn serve(choice: &Choice, mount_point: &Path, on_mounted: impl FnOnce()) -> Result<()> {
+pub fn serve(choice: &Choice, mount_point: &Path, allows_others: bool, on_mounted: impl FnOnce()) -> Result<()> {
     let context = || format!("cannot mount the backup on {}", escaped(mount_point));
     std::fs::create_dir_all(mount_point).with_context(context)?;
     let mount_point = mount_point.canonicalize()?;
@@ -157,9 +193,13 @@ pub fn serve(choice: &Choice, mount_point: &Path, on_mounted: impl FnOnce()) -> 
     let mut config = Config::default();
     config.n_threads = Some(THREADS);
     config.mount_options = vec![MountOption::RO, MountOption::NoDev, MountOption::NoSuid, MountOption::FSName("luna-backup".into())];
+    if allows_others {
+        config.acl = SessionACL::All;
+        config.mount_options.push(MountOption::DefaultPermissions);
+    }
     holds::hold_for_restore(&choice.set, &choice.backup, &mount_point);
     let run = || -> Result<()> {
-        let session = Session::new(View::open(choice, &mount_point)?, &mount_point, &config).with_context(context)?;
+        let session = Session::new(View::open(choice, &mount_point, allows_others)?, &mount_point, &config).with_context(context)?;
         let mut mounted = Some(mount_point.clone());
         signals::on_signal(signals::ending_signals(), move |_| {
             if mounted.take().is_none_or(|path| rustix::mount::unmount(path, rustix::mount::UnmountFlags::DETACH).is_err()) {

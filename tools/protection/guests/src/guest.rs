@@ -62,6 +62,8 @@ pub(crate) struct Disk {
     pub(crate) backing: Vec<Layer>,
     pub(crate) skips_backup: bool,
     pub(crate) is_writable: bool,
+    /// Other guests are meant to write to it too.
+    pub(crate) is_shareable: bool,
 }
 
 /// Where libvirt keeps what the firmware of a domain has stored.

@@ -1,5 +1,6 @@
 //! Where the platforms are on this host, and how long they may take.
 
+use crate::guest::GuestId;
 use anyhow::{Context, Result, bail};
 use luna_client::temporary::{Unfinished, hidden_name};
 use rustix::fs::{MemfdFlags, memfd_create};
@@ -64,6 +65,11 @@ impl Host {
         child.kill()?;
         child.wait()?;
         bail!("'virsh {}' has not finished within {} s", arguments.join(" "), timeout.as_secs())
+    }
+
+    /// Whether libvirt would resume this domain from saved memory.
+    pub(crate) fn has_managed_save(&self, id: &GuestId) -> bool {
+        matches!(id, GuestId::Libvirt(name) if self.root.join(format!("var/lib/libvirt/qemu/save/{name}.save")).exists())
     }
 
     /// The output of a quick virsh command.

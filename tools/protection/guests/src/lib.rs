@@ -1,6 +1,6 @@
-//! The guests of Proxmox VE and libvirt: saves their definitions on a volume, and freezes their file systems.
+//! The guests of Proxmox VE and libvirt: saves their definitions on a volume, recovers them, and freezes their file systems.
 //!
-//! Invariant: a saved definition is only reported on. What is described, copied from the host and frozen follows from the platform's own
+//! Invariant: only a recovery acts on a saved definition. What is described, copied from the host and frozen follows from the platform's own
 //! files, because others than root may be able to write to the directory of a VM.
 #![forbid(unsafe_code)]
 
@@ -8,7 +8,6 @@ mod agent;
 mod configurations;
 mod drafts;
 mod firmware;
-mod firmware_history;
 mod freezing;
 mod guest;
 mod host;
@@ -17,18 +16,19 @@ mod naming;
 mod placement;
 mod platforms;
 mod proxmox;
-mod registration;
+pub mod recovery;
 mod saving;
+mod sharing;
+mod store;
 pub mod watchdog;
 
 pub use drafts::Request;
-pub use firmware_history::firmware_notes;
 pub use freezing::Frozen;
 pub use host::Host;
 use luna_client::images::vm::{Role, VmFiles};
 pub use placement::Interest;
-pub use registration::{Registration, RestoredFiles, Standing};
 use std::path::Path;
+pub use store::versions::firmware_notes;
 
 /// A sentence for each disk that a configuration saved in `directory` needs, but that is not in it.
 pub fn disks_elsewhere(directory: &Path) -> Vec<String> {

@@ -15,9 +15,9 @@ const STATES: &str = "run/libvirt/qemu";
 /// Only the first has transient pools.
 const POOLS: [&str; 2] = ["run/libvirt/storage", "etc/libvirt/storage"];
 const TPM_STATES: &str = "var/lib/libvirt/swtpm";
-const BOOT_FILES: [&str; 4] = ["loader", "kernel", "initrd", "dtb"];
+pub(crate) const BOOT_FILES: [&str; 4] = ["loader", "kernel", "initrd", "dtb"];
 /// Luna's hook makes `/dev/luna/PATH` the block device of the image `/PATH`.
-const DEVICE_LINKS: &str = "/dev/luna";
+pub(crate) const DEVICE_LINKS: &str = "/dev/luna";
 const MAX_LISTING_TIME: Duration = Duration::from_secs(30);
 
 /// Which XML of which domains is wanted.
@@ -29,7 +29,7 @@ pub(crate) enum View {
     Live,
 }
 
-fn child<'a, 'input>(node: Node<'a, 'input>, name: &str) -> Option<Node<'a, 'input>> {
+pub(crate) fn child<'a, 'input>(node: Node<'a, 'input>, name: &str) -> Option<Node<'a, 'input>> {
     node.children().find(|child| child.has_tag_name(name))
 }
 
@@ -40,7 +40,7 @@ fn pool_directory(host: &Host, pool: &str) -> Option<PathBuf> {
     Some(child(document.descendants().find(|node| node.has_tag_name("target"))?, "path")?.text()?.into())
 }
 
-fn path_of(host: &Host, source: Node<'_, '_>) -> Option<PathBuf> {
+pub(crate) fn path_of(host: &Host, source: Node<'_, '_>) -> Option<PathBuf> {
     match source.attribute("file").or(source.attribute("dev")).map(Path::new) {
         Some(path) => Some(Path::new("/").join(path.strip_prefix(DEVICE_LINKS).unwrap_or(path))),
         None => Some(pool_directory(host, source.attribute("pool")?).unwrap_or_default().join(source.attribute("volume")?)),
@@ -66,6 +66,7 @@ fn parse_disk(host: &Host, disk: Node<'_, '_>) -> Option<Disk> {
         backing: stores.filter_map(layer).collect(),
         skips_backup: false,
         is_writable,
+        is_shareable: child(disk, "shareable").is_some(),
     })
 }
 

@@ -38,6 +38,14 @@ impl Storages {
         Self(sections.iter().map(|(name, settings)| ((*name).to_owned(), images(settings))).collect())
     }
 
+    /// The volume ID of an image, if it lies where a storage keeps those.
+    pub(crate) fn volume_of(&self, image: &Path, resolve: impl Fn(&Path) -> PathBuf) -> Option<String> {
+        let directory = image.parent()?;
+        let owner: u32 = directory.file_name()?.to_str()?.parse().ok()?;
+        let (storage, _) = self.0.iter().find(|(_, images)| images.as_deref().map(&resolve).as_deref() == directory.parent())?;
+        Some(format!("{storage}:{owner}/{}", image.file_name()?.to_str()?))
+    }
+
     fn path_of(&self, volume: &str) -> Option<PathBuf> {
         if volume.starts_with('/') {
             return Some(volume.into());
@@ -51,7 +59,7 @@ impl Storages {
     }
 }
 
-fn option<'a>(list: &'a str, name: &str) -> Option<&'a str> {
+pub(crate) fn option<'a>(list: &'a str, name: &str) -> Option<&'a str> {
     list.split(',').find_map(|item| item.strip_prefix(name)?.strip_prefix('='))
 }
 
@@ -74,6 +82,7 @@ fn parse_disk(key: &str, list: &str, storages: &Storages) -> Option<Disk> {
         backing: Vec::new(),
         skips_backup: is_off(list, "backup"),
         is_writable: option(list, "ro") != Some("1"),
+        is_shareable: option(list, "shared") == Some("1"),
     })
 }
 

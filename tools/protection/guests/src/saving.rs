@@ -9,28 +9,26 @@
 
 use crate::drafts::{Draft, Drafter, Request};
 use crate::firmware::{HostFile, NVRAM_SUFFIX};
-use crate::firmware_history::{History, Origin};
 use crate::guest::{Guest, GuestId, INTERIM_EXTENSION};
 use crate::host::{Host, modified, read_file, replace};
 use crate::libvirt::{View, definition_file};
-use crate::placement;
 use crate::platforms::{self, Volume};
 use crate::proxmox::{self, Storages};
+use crate::store::directory::{DEFINITION_SUFFIX, Directory, key, key_of, lock};
+use crate::store::hosts::{Hosts, Members, Report};
+use crate::store::versions::{History, Origin};
+use crate::{placement, sharing};
 use anyhow::{Context, Error, Result, ensure};
 use luna_client::escape::escaped;
-use luna_client::jobs::{JobStore, StoreLock};
 use luna_client::snapshots::attribute::hosts_that_write;
 use luna_client::vms::description::DescribedDisk;
 use luna_client::vms::{Catalog, Description, Inventory};
-use luna_client::{concurrent, daemon, progress};
+use luna_client::{concurrent, progress};
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant, SystemTime};
-
-const MAX_LOCK_WAIT: Duration = Duration::from_secs(120);
-const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(50);
+use std::time::SystemTime;
 
 struct Saver<'a> {
     host: &'a Host,
@@ -38,7 +36,7 @@ struct Saver<'a> {
     volume: Volume,
     /// The guests that this host knows.
     known: BTreeSet<GuestId>,
-    host_name: OnceCell<String>,
+    members: OnceCell<Members>,
 }
 
 impl Host {
@@ -52,7 +50,7 @@ impl Host {
         }
         let known = guests.iter().map(|guest| guest.id.clone()).collect();
         let saved = Volume::new(&request.store.root)
-            .and_then(|volume| Saver { host: self, request, volume, known, host_name: OnceCell::new() }.run(guests, &mut errors));
+            .and_then(|volume| Saver { host: self, request, volume, known, members: OnceCell::new() }.run(guests, &mut errors));
         errors.extend(saved.context("cannot save the definitions of the guests").err());
         errors
     }
@@ -67,11 +65,14 @@ impl Saver<'_> {
         let store = self.request.store;
         let earlier = self.with_found(Catalog::stored(store)?);
         let drafter = Drafter { request: self.request, volume: &self.volume, known: &self.known };
+        let has_all_guests = errors.is_empty() && self.request.only.is_none();
+        let defined = has_all_guests.then(|| guests.iter().map(|guest| key(&guest.id, guest.uuid.as_deref())).collect());
         let mut drafts: Vec<Draft> = guests.into_iter().filter_map(|guest| drafter.draft(guest, &earlier)).collect();
         if drafts.is_empty() && earlier.is_empty() {
             return Ok(());
         }
         let _lock = lock(store)?;
+        errors.extend(self.save_reports(&drafts, defined.as_ref(), &earlier).context("cannot record which guests this host has").err());
         // A guest whose former name another one has taken moves aside first. Its own new name may not be free yet either.
         let wanted: BTreeSet<PathBuf> = drafts.iter().map(|draft| draft.description.definition.clone()).collect();
         let is_in_the_way = |draft: &mut Draft| {
@@ -119,6 +120,8 @@ impl Saver<'_> {
                 }
             }
         }
+        let hosts = Hosts::read(store)?;
+        sharing::assign_borrowed(&mut all, &saved, |guest| hosts.is_undefined(&key_of(guest)));
         if all != stored || self.request.only.is_none() {
             placement::assign(&self.volume, &mut all, |index| self.request.only.is_none() || updated.contains(&index));
         }
@@ -215,7 +218,12 @@ impl Saver<'_> {
                 return Ok(None);
             }
         }
-        description.copies = self.save_firmware(draft, previous, &may_replace)?;
+        let mut history = History::read(Directory::inherit(self.request.store, previous.unwrap_or(&description), &description)?)?;
+        description.copies = self.save_firmware(draft, previous, &mut history, &may_replace)?;
+        if is_unchanged || self.read_copy(&description.definition)?.as_ref() == Some(&guest.configuration) {
+            let origin = Origin { host: self.members()?.own.clone(), instance: String::new() };
+            history.record(DEFINITION_SUFFIX, &guest.configuration, origin, guest.is_running)?;
+        }
         if let Some(previous) = previous.filter(|previous| previous.home() == description.home()) {
             description.source.clone_from(&previous.source);
             description.directories.clone_from(&previous.directories);
@@ -228,6 +236,7 @@ impl Saver<'_> {
         &self,
         draft: &Draft,
         previous: Option<&Description>,
+        history: &mut History,
         may_replace: &dyn Fn(bool) -> bool,
     ) -> Result<BTreeSet<PathBuf>> {
         let copy_of = |suffix: &str| PathBuf::from(format!("{}.{suffix}", draft.description.definition.display()));
@@ -236,17 +245,9 @@ impl Saver<'_> {
         for copy in previous.iter().flat_map(|previous| &previous.copies) {
             earlier.extend(copy.to_str().and_then(|name| name.rsplit_once(".xml.")).map(|(_, suffix)| (suffix, copy.clone())));
         }
-        let store = self.request.store;
-        if let Some(previous) = previous.filter(|previous| previous.definition != draft.description.definition) {
-            History::rename(store, &previous.definition, &draft.description.definition)?;
-        }
         let exists = |copy: &Path| self.path(copy).symlink_metadata().is_ok();
         // An interrupted run may have renamed some of them already.
         earlier.retain(|suffix, old| exists(old) || exists(&copy_of(suffix)));
-        if earlier.is_empty() && draft.firmware.on_host.is_empty() {
-            return Ok(BTreeSet::new());
-        }
-        let mut history = History::of(store, &draft.description.definition)?;
         let mut copies = BTreeSet::new();
         for (suffix, old) in earlier {
             let copy = copy_of(suffix);
@@ -260,7 +261,7 @@ impl Saver<'_> {
         }
         for file in &draft.firmware.on_host {
             let copy = copy_of(&file.suffix);
-            self.save_state(&draft.guest, file, &copy, &mut history, may_replace)?;
+            self.save_state(&draft.guest, file, &copy, history, may_replace)?;
             copies.insert(copy);
         }
         Ok(copies)
@@ -290,22 +291,38 @@ impl Saver<'_> {
         if saved.as_ref() != Some(&file.content) {
             replace(&path, &file.content, date_of_copy(guest, file.changed))?;
         }
-        let origin = Origin { host: self.host_name()?.to_owned(), instance: file.instance.clone() };
+        let origin = Origin { host: self.members()?.own.clone(), instance: file.instance.clone() };
         if let Some(sentence) = history.record(&file.suffix, &file.content, origin, guest.is_running)? {
             progress::warn(format!("{}: {sentence}", guest.id));
         }
         Ok(())
     }
 
-    /// As the cluster knows it.
-    fn host_name(&self) -> Result<&str> {
-        if let Some(name) = self.host_name.get() {
-            return Ok(name);
+    fn members(&self) -> Result<&Members> {
+        if let Some(members) = self.members.get() {
+            return Ok(members);
         }
-        let status = daemon::status(&self.volume.root)?;
-        let own =
-            status.members.iter().find(|member| Some(member.slot) == status.slot).context("this host is not a member of the cluster")?;
-        Ok(self.host_name.get_or_init(|| own.name.clone()))
+        let members = Members::of(&self.volume.root)?;
+        Ok(self.members.get_or_init(|| members))
+    }
+
+    fn report(&self, guest: &Guest) -> Report {
+        let is_transient = guest.is_running && !definition_file(self.host, &guest.id).exists();
+        Report { has_saved_memory: self.host.has_managed_save(&guest.id), is_transient }
+    }
+
+    /// `defined` has the keys of all domains of this host, if all could be read.
+    fn save_reports(&self, drafts: &[Draft], defined: Option<&BTreeSet<String>>, earlier: &[Description]) -> Result<()> {
+        let members = self.members()?;
+        Hosts::update(self.request.store, |hosts| {
+            if let Some(defined) = defined {
+                hosts.withdraw(&members.own, defined);
+                hosts.retain(&earlier.iter().map(key_of).collect());
+            }
+            for draft in drafts.iter().filter(|draft| matches!(draft.guest.id, GuestId::Libvirt(_))) {
+                hosts.add(key_of(&draft.description), members, self.report(&draft.guest), draft.guest.is_running);
+            }
+        })
     }
 
     fn publish(&self, description: &Description, previous: Option<&Description>) -> Result<()> {
@@ -316,17 +333,6 @@ impl Saver<'_> {
             let _ = fs::remove_file(self.path(&renamed.definition));
         }
         Ok(())
-    }
-}
-
-fn lock(store: &JobStore) -> Result<StoreLock> {
-    let start = Instant::now();
-    loop {
-        if let Some(lock) = store.try_lock("guests")? {
-            return Ok(lock);
-        }
-        ensure!(start.elapsed() < MAX_LOCK_WAIT, "another process has been saving them for {} s", MAX_LOCK_WAIT.as_secs());
-        std::thread::sleep(LOCK_POLL_INTERVAL);
     }
 }
 

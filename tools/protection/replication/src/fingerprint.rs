@@ -27,6 +27,11 @@ pub(crate) fn of(store: &Store, path: &str) -> Option<String> {
     of_file(&whole_mount(store).ok()?.join(path))
 }
 
+/// What a new recovery point records. Each set shows a shared disk at another instant, so any version of that fits.
+pub(crate) fn of_need(store: &Store, shared_disks: &[PathBuf], path: &str) -> Option<String> {
+    if shared_disks.iter().any(|disk| disk == Path::new(path)) { None } else { of(store, path) }
+}
+
 /// `None` unless it is a regular file that can be read.
 pub(crate) fn of_file(path: &Path) -> Option<String> {
     let path = Some(path).filter(|path| path.is_file())?;

@@ -61,6 +61,8 @@ pub(crate) struct Selection {
     misnamed: Vec<PathBuf>,
     /// What the VM needs beyond the images.
     pub gaps: Gaps,
+    /// The disks of its definition that another VM replicates.
+    pub shared_disks: Vec<PathBuf>,
     /// A platform's own files, which are left out on purpose, relative to the root of the volume.
     auxiliary: Vec<PathBuf>,
     /// The arguments that are directories, relative to the root of the volume.
@@ -199,7 +201,11 @@ impl Selection {
     }
 
     fn list_vm(&mut self, store: &JobStore, source: &Path, files: &mut Vec<PathBuf>) -> Result<VmFiles> {
-        let mut vm = Inventory::of(store)?.vm(source, JobKind::Replication)?;
+        let inventory = Inventory::of(store)?;
+        let mut vm = inventory.vm(source, JobKind::Replication)?;
+        let images = inventory.catalog.descriptions().get(source).into_iter().flat_map(|guest| guest.images());
+        self.shared_disks =
+            images.filter(|image| inventory.catalog.owner_of(&store.root.join(image)) != Some(source)).map(Path::to_owned).collect();
         vm.missing.extend(luna_guests::undescribed_disks(&vm));
         self.directories.push(store.relative(source).into());
         let is_own = |file: &&VmFile| {

@@ -265,7 +265,12 @@ impl<'a> Round<'a> {
             set: Some(state.set.clone()),
             gaps: Gaps {
                 departed: state.departed.clone(),
-                fingerprints: selection.gaps.needs.iter().map(|path| fingerprint::of(self.store, path)).collect(),
+                fingerprints: selection
+                    .gaps
+                    .needs
+                    .iter()
+                    .map(|path| fingerprint::of_need(self.store, &selection.shared_disks, path))
+                    .collect(),
                 ..selection.gaps.clone()
             },
         };

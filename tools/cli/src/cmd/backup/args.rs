@@ -1,5 +1,6 @@
 //! The command line of `luna backup`.
 
+use crate::cmd::overrides::VmOverrides;
 use crate::values;
 use anyhow::Result;
 use luna_backup::catalog::Catalog;
@@ -14,6 +15,7 @@ use luna_client::progress;
 use luna_client::vms::Description;
 use luna_client::vms::selection::is_plain_word;
 use luna_guests::Host;
+use luna_guests::recovery::NewVm;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -31,8 +33,8 @@ A word that is the name of one VM and the path of another is refused. ./PATH is 
 Examples:
   luna backup run /srv/vms/images --to /mnt/backup
   luna backup list /mnt/backup
-  luna backup restore /mnt/backup 100 --at yesterday --replace
-  luna backup restore /mnt/backup web --into /srv/vms/test
+  luna backup restore /mnt/backup 100 --at yesterday --replace --register
+  luna backup restore /mnt/backup web --as web-test
   luna backup mount /mnt/backup 100 /mnt/view"
 )]
 pub struct BackupArgs {
@@ -152,6 +154,12 @@ pub struct MountArgs {
     /// The volume of the VM, as for 'restore'
     #[arg(long)]
     pub volume: Option<PathBuf>,
+    /// Let all users of this host read the images, as QEMU must if you attach one to a VM
+    #[arg(long)]
+    pub allow_other: bool,
+    /// Show what would be mounted
+    #[arg(long)]
+    pub dry_run: bool,
     /// Stay in the foreground until the directory is unmounted, and print read errors
     #[arg(long)]
     pub foreground: bool,
@@ -176,9 +184,12 @@ pub struct RestoreArgs {
     /// Replace files that have other content, and keep that content as the snapshot FILE@before-BACKUP
     #[arg(long)]
     pub replace: bool,
-    /// Define the restored guests in Proxmox VE or libvirt on this host, unless they are defined already
+    /// Define the restored guests in Proxmox VE or libvirt on this host; with --replace, even if they are defined already
     #[arg(long)]
     pub register: bool,
+    /// Create a new VM with this name or ID beside the original, with disks of its own and no network; --into is then its directory
+    #[arg(long = "as", value_name = "NAME", value_parser = NewVm::parse_name, requires = "vm")]
+    pub new_name: Option<String>,
     /// Also restore the VMs that had been deleted from the volume
     #[arg(long)]
     pub removed_vms: bool,
@@ -188,7 +199,12 @@ pub struct RestoreArgs {
     /// Start even if the space does not seem to suffice
     #[arg(long)]
     pub ignore_space: bool,
-    /// Restore even if a checksum is wrong, or if other overlays build on a file that is replaced
+    /// Restore even if a checksum is wrong
+    #[arg(long)]
+    pub ignore_checksums: bool,
+    #[command(flatten)]
+    pub overrides: VmOverrides,
+    /// The same as --ignore-checksums --ignore-overlays
     #[arg(long)]
     pub force: bool,
 }

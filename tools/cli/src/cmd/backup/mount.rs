@@ -19,7 +19,7 @@ use std::path::Path;
 use std::process::Stdio;
 
 pub(super) fn run(args: &MountArgs) -> Result<()> {
-    if !args.foreground && !args.detached {
+    if !args.foreground && !args.detached && !args.dry_run {
         return run_in_background(args);
     }
     let catalog = Catalog::read(Repository::at(&args.repository)?)?;
@@ -28,24 +28,32 @@ pub(super) fn run(args: &MountArgs) -> Result<()> {
     let wanted = Wanted::find(&selector, &destination, args.at.as_deref(), false)?;
     wanted.failures.into_iter().try_for_each(|(vm, error)| Err(error.context(format!("cannot mount a backup of {vm}"))))?;
     let [choice] = &wanted.choices[..] else { bail!("{} has {} VMs; specify one of them", escaped(&args.vm), wanted.choices.len()) };
-    luna_backup::view::serve(choice, &destination.path, || {
-        print(choice, &destination.path, args.json);
+    if args.dry_run {
+        luna_backup::view::plan(choice, &destination.path)?.preview().steps.iter().for_each(progress::notice);
+        print(choice, &destination.path, args);
+        return Ok(());
+    }
+    luna_backup::view::serve(choice, &destination.path, args.allow_other, || {
+        print(choice, &destination.path, args);
         if args.detached {
             detach().unwrap_or_else(|error| progress::warn(format!("cannot continue in the background: {error}")));
         }
     })
 }
 
-fn print(Choice { set, backup }: &Choice, mount_point: &Path, is_json: bool) {
+fn print(Choice { set, backup }: &Choice, mount_point: &Path, args: &MountArgs) {
     backup.missing.iter().for_each(|missing| progress::warn(format!("the backup is incomplete: {missing}")));
     let files: Vec<String> = backup.files.iter().map(|file| mount_point.join(&file.path).display().to_string()).collect();
-    if is_json {
+    if args.json {
         return print_json(&serde_json::json!({ "vm": set.source, "backup": backup.name, "time_ms": backup.time_ms, "files": files }));
     }
     let taken = from_unix_ms(backup.time_ms).unwrap_or_default();
-    println!("{}: mounted the backup {}, taken at {taken}", escaped(&set.source), escaped(&backup.name));
+    let verb = if args.dry_run { "would mount" } else { "mounted" };
+    println!("{}: {verb} the backup {}, taken at {taken}", escaped(&set.source), escaped(&backup.name));
     files.iter().for_each(|file| println!("  {}", escaped(file)));
-    println!("When you have finished, run: umount {}", paste::path(mount_point));
+    if !args.dry_run {
+        println!("When you have finished, run: umount {}", paste::path(mount_point));
+    }
 }
 
 fn detach() -> std::io::Result<()> {
@@ -60,6 +68,7 @@ fn detach() -> std::io::Result<()> {
 fn run_in_background(args: &MountArgs) -> Result<()> {
     let mut command = own_command("backup");
     command.args(["mount", "--detached"]).args(args.json.then_some("--json")).args(args.at.as_ref().map(|at| format!("--at={at}")));
+    command.args(args.allow_other.then_some("--allow-other"));
     if let Some(volume) = &args.volume {
         command.arg("--volume").arg(volume);
     }

@@ -14,6 +14,11 @@ pub(super) trait Outcome: Serialize {
     fn missing(&self) -> &[String] {
         &[]
     }
+
+    /// What else keeps it from starting.
+    fn defect(&self) -> Option<&String> {
+        None
+    }
 }
 
 #[derive(Serialize)]
@@ -29,7 +34,7 @@ pub(super) fn report<T: Outcome>(results: impl Iterator<Item = (String, Result<T
     let mut all = Vec::new();
     for (vm, result) in results {
         let error = match &result {
-            Ok(outcome) if outcome.missing().is_empty() => None,
+            Ok(outcome) if outcome.missing().is_empty() => outcome.defect().map(|defect| escaped(format!("{vm} cannot start: {defect}"))),
             Ok(outcome) => Some(escaped(format!("the backup of {vm} is incomplete: {}", outcome.missing().join("; ")))),
             Err(error) => Some(one_line(error)),
         };

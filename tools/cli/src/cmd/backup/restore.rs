@@ -5,7 +5,7 @@ use super::outcome::{Outcome, report};
 use anyhow::{Context, Result, ensure};
 use luna_backup::restore::choice::Choice;
 use luna_backup::restore::destination::Destination;
-use luna_backup::restore::{Overrides, Restore, RestoredFile, Wanted};
+use luna_backup::restore::{Options, Restore, RestoredVm, Wanted};
 use luna_backup::selector::Selector;
 use luna_client::escape::escaped;
 use luna_client::failure::one_line;
@@ -14,7 +14,7 @@ use luna_client::lun_check::require_lun_of;
 use luna_client::progress;
 use luna_client::size::human;
 use luna_client::vms::selection::is_plain_word;
-use luna_guests::{Host, Registration};
+use luna_guests::Host;
 use serde::Serialize;
 
 #[derive(Serialize)]
@@ -25,8 +25,8 @@ struct Restored {
     needed_bytes: u64,
     dry_run: bool,
     skipped: bool,
-    files: Vec<RestoredFile>,
-    guests: Vec<Registration>,
+    #[serde(flatten)]
+    vm: RestoredVm,
     missing: Vec<String>,
 }
 
@@ -38,7 +38,7 @@ impl Outcome for Restored {
         } else {
             format!("{verb} the backup {}, taken at {}", escaped(&self.backup), from_unix_ms(self.time_ms).unwrap_or_default())
         };
-        for file in &self.files {
+        for file in &self.vm.files {
             let action = match &file.kept_as {
                 Some(kept) => format!("replaced; its old content is in {}", escaped(kept.file_name().unwrap_or_default())),
                 None if file.replaced => "to be replaced".to_owned(),
@@ -48,7 +48,11 @@ impl Outcome for Restored {
             };
             text += &format!("\n  {}: {action}", escaped(&file.path));
         }
-        self.guests.iter().fold(text, |text, guest| format!("{text}\n  {guest}"))
+        self.vm.outcome.lines(self.dry_run).iter().fold(text, |text, line| format!("{text}\n  {line}"))
+    }
+
+    fn defect(&self) -> Option<&String> {
+        self.vm.outcome.defects.first()
     }
 
     fn missing(&self) -> &[String] {
@@ -56,25 +60,17 @@ impl Outcome for Restored {
     }
 }
 
-fn restore_vm(args: &RestoreArgs, restore: &Restore<'_>, destination: &Destination, choice: &Choice) -> Result<Restored> {
+fn restore_vm(args: &RestoreArgs, restore: &Restore<'_>, choice: &Choice) -> Result<Restored> {
     let backup = &choice.backup;
     let skipped = restore.skip_if_finished(choice);
-    let files = match (skipped, args.dry_run) {
-        (true, _) => Vec::new(),
+    let vm = match (skipped, args.dry_run) {
+        (true, _) => restore.register(choice, args.dry_run)?,
         (false, true) => restore.preview(choice)?,
         (false, false) => restore.run(choice)?,
     };
-    let mut guests = Vec::new();
-    if destination.in_place().is_some() && !args.dry_run {
-        match choice.reconcile_guests(&destination.path, files.iter().any(|file| file.replaced), args.register) {
-            Err(error) if !args.register => progress::warn(one_line(&error)),
-            other => guests = other.context("its files are back, but it is not registered")?,
-        }
-    }
     Ok(Restored {
         skipped,
-        files,
-        guests,
+        vm,
         backup: backup.name.clone(),
         volume: backup.volume.clone(),
         time_ms: backup.time_ms,
@@ -89,10 +85,10 @@ pub(super) fn run(args: &RestoreArgs) -> Result<()> {
     let mut catalog = selection.catalog()?;
     let into = args.into.clone().map_or_else(|| selection.selector(&catalog).home(), Ok)?;
     let _lun = require_lun_of(&into, None)?;
-    let destination = Destination::at(&into)?;
+    let mut destination = Destination::at(&into)?;
     ensure!(
-        !args.register || destination.in_place().is_some(),
-        "no Luna volume is mounted on {}; mount it first. A test copy cannot be registered, because its definition names the real disks",
+        !args.register || args.new_name.is_some() || destination.in_place().is_some(),
+        "no Luna volume is mounted on {}; mount it first. A test copy cannot be registered, because its definition names the real disks; use --as NAME",
         escaped(&into)
     );
     destination.inform(&mut catalog);
@@ -102,13 +98,24 @@ pub(super) fn run(args: &RestoreArgs) -> Result<()> {
     };
     let selector = Selector { guests: &guests, ..selection.selector(&catalog) };
     let Wanted { choices, failures } = Wanted::find(&selector, &destination, args.at.as_deref(), args.removed_vms)?;
-    let overrides = Overrides {
+    if let Some(name) = &args.new_name {
+        ensure!(choices.len() + failures.len() == 1, "--as creates one VM, but several are selected; specify one of them");
+        let root =
+            destination.volume_root().with_context(|| format!("{} is not on a Luna volume; choose another --into", escaped(&into)))?;
+        if let Some(choice) = choices.first().filter(|_| root == destination.path) {
+            destination = Destination::at(&root.join(choice.as_new_vm(name).directory))?;
+        }
+    }
+    let options = Options {
         replaces: args.replace,
         replaces_from_other_volume: selection.volume.is_some(),
-        accepts_damage: args.force,
+        registers: args.register,
+        new_name: args.new_name.clone(),
+        overrides: args.overrides.with_force(args.force),
+        accepts_damage: args.force || args.ignore_checksums,
         ignores_space: args.ignore_space,
     };
-    let restore = Restore::plan(&catalog, choices, &destination, overrides);
+    let restore = Restore::plan(&catalog, choices, &destination, options)?;
     restore.announce_source();
     restore.require_space()?;
     if args.dry_run || restore.choices.len() > 1 {
@@ -117,7 +124,7 @@ pub(super) fn run(args: &RestoreArgs) -> Result<()> {
     if !args.dry_run {
         restore.begin(selection.vm.is_none());
     }
-    let restored = restore.choices.iter().map(|choice| (choice.set.source.clone(), restore_vm(args, &restore, &destination, choice)));
+    let restored = restore.choices.iter().map(|choice| (choice.set.source.clone(), restore_vm(args, &restore, choice)));
     let results = failures.into_iter().map(|(vm, error)| (vm, Err(error))).chain(restored);
     let reported = report(results.map(|(vm, result)| (vm.clone(), result.with_context(|| format!("cannot restore {vm}")))), selection.json);
     if args.dry_run {

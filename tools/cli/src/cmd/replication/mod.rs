@@ -1,5 +1,6 @@
 //! `luna send`, `luna receive` and `luna replica`: asynchronous replication to a second site. [`luna_replication`] does the work.
 
+mod checks;
 pub mod exit;
 pub mod receive;
 pub mod replica;

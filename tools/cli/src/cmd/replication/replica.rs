@@ -1,5 +1,6 @@
 //! `luna replica`: one subcommand for each thing that can be done with recovery points.
 
+use super::checks::Checks;
 use super::restore::{self, RestoreArgs};
 use crate::cmd::patience::Patience;
 use crate::output::print_json;
@@ -8,6 +9,7 @@ use luna_client::escape::escaped;
 use luna_client::jobs::JobStore;
 use luna_client::lun_check::require_lun_of;
 use luna_client::vms::selection::require_unambiguous_path;
+use luna_guests::recovery::NewVm;
 use luna_replication::list::{self, At};
 use luna_replication::prune::Before;
 use std::path::PathBuf;
@@ -22,7 +24,7 @@ Exit status: 0 on success, 1 on failure, 3 if an administrator must decide.
 
 Examples:
   luna replica list /srv/vms/replica
-  luna replica test /srv/vms/replica 100 --into /srv/vms/test
+  luna replica test /srv/vms/replica web --as web-test
   luna replica failover /srv/vms/replica --register
   luna replica prune /srv/vms/replica --before 2026-12-01 --dry-run"
 )]
@@ -40,8 +42,11 @@ enum Action {
         #[command(flatten)]
         selection: Selection,
         /// An empty or new directory. It stands for the root of the volume, unless DIR is the replica directory of one VM
-        #[arg(long, value_name = "TEST_DIR")]
-        into: PathBuf,
+        #[arg(long, value_name = "TEST_DIR", required_unless_present = "new_name")]
+        into: Option<PathBuf>,
+        /// Define the copy as a new VM with this name or ID and no network; --into is then its directory [default: beside the original's]
+        #[arg(long = "as", value_name = "NAME", value_parser = NewVm::parse_name)]
+        new_name: Option<String>,
         #[command(flatten)]
         point: PointArgs,
     },
@@ -51,7 +56,7 @@ enum Action {
         selection: Selection,
         #[command(flatten)]
         point: PointArgs,
-        /// Define the guests in Proxmox VE or libvirt on this host, unless they are defined already
+        /// Define the guests in Proxmox VE or libvirt on this host; with --replace, even if they are defined already
         #[arg(long)]
         register: bool,
     },
@@ -94,9 +99,11 @@ struct PointArgs {
     /// Replace existing images, and keep the content of each as a snapshot IMAGE@before-NAME
     #[arg(long)]
     replace: bool,
-    /// Go on even if the other site may have newer data, paths are new to the set, files are missing, or a test directory has other files
+    /// Show what would be done, and change nothing
     #[arg(long)]
-    force: bool,
+    dry_run: bool,
+    #[command(flatten)]
+    checks: Checks,
 }
 
 impl Selection {
@@ -113,7 +120,8 @@ impl Selection {
             at: None,
             into: None,
             replace: false,
-            force: false,
+            checks: Checks::default(),
+            new_name: None,
             register: false,
             is_selected_by_vm: self.vm.is_some(),
             json: self.json,
@@ -122,7 +130,7 @@ impl Selection {
     }
 
     fn resolve_at(&self, point: &PointArgs) -> Result<RestoreArgs> {
-        Ok(RestoreArgs { at: point.at.clone(), replace: point.replace, force: point.force, ..self.resolve()? })
+        Ok(RestoreArgs { at: point.at.clone(), replace: point.replace, dry_run: point.dry_run, checks: point.checks, ..self.resolve()? })
     }
 }
 
@@ -157,9 +165,11 @@ fn hand_over(selection: &Selection) -> Result<()> {
 pub fn run(args: &ReplicaArgs) -> Result<()> {
     restore::run(&match &args.action {
         Action::List(selection) => RestoreArgs { list: true, ..selection.resolve()? },
-        Action::Test { selection, into, point } => {
+        Action::Test { selection, into, new_name, point } => {
             let resolved = selection.resolve_at(point)?;
-            RestoreArgs { into: Some(into.clone()), all: resolved.all || selection.vm.is_some(), ..resolved }
+            ensure!(new_name.is_none() || !resolved.all, "--as creates one VM; specify its ID or name after the directory");
+            let all = new_name.is_none() && (resolved.all || selection.vm.is_some());
+            RestoreArgs { into: into.clone(), new_name: new_name.clone(), all, ..resolved }
         }
         Action::Failover { selection, point, register } => RestoreArgs { register: *register, ..selection.resolve_at(point)? },
         Action::Handover(selection) => return hand_over(selection),

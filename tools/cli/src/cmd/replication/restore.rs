@@ -1,5 +1,6 @@
 //! Lists or prunes recovery points, or turns one into disk images: the work of `luna replica`, and its earlier form `luna restore`.
 
+use super::checks::Checks;
 use crate::cmd::patience::Patience;
 use crate::output::print_json;
 use crate::output::table::{self, fitted, left, right};
@@ -45,8 +46,8 @@ pub struct RestoreArgs {
     /// With --prune: do not ask on a terminal if the time is in the future
     #[arg(long, requires = "prune")]
     pub yes: bool,
-    /// With --prune: show what would be deleted, and change nothing
-    #[arg(long, requires = "prune")]
+    /// Show what would be restored or deleted, and change nothing
+    #[arg(long)]
     pub dry_run: bool,
     /// List the recovery points, and change nothing
     #[arg(long, conflicts_with_all = ["at", "into", "replace", "force"])]
@@ -60,9 +61,11 @@ pub struct RestoreArgs {
     /// Replace existing images, and keep the content of each as a snapshot IMAGE@before-NAME
     #[arg(long)]
     pub replace: bool,
-    /// Restore even if the other site may have newer data, paths are new to the set, files are missing, or --into has other files
-    #[arg(long)]
-    pub force: bool,
+    #[command(flatten)]
+    pub checks: Checks,
+    /// Only `luna replica test` has this option.
+    #[arg(skip)]
+    pub new_name: Option<String>,
     /// Only `luna replica failover` has this option.
     #[arg(skip)]
     pub register: bool,
@@ -81,7 +84,8 @@ struct RestoredJson<'a> {
     recovery_point: &'a str,
     time: Option<String>,
     images: &'a [RestoredImage],
-    guests: &'a [luna_guests::Registration],
+    #[serde(flatten)]
+    outcome: &'a luna_guests::recovery::Outcome,
     defects: &'a [String],
     departed: &'a [String],
 }
@@ -176,13 +180,18 @@ impl Outcome {
                 spared: names(spared),
                 dry_run: *dry_run,
             }),
-            Self::Restored(Restored { point, images, guests, defects, departed }) => {
-                OutcomeJson::Restored(RestoredJson { recovery_point: &point.name, time: rfc3339(point), images, guests, defects, departed })
-            }
+            Self::Restored(Restored { point, images, outcome, defects, departed }) => OutcomeJson::Restored(RestoredJson {
+                recovery_point: &point.name,
+                time: rfc3339(point),
+                images,
+                outcome,
+                defects,
+                departed,
+            }),
         }
     }
 
-    fn print(&self) {
+    fn print(&self, is_dry_run: bool) {
         match self {
             Self::Listed { history, .. } => print_history(history),
             Self::Pruned { pruned: Pruned { deleted, spared }, dry_run } => {
@@ -191,15 +200,16 @@ impl Outcome {
                     .iter()
                     .for_each(|point| println!("Kept {}, because it is a last good copy, still needed, or immutable.", point.name));
             }
-            Self::Restored(restored) => print_restored(restored),
+            Self::Restored(restored) => print_restored(restored, is_dry_run),
         }
     }
 
     fn require_startable(&self, args: &RestoreArgs) -> Result<()> {
         if let Self::Restored(Restored { defects, .. }) = self {
             ensure!(
-                args.force && !args.all || defects.is_empty(),
-                "the files are restored, but the VM cannot start: {}",
+                args.checks.allowances().incomplete && !args.all || defects.is_empty(),
+                "the files {} restored, but the VM cannot start: {}",
+                if args.dry_run { "would be" } else { "are" },
                 escaped(&defects[0])
             );
         }
@@ -253,7 +263,10 @@ impl RestoreArgs {
             at: self.at.clone(),
             into: self.into.clone(),
             replace: self.replace,
-            force: self.force,
+            allows: self.checks.allowances(),
+            overrides: self.checks.overrides(),
+            new_name: self.new_name.clone(),
+            is_dry_run: self.dry_run,
             registers: self.register,
         }
     }
@@ -275,7 +288,7 @@ pub fn run(args: &RestoreArgs) -> Result<()> {
     if args.json {
         print_json(&outcome.json());
     } else {
-        outcome.print();
+        outcome.print(args.dry_run);
         print_next_step(args, [&outcome]);
     }
     outcome.require_startable(args)
@@ -311,7 +324,7 @@ fn run_all(args: &RestoreArgs) -> Result<()> {
         sets.push(SetJson { directory: dir.display().to_string(), error, outcome: result.as_ref().ok().map(Outcome::json) });
         if !args.json {
             println!("{}:", escaped(dir));
-            result.as_ref().map_or_else(|error| println!("Failed: {}", one_line(error)), Outcome::print);
+            result.as_ref().map_or_else(|error| println!("Failed: {}", one_line(error)), |outcome| outcome.print(args.dry_run));
             println!();
         }
     }
@@ -333,10 +346,12 @@ fn run_all(args: &RestoreArgs) -> Result<()> {
 fn print_next_step<'a>(args: &RestoreArgs, outcomes: impl IntoIterator<Item = &'a Outcome>) {
     let restored: Vec<&Restored> =
         outcomes.into_iter().filter_map(|outcome| if let Outcome::Restored(restored) = outcome { Some(restored) } else { None }).collect();
-    if restored.is_empty() {
+    if restored.is_empty() || args.dry_run {
         return;
     }
-    if args.into.is_some() {
+    if args.new_name.is_some() {
+        println!("This is a test VM without a network, and replication continues. Afterwards, remove the guest and its directory.");
+    } else if args.into.is_some() {
         println!("These are test copies, and replication continues. Delete them with rm.");
     } else if restored.iter().any(|set| !set.defects.is_empty() || !set.departed.is_empty()) {
         println!("This site is now the primary one, but files are missing; see above. With --at, an earlier recovery point may have them.");
@@ -349,22 +364,25 @@ fn print_next_step<'a>(args: &RestoreArgs, outcomes: impl IntoIterator<Item = &'
     }
 }
 
-fn print_restored(Restored { point, images, guests, defects, departed }: &Restored) {
+fn print_restored(Restored { point, images, outcome, defects, departed }: &Restored, is_dry_run: bool) {
     let (time, age) = time_and_age(point);
     if images.is_empty() {
         println!("This site is already the primary one, so the images stay as they are.");
     } else {
-        println!("Restored the recovery point {}, taken at {time} ({age} ago):", point.name);
+        let verb = if is_dry_run { "Would restore" } else { "Restored" };
+        println!("{verb} the recovery point {}, taken at {time} ({age} ago):", point.name);
     }
     for restored in images {
         let note = match (&restored.kept_as, restored.action) {
             (Some(kept), _) => format!("replaced; its old content is in {}", escaped(kept.file_name().unwrap_or_default())),
             (None, Action::Unchanged) => "unchanged".to_owned(),
-            (None, _) => "created".to_owned(),
+            (None, Action::Replaced) => "to be replaced".to_owned(),
+            (None, Action::Created) if is_dry_run => "to be created".to_owned(),
+            (None, Action::Created) => "created".to_owned(),
         };
         println!("  {}: {note}", escaped(&restored.image));
     }
-    guests.iter().for_each(|guest| println!("  {guest}"));
+    outcome.lines(is_dry_run).iter().for_each(|line| println!("  {line}"));
     defects.iter().for_each(|defect| println!("Incomplete: {}.", escaped(defect)));
     departed.iter().for_each(|path| println!("A disk has left the set: {}.", escaped(path)));
 }

@@ -13,7 +13,6 @@ use luna_client::escape::escaped;
 use luna_client::images::vm::Role;
 use luna_client::local_time::{DayBound, from_unix_ms, parse_local};
 use luna_client::progress;
-use luna_guests::{Host, Registration, RestoredFiles};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -102,16 +101,6 @@ impl Choice {
         }
         progress::notice(format!("continuing the interrupted restore of the backup {name}"));
         Ok(begun)
-    }
-
-    /// Compares the restored definitions with those of the platform on this host. With `registers`, it defines the guests that are unknown.
-    pub fn reconcile_guests(&self, into: &Path, has_replaced: bool, registers: bool) -> Result<Vec<Registration>> {
-        let paths: Vec<_> = self.backup.files.iter().map(|file| into.join(&file.path)).collect();
-        let read = |index: usize| {
-            let file = &self.backup.files[index];
-            luna_export::Reader::open(&self.set.top_of(file))?.read(0..file.size.min(luna_format::image::MIN_IMAGE_BYTES))
-        };
-        Host::default().reconcile(&RestoredFiles { paths: paths.iter().map(AsRef::as_ref).collect(), read: &read, has_replaced }, registers)
     }
 
     /// A disk may have been lost some nights before anybody noticed.

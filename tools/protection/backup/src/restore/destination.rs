@@ -54,6 +54,11 @@ impl Destination {
         self.volume.as_ref().map(|volume| &volume.store).filter(|store| store.root == self.path)
     }
 
+    /// Where the root of its volume is mounted, if it is on one.
+    pub fn volume_root(&self) -> Option<&Path> {
+        self.volume.as_ref().map(|volume| volume.store.root.as_path())
+    }
+
     /// Where a file of a backup goes. Whoever can write to the share has chosen its path.
     pub(super) fn resolve(&self, relative: &str) -> Result<PathBuf> {
         let path = self.path.join(relative);

@@ -9,7 +9,7 @@ mod content;
 pub mod destination;
 mod finished;
 mod marks;
-mod overlays;
+mod planning;
 mod scope;
 mod sharing;
 mod sketch;
@@ -27,13 +27,15 @@ use luna_client::failure::one_line;
 use luna_client::progress;
 use luna_client::snapshots::names::dir_of;
 use luna_client::snapshots::new_file::remove_left;
+use luna_guests::recovery::{Site, register_restored};
+use luna_recovery::{Kind, Request};
 use marks::Marks;
-use overlays::Overlays;
 use sharing::Sharing;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
+use std::rc::Rc;
 use vm::VmRestore;
-pub use vm::{Overrides, RestoredFile};
+pub use vm::{Options, RestoredFile, RestoredVm};
 
 /// The backups that a command has asked for.
 #[derive(Debug, Default)]
@@ -73,23 +75,42 @@ impl Wanted {
 pub struct Restore<'a> {
     catalog: &'a Catalog,
     destination: &'a Destination,
-    overrides: Overrides,
+    options: Options,
     /// In the order in which they must be restored.
     pub choices: Vec<Choice>,
     sharing: Sharing,
-    overlays: Overlays,
+    /// The only choice as it was, if it has been renamed for a new VM.
+    original: Option<Choice>,
+    site: Rc<Site>,
+    /// For the VMs that an earlier command has restored.
+    registry: Rc<Site>,
 }
 
 impl<'a> Restore<'a> {
     /// Reads the tables and a few blocks of each backup. It only removes the temporary files of killed commands.
-    pub fn plan(catalog: &'a Catalog, mut choices: Vec<Choice>, destination: &'a Destination, overrides: Overrides) -> Self {
-        let sharing = Sharing::plan(&mut choices, destination, overrides.replaces);
+    pub fn plan(catalog: &'a Catalog, mut choices: Vec<Choice>, destination: &'a Destination, options: Options) -> Result<Self> {
+        let original = options.new_name.as_ref().zip(choices.first_mut()).map(|(name, choice)| {
+            let renamed = choice.renamed(&choice.as_new_vm(name));
+            std::mem::replace(choice, renamed)
+        });
+        let sharing = Sharing::plan(&mut choices, destination, options.replaces);
         let files = choices.iter().flat_map(|choice| &choice.backup.files);
         let paths: BTreeSet<PathBuf> = files.filter_map(|file| destination.resolve(&file.path).ok()).collect();
         remove_left(paths.iter().map(|path| dir_of(path)));
-        let overlays =
-            if overrides.replaces && destination.volume.is_some() { overlays::find(&destination.path, &paths) } else { Overlays::new() };
-        Self { catalog, destination, overrides, choices, sharing, overlays }
+        let kind = match (&original, destination.in_place()) {
+            (Some(_), _) => Kind::NewVm,
+            (None, Some(_)) => Kind::Restore,
+            (None, None) => Kind::Copy,
+        };
+        let registers = options.registers || kind == Kind::NewVm;
+        let request = Request { kind, replaces: options.replaces, registers, overrides: options.overrides };
+        let root = destination.volume_root();
+        let mut site = Site::new(root, &destination.path, request)?;
+        site.new_name.clone_from(&options.new_name);
+        let own_files = choices.iter().flat_map(|choice| choice.backup.files.iter().filter(|file| !choice.is_borrowed(file)));
+        site.all_files = own_files.map(|file| destination.path.join(&file.path)).collect();
+        let registry = Site::new(root, &destination.path, Request { kind: Kind::Registration, ..request })?.into();
+        Ok(Self { catalog, destination, options, choices, sharing, original, site: site.into(), registry })
     }
 
     /// An estimate of the space for all VMs.
@@ -106,7 +127,7 @@ impl<'a> Restore<'a> {
     pub fn require_space(&self) -> Result<()> {
         if let Err(error) = self.sharing.require_space(self.destination) {
             ensure!(
-                self.destination.volume.is_none() || self.overrides.ignores_space,
+                self.destination.volume.is_none() || self.options.ignores_space,
                 "{error}; make room, restore fewer VMs, or try anyway with --ignore-space"
             );
             progress::warn(one_line(&error));
@@ -144,16 +165,16 @@ impl<'a> Restore<'a> {
     }
 
     fn of_vm<'s>(&'s self, choice: &'s Choice) -> VmRestore<'s> {
-        let Self { destination, sharing, overlays, .. } = self;
+        let Self { destination, sharing, site, options, .. } = self;
         let volumes = destination.volume.as_ref().zip(choice.set.volume());
         let is_from_other_volume = volumes.is_some_and(|(own, source)| !self.catalog.lineage(&own.uuid).contains(&source));
-        VmRestore { choice, destination, sharing, overlays, is_from_other_volume, overrides: self.overrides }
+        VmRestore { choice, original: self.original.as_ref().unwrap_or(choice), destination, sharing, site, is_from_other_volume, options }
     }
 
     /// Whether an earlier command has brought back this one of several VMs. It is then left as it is, and its hold ends.
     pub fn skip_if_finished(&self, choice: &Choice) -> bool {
         let into = &self.destination.path;
-        let store = self.destination.in_place().filter(|_| self.choices.len() > 1 && !self.overrides.replaces);
+        let store = self.destination.in_place().filter(|_| self.choices.len() > 1 && !self.options.replaces);
         let is_finished =
             store.is_some_and(|store| finished::contains(store, choice)) && Marks { set: &choice.set, into }.unfinished().is_none();
         if is_finished {
@@ -162,22 +183,27 @@ impl<'a> Restore<'a> {
         is_finished
     }
 
+    /// All that is left to do for a VM that was skipped.
+    pub fn register(&self, choice: &Choice, is_dry_run: bool) -> Result<RestoredVm> {
+        let origins: Vec<&str> = choice.backup.files.iter().map(|file| file.path.as_str()).collect();
+        Ok(RestoredVm { files: Vec::new(), outcome: register_restored(&self.registry, &origins, is_dry_run)? })
+    }
+
     /// What [`Self::run`] would do.
-    pub fn preview(&self, choice: &Choice) -> Result<Vec<RestoredFile>> {
-        self.of_vm(choice).plan()
+    pub fn preview(&self, choice: &Choice) -> Result<RestoredVm> {
+        self.of_vm(choice).preview()
     }
 
     /// Restores one of the choices. Its hold ends, unless the VM is left incomplete.
-    pub fn run(&self, choice: &Choice) -> Result<Vec<RestoredFile>> {
-        let restored = self.of_vm(choice).run();
+    pub fn run(&self, choice: &Choice) -> Result<RestoredVm> {
+        let restored = self.of_vm(choice).run(|files| {
+            if let Some(store) = self.destination.in_place().filter(|_| files.iter().any(|file| file.created)) {
+                // Only root can record this.
+                let _ = finished::add(store, choice);
+            }
+        });
         let into = &self.destination.path;
         holds::end_restores(&choice.set, into, Marks { set: &choice.set, into }.unfinished().as_deref());
-        if let Some(store) =
-            self.destination.in_place().filter(|_| restored.as_ref().is_ok_and(|files| files.iter().any(|file| file.created)))
-        {
-            // Only root can record this.
-            let _ = finished::add(store, choice);
-        }
         restored
     }
 

@@ -9,7 +9,6 @@ use super::choice::Choice;
 use super::content;
 use super::destination::Destination;
 use super::marks::Marks;
-use super::overlays::Overlays;
 use super::sharing::Sharing;
 use crate::manifest::{Manifest, SavedFile};
 use crate::share_files::sync_directory;
@@ -18,8 +17,7 @@ use anyhow::{Context, Result, ensure};
 use luna_client::escape::{escaped, lossy_optional_path, lossy_path};
 use luna_client::failure::one_line;
 use luna_client::file_flags::require_unprotected;
-use luna_client::images::vm::{Role, resolve_reference};
-use luna_client::images::{data_files, links, references};
+use luna_client::images::links;
 use luna_client::progress;
 use luna_client::snapshots::attribute::{is_snapshot, make, token};
 use luna_client::snapshots::names::dir_of;
@@ -27,17 +25,26 @@ use luna_client::snapshots::rollback::{keep_content, roll_back};
 use luna_client::snapshots::users::require_unused;
 use luna_client::temporary::Unfinished;
 use luna_format::attribute::MakeAction;
+use luna_guests::recovery::{Outcome, Recovery, Site, mark_test_copy};
+use luna_recovery::{Action, Kind, Presence};
 use serde::Serialize;
 use std::path::{Path, PathBuf};
+use std::rc::Rc;
 
-/// What a restore may override.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct Overrides {
+/// What a restore may do.
+#[derive(Clone, Debug, Default)]
+pub struct Options {
     /// Existing files get the content of the backup.
     pub replaces: bool,
     /// Likewise if the backup comes from an unrelated volume.
     pub replaces_from_other_volume: bool,
-    /// A wrong checksum is only a warning, and so is an overlay whose backing file is replaced.
+    /// The platform on this host gets the definitions.
+    pub registers: bool,
+    /// The backup becomes a new VM with this name, whose directory is the destination.
+    pub new_name: Option<String>,
+    /// Those of the planner.
+    pub overrides: luna_recovery::Overrides,
+    /// A wrong checksum is only a warning.
     pub accepts_damage: bool,
     /// The estimate of the space stops nothing.
     pub ignores_space: bool,
@@ -64,74 +71,102 @@ impl RestoredFile {
     }
 }
 
+/// What has happened to one VM, or would happen.
+#[derive(Debug, Default, Serialize)]
+pub struct RestoredVm {
+    /// In the order of the manifest.
+    pub files: Vec<RestoredFile>,
+    /// What follows them.
+    #[serde(flatten)]
+    pub outcome: Outcome,
+}
+
 pub(super) struct VmRestore<'a> {
     pub choice: &'a Choice,
+    /// It differs only for a new VM, whose files are renamed.
+    pub original: &'a Choice,
     pub destination: &'a Destination,
     pub sharing: &'a Sharing,
-    pub overlays: &'a Overlays,
+    pub site: &'a Rc<Site>,
     pub is_from_other_volume: bool,
-    pub overrides: Overrides,
+    pub options: &'a Options,
 }
 
 impl VmRestore<'_> {
-    /// Finds every obstacle that can be known before the first change. The result is in the order of the manifest.
-    pub(super) fn plan(&self) -> Result<Vec<RestoredFile>> {
+    /// What is in the place of each file.
+    fn compare(&self) -> Result<Vec<Presence>> {
         let Choice { set, backup } = self.choice;
         // Without this, a header could make `qemu-img` open any file of the host.
         backup.files.iter().try_for_each(|file| set.check_chain(file)).or_else(|error| self.accept_damage(&error))?;
         for (link, target) in &backup.links {
             let path = self.destination.resolve(link)?;
-            links::require_free(&path, &backup.link_target_below(target, &self.destination.path), self.overrides.replaces)?;
+            links::require_free(&path, &backup.link_target_below(target, &self.destination.path), self.options.replaces)?;
         }
-        backup.files.iter().map(|file| self.plan_file(file)).collect()
+        backup.files.iter().map(|file| self.compare_file(file)).collect()
     }
 
     fn accept_damage(&self, error: &anyhow::Error) -> Result<()> {
-        ensure!(self.overrides.accepts_damage, "{}; choose another backup with --at, or accept damaged data with --force", one_line(error));
+        ensure!(
+            self.options.accepts_damage,
+            "{}; choose another backup with --at, or accept damaged data with --ignore-checksums",
+            one_line(error)
+        );
         progress::warn(one_line(error));
         Ok(())
     }
 
-    fn plan_file(&self, file: &SavedFile) -> Result<RestoredFile> {
-        let set = &self.choice.set;
+    fn compare_file(&self, file: &SavedFile) -> Result<Presence> {
         let path = self.destination.resolve(&file.path)?;
         let shown = escaped(&path);
-        let Ok(existing) = path.symlink_metadata() else { return Ok(RestoredFile { path, created: true, replaced: false, kept_as: None }) };
+        let Ok(existing) = path.symlink_metadata() else { return Ok(Presence::Absent) };
         ensure!(!existing.is_symlink(), "{shown} is a symbolic link; choose another directory with --into");
         ensure!(existing.is_file(), "{shown} exists, but is not a regular file; move it away");
-        let is_left_alone = !self.overrides.replaces && self.destination.in_place().is_some() && self.choice.backup.is_saved_by_luna(file);
-        let differs = existing.len() != file.size || !qemu_img::is_equal(&set.top_of(file), file.chain.len(), &path)?;
-        let replaced = differs && !is_left_alone;
-        if replaced {
-            let conflict = format!("{shown} exists with other content");
-            ensure!(self.destination.volume.is_some() && !is_snapshot(&path)?, "{conflict}; move it away, or choose another --into");
-            ensure!(
-                file.role != Role::Dependency || Path::new(&file.path).starts_with(&set.source),
-                "{conflict}, and other VMs may build on it; choose another --into, or first restore that file by itself with --replace"
-            );
-            ensure!(self.overrides.replaces, "{conflict}; add --replace, which keeps that content as a snapshot, or choose another --into");
-            ensure!(
-                !self.is_from_other_volume || self.overrides.replaces_from_other_volume,
-                "{conflict}, and the backup comes from another volume; if it is the same VM, add --volume {}",
-                escaped(&self.choice.backup.volume)
-            );
-            if let Some(overlay) = self.overlays.get(&path) {
-                let risk = format!(
-                    "{} builds on {shown}, and will be corrupt unless it was created on the content in the backup",
-                    escaped(overlay)
-                );
-                ensure!(self.overrides.accepts_damage, "{risk}; restore it too, or add --force");
-                progress::warn(risk);
-            }
-            require_unprotected(&path)?;
-            require_unused(&path)?;
+        if existing.len() == file.size && qemu_img::is_equal(&self.choice.set.top_of(file), file.chain.len(), &path)? {
+            return Ok(Presence::Same);
         }
-        Ok(RestoredFile { path, created: false, replaced, kept_as: None })
+        let can_be_kept = self.destination.volume.is_some() && !is_snapshot(&path)?;
+        ensure!(can_be_kept, "{shown} exists with other content; move it away, or choose another --into");
+        Ok(Presence::Different)
     }
 
-    pub(super) fn run(&self) -> Result<Vec<RestoredFile>> {
+    /// Finds every obstacle that can be known before the first change.
+    fn plan(&self, presences: &[Presence]) -> Result<(Recovery, Vec<RestoredFile>)> {
+        let recovery = self.choice.plan(self.original, self.site, &self.destination.path, presences)?;
+        let mut files = Vec::new();
+        for (file, action) in self.choice.backup.files.iter().zip(&recovery.plan.actions) {
+            let path = self.destination.resolve(&file.path)?;
+            if *action == Action::Replace {
+                ensure!(
+                    !self.is_from_other_volume || self.options.replaces_from_other_volume,
+                    "{} exists with other content, and the backup comes from another volume; if it is the same VM, add --volume {}",
+                    escaped(&path),
+                    escaped(&self.choice.backup.volume)
+                );
+                require_unprotected(&path)?;
+                require_unused(&path)?;
+            }
+            files.push(RestoredFile { path, created: *action == Action::Create, replaced: *action == Action::Replace, kept_as: None });
+        }
+        Ok((recovery, files))
+    }
+
+    /// A new VM gets no copy of the original's definition.
+    fn report(&self, mut files: Vec<RestoredFile>, outcome: Outcome) -> RestoredVm {
+        self.choice.backup.notes.iter().for_each(|note| progress::warn(format!("{}: {note}", self.choice.set.source)));
+        files.retain(|file| file.is_written() || file.path.exists());
+        RestoredVm { files, outcome }
+    }
+
+    pub(super) fn preview(&self) -> Result<RestoredVm> {
+        let (recovery, files) = self.plan(&self.compare()?)?;
+        Ok(self.report(files, recovery.preview()))
+    }
+
+    /// `on_written` is called when the files are durable.
+    pub(super) fn run(&self, on_written: impl FnOnce(&[RestoredFile])) -> Result<RestoredVm> {
         let Choice { set, backup } = self.choice;
-        let mut restored = self.plan()?;
+        let presences = self.compare()?;
+        let (mut recovery, mut restored) = self.plan(&presences)?;
         let files = backup.files.iter().zip(&restored).filter(|(_, target)| target.is_written()).map(|(file, _)| file.clone()).collect();
         let written = Manifest { files, ..backup.clone() };
         if let Some(Err(error)) = verify::verify(set, std::slice::from_ref(&written))?.pop() {
@@ -139,12 +174,23 @@ impl VmRestore<'_> {
         }
         let marks = Marks { set, into: &self.destination.path };
         let was_begun = marks.unfinished().is_some();
+        if self.site.request.kind == Kind::Copy && self.destination.volume.is_some() {
+            mark_test_copy(&self.destination.path)?;
+        }
         written.files.iter().try_for_each(|file| self.destination.create_directories(backup, &file.path))?;
-        let result = marks.set(&backup.name, written.files.iter().map(|file| file.path.as_str())).and_then(|()| self.write(&mut restored));
+        // The guest may be started, hibernated or changed during the hours of copying.
+        let confirm = || {
+            let (confirmed, _) = self.plan(&presences)?;
+            ensure!(confirmed.plan.actions == recovery.plan.actions, "its guests have changed in the meantime; run the command again");
+            recovery = confirmed;
+            recovery.keep_present_state(&backup.name)
+        };
+        let result =
+            marks.set(&backup.name, written.files.iter().map(|file| file.path.as_str())).and_then(|()| self.write(&mut restored, confirm));
         // A failure that has changed nothing must not stop the jobs of the disks that are already there.
         let has_changed = |target: &RestoredFile| target.kept_as.is_some() || target.created && target.path.try_exists().unwrap_or(true);
         if result.is_err() && (was_begun || restored.iter().any(has_changed)) {
-            return result.map(|()| restored).context("it is incomplete until you run the command again");
+            return result.map(|()| RestoredVm::default()).context("it is incomplete until you run the command again");
         }
         let is_complete = result.is_ok();
         // A test copy must remain easy to delete.
@@ -154,17 +200,18 @@ impl VmRestore<'_> {
             }
         }
         result.and(marks.clear(&restored.iter().filter(|_| is_complete).map(|target| target.path.as_path()).collect()))?;
-        backup.notes.iter().for_each(|note| progress::warn(format!("{}: {note}", set.source)));
-        warn_of_other_references(&restored);
-        Ok(restored)
+        on_written(&restored);
+        let outcome = recovery.finish().context("its files are back, but it is not ready to start")?;
+        Ok(self.report(restored, outcome))
     }
 
-    fn write(&self, restored: &mut [RestoredFile]) -> Result<()> {
+    /// `confirm` is called before the first file is replaced, and names the snapshots of the old content.
+    fn write(&self, restored: &mut [RestoredFile], confirm: impl FnOnce() -> Result<String>) -> Result<()> {
         let Choice { set, backup } = self.choice;
         let mut replacements = Vec::new();
         for (file, target) in backup.files.iter().zip(restored).filter(|(_, target)| target.is_written()) {
             let context = format!("cannot restore {}", escaped(&target.path));
-            if self.destination.volume.is_some() && !self.overrides.ignores_space {
+            if self.destination.volume.is_some() && !self.options.ignores_space {
                 self.sharing.require_space_for(&target.path)?;
             }
             let new = content::write(&set.top_of(file), file, &target.path, self.sharing.base_of(&target.path)).context(context.clone())?;
@@ -174,16 +221,15 @@ impl VmRestore<'_> {
                 replacements.push((snapshot_of(&new).context(context)?, target));
             }
         }
-        // The VM may have been started during the hours of copying.
-        replacements.iter().try_for_each(|(_, target)| require_unused(&target.path))?;
+        let occasion = confirm()?;
         for (snapshot, target) in replacements {
-            target.kept_as = Some(keep_content(&target.path, &backup.name)?);
+            target.kept_as = Some(keep_content(&target.path, &occasion)?);
             roll_back(&target.path, snapshot.path(), &token(snapshot.path())?)?;
         }
         for (link, target) in &backup.links {
             let path = self.destination.resolve(link)?;
             self.destination.create_directories(backup, link)?;
-            links::write(&path, &backup.link_target_below(target, &self.destination.path), self.overrides.replaces)?;
+            links::write(&path, &backup.link_target_below(target, &self.destination.path), self.options.replaces)?;
             sync_directory(dir_of(&path))?;
         }
         Ok(())
@@ -205,20 +251,4 @@ fn snapshot_of(new: &Unfinished) -> Result<Unfinished> {
     let snapshot = content::hidden_beside(new.path(), 0o600)?;
     make(&snapshot.file, MakeAction::Snapshot(&token(new.path())?)).context("cannot create a snapshot")?;
     Ok(snapshot)
-}
-
-/// An absolute name in a header still leads to the original location.
-fn warn_of_other_references(restored: &[RestoredFile]) {
-    for RestoredFile { path, .. } in restored {
-        for name in references(path, path).unwrap_or_default() {
-            if restored.iter().all(|other| other.path != resolve_reference(path, &name)) {
-                let advice = if data_files(path).is_ok_and(|written| written.contains(&name)) {
-                    "a VM would write to that file, so change that path in the header before you start it"
-                } else {
-                    "check that file, or change the name with 'qemu-img rebase -u'"
-                };
-                progress::warn(format!("{} refers to {}, which is not one of the restored files; {advice}", escaped(path), escaped(&name)));
-            }
-        }
-    }
 }

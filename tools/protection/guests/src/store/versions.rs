@@ -1,7 +1,7 @@
-//! Keeps the UEFI variables and TPM states that a guest has had, because the copy beside its disks may be the only one of its keys.
+//! Keeps the definitions, UEFI variables and TPM states of a guest, because the copy beside its disks may be the only one of its keys.
 //!
 //! A host that starts a guest without its state creates a blank one, which cannot be told from a legitimate change with certainty. So the
-//! copy always follows the guest, and every version goes into a directory of the [`JobStore`], where no job and no platform looks for files.
+//! copy always follows the guest, and every version goes into the store.
 //!
 //! Invariants:
 //! - A version is durable here before its copy is replaced. The current one is here too, because earlier releases replace it unasked.
@@ -9,25 +9,21 @@
 //!   the last ones that were lost entirely, and those of which their successors retained the least.
 //! - Only files that the index lists are deleted, and only after the new version has been written.
 
-use crate::firmware::kind_of;
-use crate::host::{read_file, replace};
+use super::directory::{DEFINITION_SUFFIX, Directory, version_name};
+use super::instants::{self, Instant};
+use crate::firmware;
 use anyhow::{Context, Result};
 use luna_client::escape::escaped;
-use luna_client::jobs::{JobStore, short_hash};
+use luna_client::jobs::JobStore;
 use luna_client::local_time::{from_unix_ms, now_ms};
-use luna_client::snapshots::new_file::remove_left;
 use luna_client::vms::Description;
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashSet};
-use std::fs::{self, DirBuilder, File};
-use std::os::unix::fs::DirBuilderExt;
+use std::fs;
 use std::path::{Path, PathBuf};
 
-const DIRECTORY: &str = "firmware";
 const INDEX_FILE: &str = "index.json";
-/// Leaves room within `NAME_MAX` for the hash.
-const MAX_LABEL_CHARS: usize = 50;
 /// How many of the last versions of a file stay in each group.
 const NEWEST_VERSIONS: usize = 3;
 /// How many of the older ones that were lost entirely stay in each group, beginning with the last.
@@ -67,6 +63,9 @@ struct Version {
     file: String,
     /// `None` if an earlier release or a restore has written the copy.
     origin: Option<Origin>,
+    /// When it was added.
+    #[serde(default)]
+    time_ms: i64,
     /// `None` for the current version.
     replacement: Option<Replacement>,
 }
@@ -87,12 +86,12 @@ type Index = BTreeMap<String, Vec<Version>>;
 
 /// The history of one guest. Whoever changes it has the lock of the saved definitions.
 pub(crate) struct History {
-    directory: PathBuf,
+    pub(crate) directory: Directory,
     index: Index,
 }
 
-fn file_name(suffix: &str, content: &[u8]) -> String {
-    format!("{suffix}.{:.16}", blake3::hash(content).to_hex().as_str())
+fn kind_of(suffix: &str) -> &'static str {
+    if suffix == DEFINITION_SUFFIX { "definition" } else { firmware::kind_of(suffix) }
 }
 
 /// The share of the distinct chunks of `old` that are nowhere in `new`, up to [`MAX_LOSS_PERCENT`].
@@ -132,22 +131,51 @@ fn surplus(versions: &[Version], now_ms: i64) -> Vec<String> {
 }
 
 impl History {
-    /// That of the guest with this saved definition. After damage to its index, the files stay, but are no longer listed.
-    pub(crate) fn of(store: &JobStore, definition: &Path) -> Result<Self> {
-        let label: String = definition.file_stem().unwrap_or_default().to_string_lossy().chars().take(MAX_LABEL_CHARS).collect();
-        let directory = store.path(DIRECTORY).join(format!("{label}.{}", short_hash(&[&definition.to_string_lossy()])));
-        let path = directory.join(INDEX_FILE);
-        let bytes = read_file(&path).with_context(|| format!("cannot read {}", escaped(&path)))?;
-        let index = bytes.and_then(|bytes| serde_json::from_slice(&bytes).ok()).unwrap_or_default();
-        Ok(Self { directory, index })
+    pub(crate) fn read(directory: Directory) -> Result<Self> {
+        Ok(Self { index: directory.read_list(INDEX_FILE)?, directory })
     }
 
-    /// Hands the history to the new name of a guest. If that name has a history of its own, both stay where they are.
-    pub(crate) fn rename(store: &JobStore, old_definition: &Path, new_definition: &Path) -> Result<()> {
-        let old = Self::of(store, old_definition)?.directory;
-        let new = Self::of(store, new_definition)?.directory;
-        if old.try_exists()? && !new.try_exists()? {
-            fs::rename(&old, new).with_context(|| format!("cannot rename {}", escaped(&old)))?;
+    fn current_version(&self, suffix: &str) -> Option<&Version> {
+        self.index.get(suffix)?.last().filter(|last| last.replacement.is_none())
+    }
+
+    /// The content of the current version, and when it was added.
+    pub(crate) fn current(&self, suffix: &str) -> Result<Option<(Vec<u8>, i64)>> {
+        self.current_version(suffix).map(|current| Ok((self.directory.read_version(suffix, &current.file)?, current.time_ms))).transpose()
+    }
+
+    /// Where the current version was read.
+    pub(crate) fn origin(&self, suffix: &str) -> Option<&Origin> {
+        self.current_version(suffix)?.origin.as_ref()
+    }
+
+    /// Keeps what a recovery is about to replace on a host, without making it the current version. Returns its path.
+    pub(crate) fn archive(&mut self, suffix: &str, content: &[u8], successor: &[u8]) -> Result<PathBuf> {
+        let file = self.directory.write_version(suffix, content).with_context(|| self.failure(suffix))?;
+        let path = self.directory.path.join(&file);
+        if !self.is_current(suffix, content) {
+            let mut versions = self.index.get(suffix).cloned().unwrap_or_default();
+            versions.retain(|version| version.file != file);
+            let replacement = Some(Replacement { time_ms: now_ms(), origin: None, lost_percent: lost_percent(content, successor) });
+            let position = versions.len() - usize::from(self.current_version(suffix).is_some());
+            versions.insert(position, Version { file, origin: None, time_ms: now_ms(), replacement });
+            self.store(suffix, versions).with_context(|| self.failure(suffix))?;
+        }
+        Ok(path)
+    }
+
+    /// Records an instant with this content for each suffix.
+    pub(crate) fn add_instant(&self, root: &Path, mut instant: Instant, state: &BTreeMap<String, Vec<u8>>) -> Result<()> {
+        for (suffix, content) in state {
+            if !self.is_current(suffix, content) {
+                self.directory.write_version(suffix, content)?;
+            }
+            instant.versions.insert(suffix.clone(), version_name(suffix, content));
+        }
+        let released = instants::add(&self.directory, root, instant)?;
+        for file in released.iter().filter(|file| self.index.values().flatten().all(|version| version.file != **file)) {
+            // An administrator may have deleted it.
+            let _ = fs::remove_file(self.directory.path.join(file));
         }
         Ok(())
     }
@@ -176,32 +204,32 @@ impl History {
     }
 
     fn failure(&self, suffix: &str) -> String {
-        format!("cannot keep its {} in {}", kind_of(suffix), escaped(&self.directory))
+        format!("cannot keep its {} in {}", kind_of(suffix), escaped(&self.directory.path))
     }
 
     fn is_current(&self, suffix: &str, content: &[u8]) -> bool {
-        let current = self.index.get(suffix).and_then(|versions| versions.last());
-        current.is_some_and(|current| current.file == file_name(suffix, content) && self.directory.join(&current.file).exists())
+        let current = self.current_version(suffix);
+        current.is_some_and(|current| current.file == version_name(suffix, content) && self.directory.path.join(&current.file).exists())
     }
 
     fn add(&mut self, suffix: &str, content: &[u8], origin: Option<&Origin>) -> Result<Option<String>> {
-        let file = file_name(suffix, content);
+        let file = self.directory.write_version(suffix, content)?;
         let mut versions = self.index.get(suffix).cloned().unwrap_or_default();
-        DirBuilder::new().recursive(true).mode(0o700).create(&self.directory)?;
-        remove_left([self.directory.as_path()].into_iter());
-        replace(&self.directory.join(&file), content, None)?;
         // An administrator may have deleted some.
-        versions.retain(|version| version.file != file && self.directory.join(&version.file).try_exists().unwrap_or(true));
+        versions.retain(|version| version.file != file && self.directory.path.join(&version.file).try_exists().unwrap_or(true));
         let mut sentence = None;
         if let Some(current) = versions.last_mut().filter(|last| last.replacement.is_none()) {
-            let old = read_file(&self.directory.join(&current.file))?.unwrap_or_default();
+            let old = self.directory.read(&current.file)?.unwrap_or_default();
             current.replacement =
                 Some(Replacement { time_ms: now_ms(), origin: origin.cloned(), lost_percent: lost_percent(&old, content) });
             sentence = self.describe(suffix, current);
         }
-        versions.push(Version { file, origin: origin.cloned(), replacement: None });
+        versions.push(Version { file, origin: origin.cloned(), time_ms: now_ms(), replacement: None });
+        let needed = instants::versions_of(&instants::read(&self.directory)?);
         for file in surplus(&versions, now_ms()) {
-            fs::remove_file(self.directory.join(&file))?;
+            if !needed.contains(&file) {
+                fs::remove_file(self.directory.path.join(&file))?;
+            }
             versions.retain(|version| version.file != file);
         }
         self.store(suffix, versions)?;
@@ -210,14 +238,12 @@ impl History {
 
     fn store(&mut self, suffix: &str, versions: Vec<Version>) -> Result<()> {
         self.index.insert(suffix.to_owned(), versions);
-        replace(&self.directory.join(INDEX_FILE), &serde_json::to_vec_pretty(&self.index)?, None)?;
-        // The directory and its parent may be new.
-        self.directory.ancestors().take(3).try_for_each(|directory| Ok(File::open(directory)?.sync_all()?))
+        self.directory.write_list(INDEX_FILE, &self.index)
     }
 
-    /// `None` for a routine update.
+    /// `None` for a routine update, and for a definition, which holds no keys.
     fn describe(&self, suffix: &str, version: &Version) -> Option<String> {
-        let replacement = version.displacement()?;
+        let replacement = version.displacement().filter(|_| suffix != DEFINITION_SUFFIX)?;
         let cause = match (&version.origin, &replacement.origin) {
             (Some(old), Some(new)) if old.host == new.host => format!("with one that was created anew on {}", new.host),
             (Some(old), Some(new)) => format!("from another host ({} instead of {})", new.host, old.host),
@@ -225,7 +251,7 @@ impl History {
             (_, None) => "by a restore or by an earlier release".to_owned(),
         };
         let time = from_unix_ms(replacement.time_ms).unwrap_or_default();
-        let path = self.directory.join(&version.file);
+        let path = self.directory.path.join(&version.file);
         Some(format!("the copy of its {} was replaced at {time} {cause}, and the earlier one is {}", kind_of(suffix), path.display()))
     }
 
@@ -235,7 +261,7 @@ impl History {
         for (suffix, versions) in &self.index {
             let is_recent = |replacement: &Replacement| now_ms.saturating_sub(replacement.time_ms) <= MAX_NOTE_AGE_MS;
             let is_noted =
-                |version: &&Version| version.displacement().is_some_and(is_recent) && self.directory.join(&version.file).exists();
+                |version: &&Version| version.displacement().is_some_and(is_recent) && self.directory.path.join(&version.file).exists();
             let recent: Vec<&Version> = versions.iter().filter(is_noted).collect();
             let gravest = recent.iter().min_by_key(|version| Reverse(version.displacement().map(|replacement| replacement.lost_percent)));
             let last = recent.iter().rfind(|version| version.is_total_loss()).or(recent.last());
@@ -251,7 +277,7 @@ pub fn firmware_notes(store: &JobStore, guest: &Description) -> Vec<String> {
     if guest.copies.is_empty() {
         return Vec::new();
     }
-    History::of(store, &guest.definition)
+    History::read(Directory::of(store, guest))
         .map_or_else(|error| vec![luna_client::failure::one_line(&error)], |history| history.notes(now_ms()))
 }
 
@@ -272,6 +298,7 @@ mod tests {
         let version = |day: i64, lost_percent| Version {
             file: day.to_string(),
             origin: None,
+            time_ms: 0,
             replacement: Some(Replacement { time_ms: day * DAY_MS, origin: None, lost_percent }),
         };
         let losses = [(0, 49), (1, 49), (2, 49), (3, 49), (400, 20), (401, 1), (402, 1), (403, 1), (404, 1)];

@@ -1,0 +1,171 @@
+//! Makes a saved definition name the restored files on this host, and finds the places of its firmware state.
+
+use super::copy::{CopiedFile, SavedGuest, VmCopy};
+use super::relocation::{Relocation, Target, random_uuid};
+use super::site::{KnownGuest, Site, state_path};
+use super::{configuration, domain};
+use crate::firmware::{NVRAM_SUFFIX, original_of};
+use crate::guest::{Guest, GuestId, State};
+use crate::host::read_file;
+use crate::proxmox::Storages;
+use anyhow::{Context, Result};
+use luna_client::escape::escaped;
+use luna_client::snapshots::names::dir_of;
+use luna_client::vms::Place;
+use luna_recovery::{self as planner, Definition, Firmware, Kind, Presence, find_subject};
+use std::collections::BTreeMap;
+use std::path::{Component, Path, PathBuf};
+use std::rc::Rc;
+
+/// A backup may create files below this directory, but replace only those in [`FIRMWARE_DIRECTORIES`].
+const LIBVIRT_DIRECTORY: &str = "var/lib/libvirt";
+const FIRMWARE_DIRECTORIES: [&str; 3] = ["qemu/nvram", "qemu/varstore", "swtpm"];
+
+/// A definition of the copy, ready for this host.
+pub(super) struct Adapted {
+    pub(super) saved: SavedGuest,
+    pub(super) guest: Guest,
+    /// Its position among the known guests.
+    pub(super) subject: Option<usize>,
+    /// The suffix of the saved firmware state for each file of this host.
+    pub(super) suffixes: BTreeMap<PathBuf, String>,
+}
+
+struct Adapter<'a> {
+    site: &'a Site,
+    copy: &'a VmCopy<'a>,
+    saved: &'a SavedGuest,
+}
+
+pub(super) fn adapt(
+    site: &Site,
+    copy: &VmCopy<'_>,
+    saved: SavedGuest,
+    known: &[Rc<KnownGuest>],
+    guests: &[planner::Guest],
+) -> Result<(Adapted, Definition)> {
+    let adapter = Adapter { site, copy, saved: &saved };
+    let mut definition = adapter.with_disks();
+    let new_uuid = site.new_name.as_ref().map(|_| random_uuid());
+    if let Some(name) = &site.new_name {
+        definition.identity.name.clone_from(name);
+        definition.identity.uuid.clone_from(&new_uuid);
+    }
+    let subject = find_subject(&definition.identity, &definition.disks, guests);
+    let present = subject.map(|index| &guests[index]);
+    let name = &site.request.identity(&definition, present).name;
+    let relocation = Relocation { name, new_uuid: new_uuid.as_deref(), target: &|name, path| adapter.target(name, path) };
+    let (id, edited) = match saved.guest.id {
+        GuestId::Libvirt(_) => (GuestId::Libvirt(name.clone()), domain::relocate(&site.host, &saved.guest.configuration, &relocation)?),
+        GuestId::Proxmox(_) => {
+            let id = name
+                .parse()
+                .ok()
+                .filter(|id: &u32| site.new_name.is_none() || (100..1_000_000_000).contains(id) && id.to_string() == *name);
+            let id = id.context("a Proxmox VE guest needs a numeric ID of at least 100, such as --as 9100")?;
+            let storages = Storages::read(&site.host);
+            let volume_id = |image: &Path| storages.volume_of(image, |path| site.resolve(path));
+            (GuestId::Proxmox(id), configuration::relocate(&saved.guest, &relocation, &volume_id))
+        }
+    };
+    let guest = site.host.parse(id, &edited.text).with_context(|| format!("cannot adapt the definition of {}", saved.guest.id))?;
+    let local = subject.and_then(|index| known[index].local.as_ref());
+    definition.is_installed = local.is_some_and(|local| local.is_equivalent(&guest));
+    definition.removed_devices = edited.removed_devices;
+    let effective = if site.request.defines(present) { Some(&guest) } else { local };
+    let suffixes = effective.map(|effective| adapter.add_firmware(&mut definition, effective, local)).transpose()?.unwrap_or_default();
+    Ok((Adapted { saved, guest, subject, suffixes }, definition))
+}
+
+impl Adapter<'_> {
+    /// The description knows which disks were on the volume, and where their symbolic links led.
+    fn restored(&self, name: &str, path: &Path) -> Option<&CopiedFile> {
+        let namesakes: Vec<_> = self.saved.description.iter().flat_map(|guest| &guest.disks).filter(|disk| disk.name == name).collect();
+        match namesakes[..] {
+            [disk] => self.copy.with_origin(&disk.layers.first()?.path),
+            _ => self.copy.meant_by(self.site.volume.as_ref(), path),
+        }
+    }
+
+    fn target(&self, name: &str, path: &Path) -> Target {
+        let resolved = self.site.volume.as_ref().filter(|_| path.is_absolute()).map(|volume| volume.resolver.resolve(path));
+        let is_tpm_directory = self.saved.guest.states.contains(&State::TpmDirectory(path.to_owned()));
+        let in_directory = || self.copy.files.iter().find_map(|file| self.restored("", &path.join(file.origin.file_name()?)));
+        let restored = if is_tpm_directory {
+            in_directory().map(|file| dir_of(&file.path))
+        } else {
+            self.restored(name, path).map(|file| &*file.path)
+        };
+        let is_restored_link = |entry: &PathBuf| self.copy.links.iter().any(|link| entry.starts_with(link));
+        match (restored, resolved) {
+            (_, Some(resolved)) if resolved.entry.as_ref().is_some_and(is_restored_link) => Target::Same,
+            (Some(restored), Some(resolved)) if resolved.path == restored => Target::Same,
+            // This host does not know the storage, and will not run the guest.
+            (Some(_), None) if !self.site.request.registers => Target::Same,
+            (Some(restored), _) => Target::Moved(restored.to_owned()),
+            (None, Some(resolved)) if resolved.place != Place::Foreign && !resolved.path.exists() => {
+                if self.site.all_files.contains(&resolved.path) { Target::Foreign } else { Target::Missing }
+            }
+            (None, _) => Target::Foreign,
+        }
+    }
+
+    fn with_disks(&self) -> Definition {
+        let mut definition = Definition { identity: self.saved.guest.identity(), ..Definition::default() };
+        for disk in &self.saved.guest.disks {
+            let Some(named) = &disk.path else { continue };
+            let restored = self.restored(&disk.source, named);
+            if restored.is_none() && disk.is_writable && self.site.request.kind == Kind::NewVm {
+                continue;
+            }
+            let path = restored.map_or_else(|| self.site.resolve(named), |file| file.path.clone());
+            definition.missing_disks.extend((self.target(&disk.source, named) == Target::Missing).then(|| path.clone()));
+            definition.disks.extend(disk.is_writable.then_some(planner::Disk { path, is_shareable: disk.is_shareable }));
+        }
+        definition
+    }
+
+    /// `effective` is the definition with which the guest will start. Returns [`Adapted::suffixes`].
+    fn add_firmware(&self, definition: &mut Definition, effective: &Guest, local: Option<&Guest>) -> Result<BTreeMap<PathBuf, String>> {
+        let mut states = effective.states.clone();
+        // With automatic selection of the firmware, only a running domain may have the path of its variables.
+        let lacks_path = self.saved.firmware.contains_key(NVRAM_SUFFIX) && !states.iter().any(|state| matches!(state, State::Nvram(_)));
+        states.extend(lacks_path.then(|| State::Nvram(domain::default_nvram(&self.site.host, &effective.identity().name))));
+        let mut suffixes = BTreeMap::new();
+        for state in &states {
+            let place = self.site.resolve(state_path(state));
+            if self.copy.files.iter().any(|file| file.path.starts_with(&place)) {
+                continue;
+            }
+            // Only `luna vm` replaces anything from the store.
+            let is_from_store = self.site.request.replaces && matches!(self.site.request.kind, Kind::Registration | Kind::Rollback);
+            let is_trusted = is_from_store || local.is_some_and(|local| local.states.contains(state));
+            let count_before = suffixes.len();
+            for (suffix, content) in &self.saved.firmware {
+                let Some(named) = original_of(state, suffix) else { continue };
+                let path = self.site.resolve(&named);
+                let presence = match read_file(&path).with_context(|| format!("cannot read {}", escaped(&path)))? {
+                    None => Presence::Absent,
+                    Some(present) if present == *content => Presence::Same,
+                    Some(_) => Presence::Different,
+                };
+                definition.firmware.push(Firmware {
+                    path: path.clone(),
+                    presence,
+                    is_unusual: !is_trusted && !self.is_usual(&named, presence),
+                });
+                suffixes.insert(path, suffix.clone());
+            }
+            definition.lacks_firmware |= suffixes.len() == count_before;
+        }
+        Ok(suffixes)
+    }
+
+    /// Whoever can write to a backup has chosen this path.
+    fn is_usual(&self, path: &Path, presence: Presence) -> bool {
+        let Ok(below) = path.strip_prefix(self.site.host.root.join(LIBVIRT_DIRECTORY)) else { return false };
+        let is_harmless = presence == Presence::Absent && self.site.volume.as_ref().is_none_or(|volume| volume.locate(path).is_none());
+        let is_allowed = is_harmless || FIRMWARE_DIRECTORIES.iter().any(|directory| below.starts_with(directory));
+        is_allowed && below.components().all(|part| part != Component::ParentDir)
+    }
+}

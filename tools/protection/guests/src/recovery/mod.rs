@@ -1,0 +1,30 @@
+//! Collects the facts for the planner of [`luna_recovery`], and applies its steps.
+//!
+//! A command opens a [`Site`], and has [`Recovery::plan`] decide each [`VmCopy`]. It calls [`Recovery::keep_present_state`], creates and
+//! replaces the files as the plan says, and calls [`Recovery::finish`].
+//!
+//! Invariants:
+//! - Planning changes nothing, and no guest is ever started.
+//! - A definition or a firmware state is durable in the store before it is replaced on a host.
+
+mod adaptation;
+mod applying;
+mod configuration;
+mod copy;
+mod domain;
+mod installing;
+mod new_vm;
+mod planning;
+mod relocation;
+mod rollback;
+mod site;
+mod stored;
+mod stored_state;
+
+pub use applying::{Outcome, Registration};
+pub use copy::{CopiedFile, VmCopy};
+pub use new_vm::{NewVm, mark_test_copy};
+pub use planning::Recovery;
+pub use rollback::{RolledBack, RolledBackDisk, roll_back};
+pub use site::Site;
+pub use stored::{read_head, record_snapshot, register, register_restored};

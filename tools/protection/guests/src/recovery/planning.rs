@@ -1,0 +1,109 @@
+//! Puts the facts about a copy and its site together, and asks the planner.
+
+use super::adaptation::{Adapted, adapt};
+use super::copy::{CopiedFile, SavedGuest, VmCopy};
+use super::site::{KnownGuest, Site};
+use anyhow::Result;
+use luna_client::images::is_medium;
+use luna_client::jobs::JobStore;
+use luna_client::snapshots::names::dir_of;
+use luna_client::snapshots::users::{other_hosts, wait_until_unused};
+use luna_client::vms::Description;
+use luna_recovery::{Action, Facts, File, Kind, Plan, Presence, Request, Role};
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::rc::Rc;
+
+/// The planned recovery of one VM.
+pub struct Recovery {
+    /// Its actions are in the order of [`VmCopy::files`].
+    pub plan: Plan,
+    pub(super) site: Rc<Site>,
+    pub(super) facts: Facts,
+    /// These two are in the order of the facts.
+    pub(super) definitions: Vec<Adapted>,
+    pub(super) known: Vec<Rc<KnownGuest>>,
+}
+
+fn role_of(file: &CopiedFile, guests: &[SavedGuest]) -> Role {
+    let mut saved_files = guests.iter().flat_map(|saved| &saved.description).flat_map(Description::saved_files);
+    match file.role {
+        _ if saved_files.any(|saved| saved == file.origin) => Role::Saved,
+        Role::Borrowed if is_medium(&file.origin) => Role::Medium,
+        role => role,
+    }
+}
+
+impl Recovery {
+    /// Fails with a [`luna_recovery::Refusal`] if the recovery would go wrong.
+    pub fn plan(site: &Rc<Site>, copy: &VmCopy<'_>) -> Result<Self> {
+        let request = site.request;
+        let saved = copy.saved_guests(&site.host, site.volume.as_ref())?;
+        let is_only_copied = matches!(request.kind, Kind::Copy | Kind::View) && !request.replaces;
+        let known = if is_only_copied { Vec::new() } else { site.guests()? };
+        let paths: BTreeSet<&Path> = copy.files.iter().map(|file| file.path.as_path()).collect();
+        let describe = |file: &CopiedFile| {
+            let role = role_of(file, &saved);
+            let may_change = request.replaces && file.presence == Presence::Different && role != Role::Saved;
+            let mut overlays = if may_change { site.overlays_of(&file.path, &known) } else { Vec::new() };
+            overlays.retain(|overlay| !paths.contains(overlay.path.as_path()));
+            File { path: file.path.clone(), role, presence: file.presence, overlays }
+        };
+        // A template that stays as it is can have thousands of clones.
+        let at_stake = copy.files.iter().filter(|file| file.role == Role::Own || file.presence == Presence::Different);
+        let at_stake = at_stake.map(|file| file.path.as_path()).collect();
+        let mut facts = Facts {
+            request,
+            files: copy.files.iter().map(describe).collect(),
+            references: copy.stray_references(site.volume.as_ref(), &saved)?,
+            definitions: Vec::new(),
+            guests: known.iter().map(|guest| site.facts_of(guest, &at_stake)).collect(),
+        };
+        let mut definitions = Vec::new();
+        for guest in saved {
+            let (adapted, definition) = adapt(site, copy, guest, &known, &facts.guests)?;
+            definitions.push(adapted);
+            facts.definitions.push(definition);
+        }
+        let mut recovery = Self { plan: luna_recovery::plan(&facts)?, site: Rc::clone(site), facts, definitions, known };
+        let changes_anything = !recovery.plan.steps.is_empty() || recovery.plan.actions.iter().any(|action| *action != Action::Keep);
+        if changes_anything && request.kind != Kind::Copy {
+            recovery.find_running_subjects()?;
+            recovery.plan = luna_recovery::plan(&recovery.facts)?;
+        }
+        Ok(recovery)
+    }
+
+    /// For a single image. `None` if this host has mounted only a part of its volume.
+    pub fn of_image(image: &Path, presence: Presence, request: Request) -> Result<Option<Self>> {
+        let Ok((store, path)) = JobStore::holding(image) else { return Ok(None) };
+        let site = Rc::new(Site::new(Some(&store.root), dir_of(&path), request)?);
+        let file = CopiedFile { origin: store.relative(&path).into(), path, role: Role::Own, presence };
+        Self::plan(&site, &VmCopy { files: vec![file], links: Vec::new(), read: &|_, _| Ok(Vec::new()) }).map(Some)
+    }
+
+    /// Whether a definition in the copy has this file as a writable disk.
+    pub fn is_disk(&self, path: &Path) -> bool {
+        self.facts.definitions.iter().flat_map(|definition| &definition.disks).any(|disk| disk.path == path)
+    }
+
+    /// Whether another guest that a platform could start has this file too.
+    pub(super) fn is_used_by_other(&self, subject: usize, path: &Path) -> bool {
+        self.facts.guests.iter().enumerate().any(|(index, guest)| index != subject && guest.is_defined() && guest.uses(path))
+    }
+
+    /// Only the open files show that a guest runs on another host. Asking for them takes seconds if it does.
+    fn find_running_subjects(&mut self) -> Result<()> {
+        let Some(volume) = &self.site.volume else { return Ok(()) };
+        for subject in self.definitions.iter().filter_map(|adapted| adapted.subject) {
+            let guest = &self.facts.guests[subject];
+            let paths = guest.disks.iter().map(|disk| &disk.path).filter(|path| volume.locate(path).is_some() && path.is_file());
+            let mut own = paths.filter(|path| guest.running_on.is_none() && !self.is_used_by_other(subject, path));
+            if let Some(users) = own.find_map(|path| wait_until_unused(path, false).transpose()).transpose()? {
+                let host = other_hosts(&users).unwrap_or_else(|| "this host".to_owned());
+                self.facts.guests[subject].running_on = Some(host);
+            }
+        }
+        Ok(())
+    }
+}

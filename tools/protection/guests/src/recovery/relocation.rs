@@ -1,0 +1,37 @@
+//! What the editors of the two platforms are told, and what they return.
+
+use std::path::{Path, PathBuf};
+
+/// What becomes of a file that a definition names.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Target {
+    /// Its name leads to the restored file.
+    Same,
+    /// The restored file is here.
+    Moved(PathBuf),
+    /// The copy does not have it.
+    Foreign,
+    /// Neither does this host.
+    Missing,
+}
+
+/// How a definition must change.
+pub(super) struct Relocation<'a> {
+    /// The name or the ID of the guest.
+    pub(super) name: &'a str,
+    /// Makes it a new guest, which shares nothing with its original.
+    pub(super) new_uuid: Option<&'a str>,
+    /// Takes a file as the definition names it, and its path on this host.
+    pub(super) target: &'a dyn Fn(&str, &Path) -> Target,
+}
+
+/// The changed definition.
+pub(super) struct Edited {
+    pub(super) text: Vec<u8>,
+    pub(super) removed_devices: Vec<String>,
+}
+
+pub(super) fn random_uuid() -> String {
+    let hex = format!("{:032x}", fastrand::u128(..));
+    format!("{}-{}-4{}-8{}-{}", &hex[..8], &hex[8..12], &hex[13..16], &hex[17..20], &hex[20..])
+}

@@ -1,0 +1,259 @@
+//! Rolls all disks of a VM back to one snapshot, together with its definition and its firmware state.
+//!
+//! Invariant: the disks change one after the other, under a restore mark. Until a rollback has finished, the VM is therefore reported as
+//! unprotected, no job copies it, and a repeated command continues with the same snapshot.
+
+use super::applying::Outcome;
+use super::site::Site;
+use super::stored::{Content, StoredCopy, present_state};
+use crate::host::{entries, modified, replace};
+use crate::store::directory::Directory;
+use crate::store::instants::{self, Instant, snapshot_path};
+use anyhow::{Context, Result, bail, ensure};
+use luna_client::escape::{escaped, lossy_optional_path, lossy_path};
+use luna_client::file_flags::require_unprotected;
+use luna_client::images::restore_marks::{Mark, RESTORE_MARK};
+use luna_client::jobs::{JobStore, short_hash};
+use luna_client::local_time::{DayBound, parse_local};
+use luna_client::snapshots::attribute::{SCHEDULE_MARK, is_snapshot, read};
+use luna_client::snapshots::changes::is_unchanged;
+use luna_client::snapshots::create::time_as_name;
+use luna_client::snapshots::names::dir_of;
+use luna_client::snapshots::new_file::{NewFile, NewKind, make_durable};
+use luna_client::snapshots::rollback::{self, keep_content};
+use luna_client::snapshots::source::Source;
+use luna_client::snapshots::users::require_unused;
+use luna_client::vms::Inventory;
+use luna_client::{paste, progress};
+use luna_recovery::{Action, Presence, Role};
+use serde::Serialize;
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
+
+/// What happens to one image. The field names are JSON keys.
+#[derive(Serialize)]
+pub struct RolledBackDisk {
+    /// Where it is.
+    #[serde(serialize_with = "lossy_path")]
+    pub path: PathBuf,
+    /// It had been deleted.
+    pub created: bool,
+    /// It had other content.
+    pub replaced: bool,
+    /// The snapshot of that content.
+    #[serde(serialize_with = "lossy_optional_path")]
+    pub kept_as: Option<PathBuf>,
+}
+
+/// A rollback, or its plan.
+#[derive(Serialize)]
+pub struct RolledBack {
+    /// The name of the snapshot.
+    pub snapshot: String,
+    /// The images that it has.
+    pub files: Vec<RolledBackDisk>,
+    /// What follows them.
+    #[serde(flatten)]
+    pub outcome: Outcome,
+}
+
+/// The snapshots with one name.
+struct VmSnapshot {
+    name: String,
+    /// `None` if only its name selects it.
+    time_ms: Option<i64>,
+    images: Vec<PathBuf>,
+    instant: Option<Instant>,
+}
+
+/// The recorded instants, and the other names that all present disks have. The oldest comes first.
+fn snapshots_of(root: &Path, recorded: Vec<Instant>, disks: &[PathBuf]) -> Result<Vec<VmSnapshot>> {
+    let mut found = Vec::new();
+    for instant in recorded.into_iter().filter(|instant| instant.lost_snapshots(root).len() < instant.snapshots.len()) {
+        let images = instant.snapshots.keys().map(|image| root.join(image)).collect();
+        found.push(VmSnapshot {
+            name: instant.name.clone(),
+            time_ms: (!instant.is_undo).then_some(instant.time_ms),
+            images,
+            instant: Some(instant),
+        });
+    }
+    if let Some(first) = disks.first() {
+        let prefix = format!("{}@", first.display());
+        for path in entries(dir_of(first))? {
+            let Some(name) = path.to_str().and_then(|path| path.strip_prefix(&prefix)) else { continue };
+            let is_common = || disks.iter().all(|disk| matches!(is_snapshot(&snapshot_path(disk, name)), Ok(true)));
+            if found.iter().all(|known| known.name != name) && is_common() {
+                let time = read(&path, SCHEDULE_MARK).ok().and_then(|_| parse_local(name.rsplit('.').next()?, DayBound::End));
+                found.push(VmSnapshot {
+                    name: name.to_owned(),
+                    time_ms: time.map(|time| time.as_millisecond()),
+                    images: disks.to_vec(),
+                    instant: None,
+                });
+            }
+        }
+    }
+    found.sort_by_key(|snapshot| snapshot.time_ms);
+    Ok(found)
+}
+
+fn choose<'a>(snapshots: &'a [VmSnapshot], at: Option<&str>) -> Option<&'a VmSnapshot> {
+    let is_named = |snapshot: &&VmSnapshot| at == Some(&snapshot.name);
+    let has_time_in_name = |snapshot: &&VmSnapshot| snapshot.time_ms.is_some() && at == snapshot.name.rsplit('.').next();
+    snapshots.iter().find(is_named).or_else(|| snapshots.iter().find(has_time_in_name)).or_else(|| {
+        let limit = match at {
+            None | Some("latest") => i64::MAX,
+            Some(time) => parse_local(time, DayBound::End)?.as_second(),
+        };
+        snapshots.iter().rfind(|snapshot| snapshot.time_ms.is_some_and(|time_ms| time_ms / 1000 <= limit))
+    })
+}
+
+struct Rollback<'a> {
+    site: &'a Rc<Site>,
+    store: JobStore,
+    inventory: &'a Inventory,
+    source: &'a Path,
+    directory: Option<Directory>,
+}
+
+/// `at` is the name of a snapshot, or a time. The default is the newest snapshot.
+pub fn roll_back(site: &Rc<Site>, inventory: &Inventory, source: &Path, at: Option<&str>, is_dry_run: bool) -> Result<RolledBack> {
+    let store = site.store().context("only root can roll back a VM")?;
+    let lock_name = format!("rollback-{}", short_hash(&[&store.relative(source)]));
+    let _lock = (!is_dry_run).then(|| store.try_lock(&lock_name)?.context("another command is rolling it back")).transpose()?;
+    let directory = inventory.catalog.descriptions().get(source).map(|guest| Directory::of(&store, guest));
+    let recorded = directory.as_ref().map(instants::read).transpose()?.unwrap_or_default();
+    let snapshots = snapshots_of(&store.root, recorded, &inventory.disks(source)?)?;
+    let rollback = Rollback { site, store, inventory, source, directory };
+    let mut marks: Vec<PathBuf> = snapshots.iter().flat_map(|snapshot| &snapshot.images).map(|image| rollback.mark_beside(image)).collect();
+    marks.sort();
+    marks.dedup();
+    let begun = marks.iter().find_map(|path| Mark::read(path)).map(|mark| mark.backup);
+    let Some(snapshot) = choose(&snapshots, at.or(begun.as_deref())) else {
+        let which = at.map(|at| format!(" that is called '{}' or was taken by then", escaped(at))).unwrap_or_default();
+        let list = format!(
+            "luna vm list {} {}",
+            paste::path(&rollback.store.root),
+            paste::word(&format!("./{}", rollback.store.relative(source)))
+        );
+        bail!("it has no snapshot of all its disks{which}; give --at one of the names that this command shows: {list}");
+    };
+    let recovery = rollback.copy_of(snapshot)?.plan(site)?;
+    let describe = |(path, action): (&PathBuf, &Action)| RolledBackDisk {
+        path: path.clone(),
+        created: *action == Action::Create,
+        replaced: *action == Action::Replace,
+        kept_as: None,
+    };
+    let mut files: Vec<RolledBackDisk> = snapshot.images.iter().zip(&recovery.plan.actions).map(describe).collect();
+    for file in files.iter().filter(|file| file.replaced) {
+        require_unprotected(&file.path)?;
+        require_unused(&file.path)?;
+    }
+    if is_dry_run {
+        return Ok(RolledBack { snapshot: snapshot.name.clone(), files, outcome: recovery.preview() });
+    }
+    let occasion = format!("rollback-{}", time_as_name(std::time::SystemTime::now().try_into()?));
+    // What an interrupted rollback has left is no state of the guest.
+    let occasion = if begun.is_some() { occasion } else { recovery.keep_present_state(&occasion)? };
+    for file in files.iter_mut().filter(|file| file.replaced) {
+        file.kept_as = Some(keep_content(&file.path, &occasion)?);
+    }
+    rollback.set_marks(snapshot)?;
+    let outcome = files.iter().try_for_each(|file| write(file, &snapshot.name)).and_then(|()| recovery.finish());
+    let outcome = outcome.context("do not start it until you have removed the cause, and have run the command again")?;
+    for mark in marks.iter().filter(|mark| mark.exists()) {
+        std::fs::remove_file(mark)?;
+        make_durable(mark)?;
+    }
+    Ok(RolledBack { snapshot: snapshot.name.clone(), files, outcome })
+}
+
+fn write(file: &RolledBackDisk, name: &str) -> Result<()> {
+    let path = snapshot_path(&file.path, name);
+    let snapshot = Source::open(&path)?;
+    if file.replaced {
+        rollback::roll_back(&file.path, &path, &snapshot.token()?)?;
+    } else if file.created {
+        let mut new = NewFile::create(NewKind::Clone, &snapshot, file.path.clone())?;
+        new.fill(&snapshot)?;
+        new.give_rights(&snapshot)?;
+        new.publish()?;
+        make_durable(&file.path)?;
+        NewFile::keep([new]);
+    }
+    Ok(())
+}
+
+impl Rollback<'_> {
+    fn mark_beside(&self, image: &Path) -> PathBuf {
+        image.with_file_name(format!("{RESTORE_MARK}.rollback-{}", short_hash(&[&self.store.relative(self.source)])))
+    }
+
+    fn set_marks(&self, snapshot: &VmSnapshot) -> Result<()> {
+        let mut marks = BTreeMap::<PathBuf, Vec<String>>::new();
+        for image in &snapshot.images {
+            marks.entry(self.mark_beside(image)).or_default().extend(image.file_name().map(|name| name.to_string_lossy().into_owned()));
+        }
+        for (path, file_names) in marks {
+            replace(&path, Mark { backup: snapshot.name.clone(), file_names: Some(file_names) }.encode().as_bytes(), None)?;
+            make_durable(&path)?;
+        }
+        Ok(())
+    }
+
+    fn require_intact(&self, instant: &Instant) -> Result<()> {
+        if let Some(lost) = instant.lost_snapshots(&self.store.root).first() {
+            bail!("{} has been deleted or replaced; choose another snapshot with --at", escaped(lost));
+        }
+        for (path, time) in instant.backing_files.iter().map(|(path, time)| (self.store.root.join(path), time)) {
+            ensure!(path.exists(), "its backing file {} no longer exists; restore that first", escaped(&path));
+            ensure!(
+                modified(&path) == Some(*time) || self.site.request.overrides.ignores_overlays,
+                "its backing file {} has been modified since the snapshot; if that has the same content again, add --ignore-overlays",
+                escaped(&path)
+            );
+        }
+        Ok(())
+    }
+
+    /// The images of the snapshot come first.
+    fn copy_of(&self, snapshot: &VmSnapshot) -> Result<StoredCopy> {
+        let root = &self.store.root;
+        snapshot.instant.iter().try_for_each(|instant| self.require_intact(instant))?;
+        let mut copy = StoredCopy::default();
+        for image in &snapshot.images {
+            let path = snapshot_path(image, &snapshot.name);
+            let presence = match image.symlink_metadata() {
+                Err(_) => Presence::Absent,
+                Ok(found) if !found.is_file() => bail!("{} is no longer a regular file; move it away", escaped(image)),
+                Ok(_) if is_unchanged(&File::open(&path)?, image)? => Presence::Same,
+                Ok(_) => Presence::Different,
+            };
+            copy.add(root, image.strip_prefix(root)?, Role::Own, presence, Content::File(path));
+        }
+        let catalog = &self.inventory.catalog;
+        let (Some(directory), Some(present)) = (&self.directory, catalog.descriptions().get(self.source)) else { return Ok(copy) };
+        let guest = if let Some(instant) = &snapshot.instant {
+            let read = |(suffix, name): (&String, &String)| Ok((suffix.clone(), directory.read_version(suffix, name)?));
+            copy.add_guest(root, &instant.description, instant.versions.iter().map(read).collect::<Result<_>>()?, catalog)?;
+            &instant.description
+        } else {
+            progress::warn(format!(
+                "the snapshot {} has only the disks, so the definition and the firmware state stay as they are",
+                snapshot.name
+            ));
+            copy.add_guest(root, present, present_state(self.site, &self.store, present)?, catalog)?;
+            present
+        };
+        for disk in guest.disks.iter().filter(|disk| disk.layers.first().is_none_or(|top| !snapshot.images.contains(&root.join(&top.path))))
+        {
+            progress::warn(format!("the disk {} ({}) is not in the snapshot, and stays as it is", disk.label, disk.name));
+        }
+        Ok(copy)
+    }
+}

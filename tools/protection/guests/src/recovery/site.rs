@@ -1,0 +1,244 @@
+//! What the volume and the platforms have now: the guests of this host and of the others, and the overlays.
+
+use super::configuration;
+use super::installing::identity;
+use crate::guest::{Guest, GuestId, State};
+use crate::host::{Host, modified};
+use crate::libvirt::{View, definition_file};
+use crate::platforms::{self, Volume};
+use crate::proxmox::Storages;
+use crate::store::directory::{key, key_of};
+use crate::store::hosts::{Hosts, Members};
+use anyhow::Result;
+use luna_client::failure::one_line;
+use luna_client::images::{Format, Policy, backing_file};
+use luna_client::jobs::JobStore;
+use luna_client::snapshots::names::dir_of;
+use luna_client::vms::description::Layer;
+use luna_client::vms::{Catalog, Description, Inventory};
+use luna_client::{concurrent, progress};
+use luna_recovery::{self as planner, Identity, Kind, Overlay, Request, SavedMemory};
+use std::cell::{OnceCell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+
+/// A command with many VMs reads all guests again after this multiple of the time that it took.
+const REREAD_FACTOR: u32 = 10;
+const MAX_CENSUS_AGE: Duration = Duration::from_secs(30);
+
+/// A guest that the platform on this host has, or that the volume describes.
+pub(super) struct KnownGuest {
+    pub(super) local: Option<Guest>,
+    pub(super) description: Option<Description>,
+    /// No other host has a newer definition.
+    pub(super) is_current_here: bool,
+    /// Its backing files may be outdated.
+    pub(super) facts: planner::Guest,
+    /// The layers of each disk that its definition names, with their absolute paths.
+    chains: Vec<Vec<Layer>>,
+}
+
+struct Census {
+    guests: Vec<Rc<KnownGuest>>,
+    expiry: Instant,
+}
+
+/// The destination of a command.
+pub struct Site {
+    /// What the command may do.
+    pub request: Request,
+    /// The name of the guest that [`Kind::NewVm`] creates.
+    pub new_name: Option<String>,
+    /// Where the own files of all VMs go, if the command recovers several.
+    pub all_files: BTreeSet<PathBuf>,
+    pub(super) host: Host,
+    pub(super) volume: Option<Volume>,
+    directory: PathBuf,
+    census: RefCell<Option<Census>>,
+    /// By their backing files.
+    overlays: OnceCell<BTreeMap<PathBuf, Vec<PathBuf>>>,
+}
+
+pub(super) fn state_path(state: &State) -> &Path {
+    let (State::Nvram(path) | State::TpmFile(path) | State::TpmDirectory(path)) = state;
+    path
+}
+
+impl Site {
+    /// Overlays that no guest has are looked for in `directory`. `root` is the mount point of its volume, if it is on one.
+    pub fn new(root: Option<&Path>, directory: &Path, request: Request) -> Result<Self> {
+        Ok(Self {
+            request,
+            new_name: None,
+            all_files: BTreeSet::new(),
+            host: Host::default(),
+            volume: root.map(Volume::new).transpose()?,
+            directory: directory.to_owned(),
+            census: RefCell::new(None),
+            overlays: OnceCell::new(),
+        })
+    }
+
+    /// Only root can read it.
+    pub(super) fn store(&self) -> Option<JobStore> {
+        self.volume.as_ref().filter(|_| rustix::process::geteuid().is_root()).map(|volume| JobStore { root: volume.root.clone() })
+    }
+
+    pub(super) fn resolve(&self, path: &Path) -> PathBuf {
+        self.volume.as_ref().filter(|_| path.is_absolute()).map_or_else(|| path.to_owned(), |volume| volume.resolver.resolve(path).path)
+    }
+
+    pub(super) fn guests(&self) -> Result<Vec<Rc<KnownGuest>>> {
+        let (Some(volume), Some(store)) = (&self.volume, self.store()) else { return Ok(Vec::new()) };
+        let mut census = self.census.borrow_mut();
+        if let Some(recent) = census.as_ref().filter(|census| Instant::now() < census.expiry) {
+            return Ok(recent.guests.clone());
+        }
+        let start = Instant::now();
+        let guests: Vec<_> = self.read_guests(volume, &store, census.is_none())?.into_iter().map(Rc::new).collect();
+        *census = Some(Census { guests: guests.clone(), expiry: Instant::now() + (start.elapsed() * REREAD_FACTOR).min(MAX_CENSUS_AGE) });
+        Ok(guests)
+    }
+
+    fn read_guests(&self, volume: &Volume, store: &JobStore, is_first: bool) -> Result<Vec<KnownGuest>> {
+        let mut errors = Vec::new();
+        let local = platforms::guests(&self.host, View::Defined, None, &mut errors);
+        let is_complete = errors.is_empty();
+        if let Some(error) = errors.pop() {
+            if self.request.registers {
+                return Err(error.context("cannot tell which guests this host has"));
+            } else if is_first {
+                progress::warn(format!("{}; going by the saved definitions", one_line(&error)));
+            }
+        }
+        let hosts = Hosts::read(store)?;
+        let own_host = Members::of(&volume.root).map_or_else(|_| "this host".to_owned(), |members| members.own);
+        let mut described: BTreeMap<String, Description> =
+            Catalog::stored(store)?.into_iter().map(|guest| (key_of(&guest), guest)).collect();
+        let mut guests = Vec::new();
+        for guest in local {
+            let key = key(&guest.id, guest.uuid.as_deref());
+            let mut facts = self.local_facts(&guest, &own_host);
+            add_reports(&mut facts, &hosts, &key, Some(&own_host));
+            guests.push(self.with_disks(volume, Some(guest), described.remove(&key), facts));
+        }
+        let knows_proxmox = is_complete && self.host.root.join("etc/pve/storage.cfg").exists();
+        for (key, description) in described {
+            let Some(id) = GuestId::of_file(&description.definition) else { continue };
+            let mut facts = planner::Guest { identity: identity(&id, description.uuid.as_deref()), ..planner::Guest::default() };
+            add_reports(&mut facts, &hosts, &key, Some(own_host.as_str()).filter(|_| is_complete));
+            let is_unreported = if matches!(id, GuestId::Proxmox(_)) { !knows_proxmox } else { hosts.of(&key).is_none() };
+            facts.other_hosts.extend(is_unreported.then(|| "a host that has not reported it".to_owned()));
+            if !is_complete && self.host.has_managed_save(&id) {
+                facts.saved_memory = Some(SavedMemory::Here);
+            }
+            guests.push(self.with_disks(volume, None, Some(description), facts));
+        }
+        Ok(guests)
+    }
+
+    fn local_facts(&self, guest: &Guest, own_host: &str) -> planner::Guest {
+        let is_hibernated = matches!(guest.id, GuestId::Proxmox(_)) && configuration::setting(&guest.configuration, "vmstate").is_some();
+        // Proxmox VE then deals with the saved memory and the generation ID itself.
+        let is_rolled_back =
+            self.request.kind == Kind::ImageRollback && configuration::setting(&guest.configuration, "lock") == Some("rollback");
+        planner::Guest {
+            identity: guest.identity(),
+            is_here: true,
+            running_on: guest.is_running.then(|| own_host.to_owned()),
+            saved_memory: (is_hibernated || self.host.has_managed_save(&guest.id)).then_some(SavedMemory::Here).filter(|_| !is_rolled_back),
+            firmware: guest.states.iter().map(|state| self.resolve(state_path(state))).collect(),
+            has_generation_id: !is_rolled_back && guest.with_generation_id("").is_some(),
+            is_recovered_too: is_rolled_back,
+            ..planner::Guest::default()
+        }
+    }
+
+    fn with_disks(&self, volume: &Volume, local: Option<Guest>, description: Option<Description>, mut facts: planner::Guest) -> KnownGuest {
+        let absolute = |layer: &Layer| Layer { path: volume.root.join(&layer.path), format: layer.format };
+        let described: Vec<Vec<Layer>> =
+            description.iter().flat_map(|guest| &guest.disks).map(|disk| disk.layers.iter().map(absolute).collect()).collect();
+        // A host keeps its definition when the guest migrates away.
+        let is_current = |guest: &&Guest| {
+            let saved_time = || modified(&volume.root.join(&description.as_ref()?.definition));
+            guest.is_running || facts.other_hosts.is_empty() || modified(&definition_file(&self.host, &guest.id)) >= saved_time()
+        };
+        let mut chains = Vec::new();
+        let current = local.as_ref().filter(is_current);
+        let is_current_here = current.is_some();
+        if let Some(guest) = current {
+            for disk in &guest.disks {
+                let Some(named) = disk.path.clone() else { continue };
+                let path = self.resolve(&named);
+                let known = described.iter().find(|layers| layers.first().is_some_and(|top| top.path == path));
+                let layers = known.cloned().unwrap_or_else(|| volume.layers(disk).iter().map(absolute).collect());
+                facts.backing_files.extend(layers.into_iter().skip(disk.is_writable.into()).map(|layer| layer.path));
+                facts.disks.extend(disk.is_writable.then_some(planner::Disk { path, is_shareable: disk.is_shareable }));
+                chains.push([&[Layer { path: named, format: disk.format }], &disk.backing[..]].concat());
+            }
+        } else {
+            for (top, lower) in described.iter().filter_map(|layers| layers.split_first()) {
+                facts.backing_files.extend(lower.iter().map(|layer| layer.path.clone()));
+                facts.disks.push(planner::Disk { path: top.path.clone(), is_shareable: false });
+            }
+            chains = described;
+        }
+        facts.saved_files = description.iter().flat_map(Description::saved_files).map(|path| volume.root.join(path)).collect();
+        KnownGuest { local, description, is_current_here, facts, chains }
+    }
+
+    /// The facts about a guest. If it has to do with the `files` of a copy, its headers are read again.
+    pub(super) fn facts_of(&self, guest: &KnownGuest, files: &BTreeSet<&Path>) -> planner::Guest {
+        let mut facts = guest.facts.clone();
+        let Some(volume) = self.volume.as_ref().filter(|_| files.iter().any(|path| facts.uses(path))) else { return facts };
+        let mut hallmarks = facts.saved_files.iter().chain(facts.disks.first().map(|disk| &disk.path));
+        facts.is_recovered_too |= hallmarks.any(|path| self.all_files.contains(path) && !files.contains(path.as_path()));
+        if guest.local.is_none() && facts.identity.uuid.is_none() {
+            facts.identity = self.saved_identity(volume, guest).unwrap_or(facts.identity);
+        }
+        let layers = guest.chains.iter().flat_map(|named| Inventory::layers(&volume.root, &volume.resolver, named));
+        let paths = layers.map(|layer| volume.root.join(layer.path));
+        facts.backing_files = paths.filter(|path| facts.disks.iter().all(|disk| disk.path != *path)).collect();
+        facts
+    }
+
+    /// A description lacks the UUID of a Proxmox VE guest.
+    fn saved_identity(&self, volume: &Volume, guest: &KnownGuest) -> Option<Identity> {
+        Some(self.host.read_configuration(&volume.root.join(&guest.description.as_ref()?.definition), &Storages::default())?.identity())
+    }
+
+    /// The first call reads the headers of all images, except for those that are known to be raw.
+    pub(super) fn overlays_of(&self, base: &Path, guests: &[Rc<KnownGuest>]) -> Vec<Overlay> {
+        let Some(volume) = &self.volume else { return Vec::new() };
+        let all = self.overlays.get_or_init(|| {
+            let layers = guests.iter().flat_map(|guest| &guest.chains).flatten();
+            let raw: BTreeSet<PathBuf> =
+                layers.filter(|layer| layer.format == Format::Raw).map(|layer| self.resolve(&layer.path)).collect();
+            // The rollback of an image is instant, and platforms call it for each disk.
+            let is_in_reach = |path: &PathBuf| self.request.kind != Kind::ImageRollback || dir_of(path) == self.directory;
+            let files = Policy::Schedule.walk(&self.directory).flatten().take_while(|file| is_in_reach(&file.path));
+            let paths = files.filter(|file| !file.is_named_like_snapshot()).map(|file| file.path);
+            let candidates = paths.filter(|path| !raw.contains(path) && Format::of_name(path) != Some(Format::Raw));
+            let found =
+                concurrent::map(candidates, |overlay| Some((volume.resolver.resolve(&backing_file(&overlay).ok()??).path, overlay)));
+            let mut overlays = BTreeMap::<_, Vec<_>>::new();
+            found.into_iter().flatten().for_each(|(base, overlay)| overlays.entry(base).or_default().push(overlay));
+            overlays
+        });
+        let foreign = all.get(base).into_iter().flatten().filter(|path| !self.all_files.contains(*path));
+        foreign.map(|path| Overlay { path: path.clone(), is_outdated: modified(path) < modified(base) }).collect()
+    }
+}
+
+/// `own_host` knows better than its last report, unless the domain is transient.
+fn add_reports(facts: &mut planner::Guest, hosts: &Hosts, key: &str, own_host: Option<&str>) {
+    for (host, report) in hosts.of(key).into_iter().flatten() {
+        let is_stopped_transient = report.is_transient && !facts.is_here;
+        if Some(host.as_str()) != own_host || is_stopped_transient {
+            facts.other_hosts.push(host.clone());
+            facts.saved_memory = facts.saved_memory.take().or(report.has_saved_memory.then(|| SavedMemory::On(host.clone())));
+        }
+    }
+}

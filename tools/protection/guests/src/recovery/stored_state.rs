@@ -1,0 +1,32 @@
+//! The current definition and firmware state of a guest, as the volume has them.
+
+use super::copy::suffix_of;
+use crate::host::{modified, read_file};
+use crate::store::directory::{DEFINITION_SUFFIX, is_only_for_root};
+use crate::store::versions::History;
+use anyhow::{Context, Result};
+use luna_client::escape::escaped;
+use luna_client::jobs::JobStore;
+use luna_client::snapshots::names::dir_of;
+use luna_client::vms::Description;
+use std::collections::BTreeMap;
+use std::time::{Duration, SystemTime};
+
+/// The content for each suffix.
+pub(super) type State = BTreeMap<String, Vec<u8>>;
+
+/// Earlier releases save only the copies beside the disks. Such a copy counts if it is newer, and only root can have put it there.
+pub(super) fn stored_state(store: &JobStore, history: &History, guest: &Description) -> Result<State> {
+    let firmware = guest.copies.iter().filter_map(|copy| Some((suffix_of(copy, &guest.definition)?, copy)));
+    let mut state = State::new();
+    for (suffix, copy) in firmware.chain([(DEFINITION_SUFFIX, &guest.definition)]) {
+        let path = store.root.join(copy);
+        let stored = history.current(suffix)?;
+        let stored_time = stored.as_ref().map(|(_, time_ms)| SystemTime::UNIX_EPOCH + Duration::from_millis(time_ms.unsigned_abs()));
+        let counts = modified(&path) > stored_time && is_only_for_root(&path) && is_only_for_root(dir_of(&path));
+        let content = if counts { read_file(&path)? } else { None }.or(stored.map(|(content, _)| content));
+        let distrust = || format!("{} is missing, or others than root can replace it; check it, and install it yourself", escaped(&path));
+        state.insert(suffix.to_owned(), content.with_context(distrust)?);
+    }
+    Ok(state)
+}

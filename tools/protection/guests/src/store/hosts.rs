@@ -1,0 +1,81 @@
+//! Which hosts have defined each libvirt domain. libvirt cannot tell one host about another, so each reports its own.
+
+use super::directory::Directory;
+use anyhow::{Context, Result};
+use luna_client::daemon;
+use luna_client::jobs::JobStore;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+
+const FILE: &str = "hosts.json";
+
+/// The names of the hosts, as the cluster knows them.
+pub(crate) struct Members {
+    pub(crate) own: String,
+    pub(crate) all: BTreeSet<String>,
+}
+
+impl Members {
+    pub(crate) fn of(root: &Path) -> Result<Self> {
+        let status = daemon::status(root)?;
+        let own = status.slot.and_then(|slot| status.member(slot)).context("this host is not a member of the cluster")?;
+        Ok(Self { own: own.name.clone(), all: status.members.iter().map(|member| member.name.clone()).collect() })
+    }
+}
+
+/// What one host has said about one domain.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Report {
+    pub(crate) has_saved_memory: bool,
+    /// Its manager defines it only while it runs, so it still counts when it has vanished.
+    pub(crate) is_transient: bool,
+}
+
+/// By the key of the domain, and then by host. Of a domain without an entry, nothing is known.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Hosts(BTreeMap<String, BTreeMap<String, Report>>);
+
+impl Hosts {
+    pub(crate) fn read(store: &JobStore) -> Result<Self> {
+        Directory::top(store).read_list(FILE)
+    }
+
+    /// Writes only if something has changed. The caller has the lock.
+    pub(crate) fn update(store: &JobStore, change: impl FnOnce(&mut Self)) -> Result<()> {
+        let before = Self::read(store)?;
+        let mut hosts = before.clone();
+        change(&mut hosts);
+        if hosts == before { Ok(()) } else { Directory::top(store).write_list(FILE, &hosts) }
+    }
+
+    pub(crate) fn of(&self, key: &str) -> Option<&BTreeMap<String, Report>> {
+        self.0.get(key)
+    }
+
+    pub(crate) fn is_undefined(&self, key: &str) -> bool {
+        self.of(key).is_some_and(BTreeMap::is_empty)
+    }
+
+    /// Once a domain runs here, the hosts that have left the cluster no longer count. They report again if they return.
+    pub(crate) fn add(&mut self, key: String, members: &Members, report: Report, is_running: bool) {
+        let reports = self.0.entry(key).or_default();
+        if is_running {
+            reports.retain(|host, other| members.all.contains(host) && !other.is_transient);
+        }
+        reports.insert(members.own.clone(), report);
+    }
+
+    /// Removes the reports of a host for the persistent domains that it no longer has.
+    pub(crate) fn withdraw(&mut self, host: &str, defined: &BTreeSet<String>) {
+        for (_, reports) in self.0.iter_mut().filter(|(key, _)| !defined.contains(*key)) {
+            reports.retain(|other, report| other != host || report.is_transient);
+        }
+    }
+
+    /// Forgets the undefined domains whose descriptions are gone too.
+    pub(crate) fn retain(&mut self, described: &BTreeSet<String>) {
+        self.0.retain(|key, reports| described.contains(key) || reports.values().any(|report| !report.is_transient));
+    }
+}

@@ -1,0 +1,90 @@
+//! Ties versions of a guest's definition and firmware state to the snapshots of its disks.
+//!
+//! Invariant: an instant lasts as long as any of its snapshots, and keeps its versions from expiring.
+
+use super::directory::Directory;
+use anyhow::Result;
+use luna_client::images::vm::FileId;
+use luna_client::local_time::now_ms;
+use luna_client::vms::Description;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::time::SystemTime;
+
+const FILE: &str = "instants.json";
+
+/// `IMAGE@NAME`.
+pub(crate) fn snapshot_path(image: &Path, name: &str) -> PathBuf {
+    let mut path = image.to_owned();
+    path.as_mut_os_string().push(format!("@{name}"));
+    path
+}
+
+/// A guest at the time of a snapshot. Paths are relative to the root of the volume.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Instant {
+    /// That of the snapshots.
+    pub(crate) name: String,
+    pub(crate) time_ms: i64,
+    /// It is what a recovery has replaced.
+    pub(crate) is_undo: bool,
+    pub(crate) description: Description,
+    /// The names of the versions, by their suffixes.
+    pub(crate) versions: BTreeMap<String, String>,
+    /// The identity of each image's snapshot. A later snapshot may get the same name.
+    pub(crate) snapshots: BTreeMap<PathBuf, FileId>,
+    /// When each backing file without a snapshot had last been written.
+    pub(crate) backing_files: BTreeMap<PathBuf, SystemTime>,
+}
+
+impl Instant {
+    /// For snapshots that exist already. `images` are absolute.
+    pub(crate) fn new(root: &Path, name: &str, description: &Description, images: &[PathBuf]) -> Result<Self> {
+        let identify = |image: &PathBuf| Ok((image.strip_prefix(root)?.to_owned(), FileId::of(&snapshot_path(image, name))?));
+        let snapshots = images.iter().map(identify).collect::<Result<BTreeMap<_, _>>>()?;
+        let chains = description.disks.iter().filter_map(|disk| disk.layers.split_first());
+        let lower = chains.filter(|(top, _)| snapshots.contains_key(&top.path)).flat_map(|(_, lower)| lower).map(|layer| &layer.path);
+        let date = |path: &PathBuf| Some((path.clone(), crate::host::modified(&root.join(path))?));
+        let backing_files = lower.filter(|path| !snapshots.contains_key(*path)).filter_map(date).collect();
+        let description = description.clone();
+        Ok(Self {
+            name: name.to_owned(),
+            time_ms: now_ms(),
+            is_undo: false,
+            description,
+            versions: BTreeMap::new(),
+            snapshots,
+            backing_files,
+        })
+    }
+
+    /// The snapshots that have been deleted or replaced.
+    pub(crate) fn lost_snapshots(&self, root: &Path) -> Vec<PathBuf> {
+        let paths = self.snapshots.iter().map(|(image, id)| (snapshot_path(&root.join(image), &self.name), id));
+        paths.filter(|(path, id)| FileId::of(path).ok().as_ref() != Some(id)).map(|(path, _)| path).collect()
+    }
+
+    fn has_expired(&self, root: &Path) -> bool {
+        self.snapshots.keys().all(|image| matches!(snapshot_path(&root.join(image), &self.name).try_exists(), Ok(false)))
+    }
+}
+
+/// In the order in which they were recorded.
+pub(crate) fn read(directory: &Directory) -> Result<Vec<Instant>> {
+    directory.read_list(FILE)
+}
+
+pub(crate) fn versions_of(instants: &[Instant]) -> BTreeSet<String> {
+    instants.iter().flat_map(|instant| instant.versions.values().cloned()).collect()
+}
+
+/// Also forgets the expired instants. Returns the versions that only those have needed.
+pub(crate) fn add(directory: &Directory, root: &Path, new: Instant) -> Result<BTreeSet<String>> {
+    let mut instants = read(directory)?;
+    let needed_before = versions_of(&instants);
+    instants.retain(|old| old.name != new.name && !old.has_expired(root));
+    instants.push(new);
+    directory.write_list(FILE, &instants)?;
+    Ok(&needed_before - &versions_of(&instants))
+}

@@ -1,0 +1,163 @@
+//! Puts steps, notes and refusals into words. Nothing decides by these.
+
+use crate::facts::{Kind, Platform, Reference, SavedMemory};
+use crate::outcome::{Cause, Note, Refusal, Step};
+use luna_client::escape::escaped;
+use luna_client::paste;
+use std::fmt::{self, Display, Formatter};
+
+impl Display for Step {
+    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        f.write_str(&escaped(match self {
+            Self::Rebase { image, backing_file } => format!("{} gets the backing file {}", image.display(), backing_file.display()),
+            Self::InstallFirmware { path, .. } => format!("{} gets the saved firmware state", path.display()),
+            Self::Define { name, .. } => format!("guest {name} gets the saved definition"),
+            Self::RenewGenerationId { name, .. } => format!("guest {name} gets a new VM generation ID"),
+        }))
+    }
+}
+
+fn stray(reference: &Reference) -> String {
+    format!("{} refers to {}, which is not one of the restored files", reference.image.display(), reference.name.display())
+}
+
+/// It is not escaped.
+impl Display for Note {
+    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::SharedDiskKept { path, guests } => {
+                let sharers = if guests.is_empty() { "other guests".to_owned() } else { format!("guest {}", guests.join(" and guest ")) };
+                write!(f, "{} is shared with {sharers}, so it stays as it is; --overwrite-shared would set it back too", path.display())
+            }
+            Self::DiskChanges { path, guest } => {
+                write!(f, "{} is a disk of guest {guest}, whose other disks and firmware state stay as they are", path.display())
+            }
+            Self::NewerDisk { path, guest } => write!(f, "guest {guest} also has {}, which stays as it is", path.display()),
+            Self::DiskUnused { path, guest } => {
+                write!(f, "guest {guest} no longer uses {}; it stays until you delete it", path.display())
+            }
+            Self::DiskNotAttached { path, guest } => {
+                write!(f, "guest {guest} does not use {}; --replace --register would give it the restored definition", path.display())
+            }
+            Self::Overridden(cause) => f.write_str(&cause.problem()),
+            Self::StrayReference(reference) if reference.is_written => {
+                write!(f, "{}; a VM would write to that file, so change that path in the header before you start it", stray(reference))
+            }
+            Self::StrayReference(reference) => {
+                write!(f, "{}; check that file, or change the name with 'qemu-img rebase -u'", stray(reference))
+            }
+            Self::NamesOriginalDisks { guest } => {
+                write!(
+                    f,
+                    "the copied definition of guest {guest} names the real disks, so do not use it; --as NAME creates a VM that you can start"
+                )
+            }
+            Self::DefinedElsewhere { guest, hosts } => write!(
+                f,
+                "guest {guest} has a definition and firmware state of its own on {}; before it starts there, run 'luna vm register' on that \
+                host, or undefine it there",
+                hosts.join(" and ")
+            ),
+            Self::Undefined { guest } => write!(f, "guest {guest} is not defined on any host; 'luna vm register' defines it again"),
+            Self::RunsElsewhere { guest, host } => write!(f, "guest {guest} is running on {host}, so it is left alone"),
+            Self::DevicesRemoved { guest, devices } => write!(f, "guest {guest} is defined without {}", devices.join(", ")),
+            Self::NothingToRegister { path } => write!(f, "no definition was saved with {}, so no guest is registered", path.display()),
+            Self::NoFirmware { guest } => {
+                write!(
+                    f,
+                    "the UEFI variables or the TPM state of guest {guest} were not saved, so it uses what this host has, or blank ones"
+                )
+            }
+        }
+    }
+}
+
+impl Cause {
+    fn problem(&self) -> String {
+        match self {
+            Self::Exists { path } => format!("{} exists with other content", path.display()),
+            Self::TemplateDiffers { path } => format!("{} exists with other content, and other VMs may build on it", path.display()),
+            Self::DiskTaken { path, guest, is_still_used: true } => format!("{} is also a disk of guest {guest}", path.display()),
+            Self::DiskTaken { path, guest, .. } => format!("{} now belongs to another VM, guest {guest}", path.display()),
+            Self::OnlySharedDisks { path } => format!("{} is shared with other guests, and the VM has no disk of its own", path.display()),
+            Self::Overlay { path, overlay } => {
+                format!(
+                    "{} builds on {}, and will be corrupt unless it was created on the restored content",
+                    overlay.display(),
+                    path.display()
+                )
+            }
+            Self::ReadByOther { path, guest } => format!("a disk of guest {guest} builds on {}, and would change with it", path.display()),
+            Self::OtherDisks { path, guest } => format!("guest {guest} now has an overlay or another disk in place of {}", path.display()),
+            Self::SavedMemory { guest, place } => {
+                let host = if let SavedMemory::On(host) = place { format!(" on {host}") } else { String::new() };
+                format!("guest {} has saved memory{host}, which would corrupt its disks if it were resumed afterwards", guest.name)
+            }
+            Self::Running { guest, host } => format!("guest {guest} is running, or its disks are in use, on {host}"),
+            Self::WrongHost { guest, hosts } => format!("guest {guest} is defined on {}, but not on this host", hosts.join(" and ")),
+            Self::NameTaken { name } => format!("another guest has the name or ID {name}"),
+            Self::FirmwareTaken { path, guest } => format!("guest {guest} also keeps its firmware state in {}", path.display()),
+            Self::UnusualFirmwarePath { path } => {
+                format!("the definition has its firmware state in {}, which is outside libvirt's directories", path.display())
+            }
+            Self::StrayReference(reference) => stray(reference),
+            Self::NoDefinition => "this copy does not have the definition of exactly one guest".to_owned(),
+        }
+    }
+}
+
+impl Refusal {
+    fn way_out(&self) -> String {
+        let or_new_vm = match self.kind {
+            Kind::Restore => ", or restore this one as a new VM with --as NAME",
+            Kind::Failover => ", or start this one as a new VM with 'luna replica test --as NAME'",
+            _ => "",
+        };
+        match (&self.cause, self.kind) {
+            (Cause::Exists { .. }, Kind::Failover) => "use --replace, which keeps that content as a snapshot".into(),
+            (Cause::Exists { .. }, _) => "add --replace, which keeps that content as a snapshot, or choose another --into".into(),
+            (Cause::TemplateDiffers { .. }, _) => format!("first restore that file by itself with --replace{or_new_vm}"),
+            (Cause::DiskTaken { .. }, Kind::Copy | Kind::NewVm) => "choose another --into, or add --overwrite-shared".into(),
+            (Cause::DiskTaken { .. }, Kind::Registration) => "detach it from that guest, or let both use it with --keep-shared".into(),
+            (Cause::DiskTaken { is_still_used: true, .. } | Cause::OnlySharedDisks { .. }, _) => {
+                "set it back for all of them with --overwrite-shared, or leave it as it is with --keep-shared".into()
+            }
+            (Cause::DiskTaken { .. }, _) => format!("detach it from that guest first, or add --overwrite-shared{or_new_vm}"),
+            (Cause::Overlay { .. } | Cause::ReadByOther { .. }, Kind::ImageRollback) => {
+                "roll back the whole VM with 'luna vm rollback', or add --ignore-overlays".into()
+            }
+            (Cause::Overlay { .. } | Cause::ReadByOther { .. }, _) => {
+                "recover the VM of that overlay as a whole, make it independent with 'qemu-img rebase', or add --ignore-overlays".into()
+            }
+            (Cause::OtherDisks { .. }, _) => format!("give it the restored definition with --replace --register{or_new_vm}"),
+            (Cause::SavedMemory { guest, place }, _) => {
+                let name = paste::word(&guest.name);
+                match (guest.platform, place) {
+                    (Platform::Proxmox, _) => format!("discard it with 'qm unlock {name}' and 'qm set {name} --delete vmstate'"),
+                    (_, SavedMemory::Here) => format!("discard it with: virsh managedsave-remove {name}"),
+                    _ => format!(
+                        "run 'virsh managedsave-remove {name}' there, unless that host is lost for good, and add --ignore-saved-memory"
+                    ),
+                }
+            }
+            (Cause::Running { .. }, _) => format!("stop it first{or_new_vm}"),
+            (Cause::WrongHost { .. }, _) => "run the command there, or first bring it here with 'luna vm register'".into(),
+            (Cause::NameTaken { .. }, Kind::NewVm) => "give --as another one".into(),
+            (Cause::NameTaken { .. }, _) => format!("rename or undefine that guest{or_new_vm}"),
+            (Cause::FirmwareTaken { .. }, _) => format!("give that guest a file of its own with 'virsh edit'{or_new_vm}"),
+            (Cause::UnusualFirmwarePath { .. }, _) => "omit --register, read the restored definition, and run 'luna vm register'".into(),
+            (Cause::StrayReference(_), _) => {
+                "recover only the files, change that path in the header, and define the guest afterwards".into()
+            }
+            (Cause::NoDefinition, _) => "omit --as, copy the files with --into, and define a guest for them yourself".into(),
+        }
+    }
+}
+
+impl Display for Refusal {
+    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        write!(f, "{}; {}", escaped(self.cause.problem()), self.way_out())
+    }
+}
+
+impl std::error::Error for Refusal {}

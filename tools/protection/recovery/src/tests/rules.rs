@@ -1,0 +1,174 @@
+//! Each row changes the facts of a plain restore, and names what must follow.
+
+use crate::*;
+
+type Change = fn(&mut Facts);
+
+fn disk(path: &str) -> Disk {
+    Disk { path: path.into(), is_shareable: false }
+}
+
+fn guest(name: &str, disks: &[&str]) -> Guest {
+    let identity = Identity { name: name.into(), uuid: Some(format!("uuid-{name}")), ..Identity::default() };
+    Guest { identity, is_here: true, disks: disks.iter().copied().map(disk).collect(), ..Guest::default() }
+}
+
+/// `--replace --register` for a stopped guest whose two disks and TPM have changed.
+fn plain_restore() -> Facts {
+    let web = guest("web", &["os", "data"]);
+    let firmware = vec![Firmware { path: "tpm".into(), presence: Presence::Different, is_unusual: false }];
+    Facts {
+        request: Request { replaces: true, registers: true, ..Request::default() },
+        files: ["os", "data"].map(|path| File { path: path.into(), presence: Presence::Different, ..File::default() }).into(),
+        references: Vec::new(),
+        definitions: vec![Definition {
+            identity: web.identity.clone(),
+            disks: web.disks.clone(),
+            firmware,
+            is_installed: true,
+            ..Definition::default()
+        }],
+        guests: vec![web],
+    }
+}
+
+fn variant(value: &impl std::fmt::Debug) -> String {
+    format!("{value:?}").chars().take_while(char::is_ascii_alphabetic).collect()
+}
+
+/// A row expects the cause of the refusal, or the actions, the steps and the notes.
+fn check(rows: &[(&[Change], &str)]) {
+    for (index, (changes, expected)) in rows.iter().enumerate() {
+        let mut facts = plain_restore();
+        changes.iter().for_each(|change| change(&mut facts));
+        let words = plan(&facts).map_or_else(
+            |refusal| vec![variant(&refusal.cause)],
+            |plan| plan.actions.iter().map(variant).chain(plan.steps.iter().map(variant)).chain(plan.notes.iter().map(variant)).collect(),
+        );
+        assert_eq!(words.join(" "), *expected, "row {index}");
+    }
+}
+
+const PLAIN: &str = "Replace Replace InstallFirmware";
+const NO_REPLACE: Change = |facts| facts.request.replaces = false;
+const NO_REGISTER: Change = |facts| facts.request.registers = false;
+const FAILOVER: Change = |facts| facts.request.kind = Kind::Failover;
+const DELETED: Change = |facts| facts.files.iter_mut().for_each(|file| file.presence = Presence::Absent);
+const UNCHANGED: Change = |facts| facts.files.iter_mut().for_each(|file| file.presence = Presence::Same);
+const EDITED: Change = |facts| facts.definitions[0].is_installed = false;
+const ONE_IMAGE: Change = |facts| {
+    facts.request.registers = false;
+    facts.files.truncate(1);
+    facts.definitions.clear();
+};
+const ELSEWHERE: Change = |facts| {
+    EDITED(facts);
+    facts.guests[0].is_here = false;
+    facts.guests[0].other_hosts.push("h2".into());
+};
+
+#[test]
+fn disks_that_other_guests_use() {
+    const SECOND_WRITER: Change = |facts| facts.guests.push(guest("db", &["db", "data"]));
+    const SHAREABLE: Change = |facts| facts.definitions[0].disks[1].is_shareable = true;
+    const BORROWED: Change = |facts| facts.files[1].role = Role::Borrowed;
+    const WITH_DB: Change = |facts| facts.guests[1].is_recovered_too = true;
+    const KEPT: &str = "Replace Keep InstallFirmware SharedDiskKept";
+    const NAMED: &str = "Replace Replace InstallFirmware DiskChanges";
+    check(&[
+        (&[], PLAIN),
+        (&[NO_REPLACE], "Exists"),
+        (&[SECOND_WRITER], "DiskTaken"),
+        (&[SECOND_WRITER, |facts| facts.request.overrides.keeps_shared = true], KEPT),
+        (&[SECOND_WRITER, |facts| facts.request.overrides.overwrites_shared = true], NAMED),
+        (&[SECOND_WRITER, |facts| facts.guests[1].is_here = false], NAMED),
+        (&[SECOND_WRITER, UNCHANGED, EDITED, |facts| facts.guests[0].disks.truncate(1)], "DiskTaken"),
+        (&[SECOND_WRITER, SHAREABLE], KEPT),
+        (&[SECOND_WRITER, SHAREABLE, WITH_DB], PLAIN),
+        (&[SECOND_WRITER, SHAREABLE, FAILOVER], NAMED),
+        (&[SECOND_WRITER, BORROWED, WITH_DB], KEPT),
+        (&[SECOND_WRITER, BORROWED, |facts| _ = facts.definitions[0].disks.remove(0)], "OnlySharedDisks"),
+        (&[BORROWED], PLAIN),
+        (&[ONE_IMAGE], "Replace DiskChanges"),
+    ]);
+}
+
+#[test]
+fn overlays_and_templates() {
+    const OVERLAY: Change = |facts| facts.files[0].overlays.push(Overlay { path: "top".into(), is_outdated: false });
+    const ON_TOP: Change = |facts| {
+        EDITED(facts);
+        facts.guests[0].disks[0] = disk("top");
+        facts.guests[0].backing_files.insert("os".into());
+    };
+    const CLONE: Change = |facts| facts.guests.push(Guest { backing_files: ["os".into()].into(), ..guest("clone", &["clone"]) });
+    const TEMPLATE: Change =
+        |facts| facts.files.push(File { path: "base".into(), role: Role::Borrowed, presence: Presence::Different, overlays: Vec::new() });
+    const STRAY: Change =
+        |facts| facts.references.push(Reference { meant: Some("base".into()), is_rewritable: true, ..Reference::default() });
+    check(&[
+        (&[OVERLAY, ON_TOP], "Replace Replace InstallFirmware Define DiskUnused"),
+        (&[OVERLAY, ON_TOP, NO_REGISTER], "OtherDisks"),
+        (&[ON_TOP, UNCHANGED, NO_REGISTER], "OtherDisks"),
+        (&[OVERLAY, ON_TOP, ONE_IMAGE], "Overlay"),
+        (&[OVERLAY, ON_TOP, ONE_IMAGE, |facts| facts.request.overrides.ignores_overlays = true], "Replace Overridden DiskChanges"),
+        (&[OVERLAY], PLAIN),
+        (&[OVERLAY, ELSEWHERE], "Overlay"),
+        (&[ON_TOP, UNCHANGED, CLONE], "ReadByOther"),
+        (&[TEMPLATE], "TemplateDiffers"),
+        (&[TEMPLATE, |facts| facts.files[2].role = Role::Medium], "Replace Replace Keep InstallFirmware"),
+        (&[STRAY], "Replace Replace Rebase InstallFirmware"),
+        (&[STRAY, |facts| facts.references[0].is_rewritable = false], "StrayReference"),
+        (&[STRAY, DELETED, NO_REGISTER, |facts| facts.guests.clear(), |facts| facts.request.kind = Kind::View], "Create Create Rebase"),
+        (
+            &[STRAY, DELETED, NO_REGISTER, |facts| facts.guests.clear(), |facts| facts.request.kind = Kind::Copy],
+            "Create Create StrayReference NamesOriginalDisks",
+        ),
+    ]);
+}
+
+#[test]
+fn saved_memory_and_running_guests() {
+    const HIBERNATED: Change = |facts| facts.guests[0].saved_memory = Some(SavedMemory::Here);
+    const RUNNING: Change = |facts| facts.guests[0].running_on = Some("h2".into());
+    const UNDELETE: Change = |facts| facts.request.kind = Kind::Undelete;
+    check(&[
+        (&[HIBERNATED], "SavedMemory"),
+        (&[HIBERNATED, ONE_IMAGE], "SavedMemory"),
+        (&[HIBERNATED, DELETED, NO_REPLACE], "SavedMemory"),
+        (&[HIBERNATED, UNCHANGED], "SavedMemory"),
+        (&[HIBERNATED, UNCHANGED, NO_REPLACE], "Keep Keep"),
+        (&[HIBERNATED, |facts| facts.request.overrides.ignores_saved_memory = true], "Replace Replace InstallFirmware Overridden"),
+        (&[HIBERNATED, RUNNING, ONE_IMAGE, DELETED, UNDELETE], "Create"),
+        (&[ONE_IMAGE, DELETED, UNDELETE, |facts| facts.guests[0].is_here = false], "Create Undefined"),
+        (&[RUNNING], "Running"),
+        (&[RUNNING, ELSEWHERE, UNCHANGED], "Running"),
+        (&[RUNNING, ELSEWHERE, UNCHANGED, NO_REPLACE], "Keep Keep RunsElsewhere"),
+        (&[|facts| facts.guests[0].has_generation_id = true], "Replace Replace InstallFirmware RenewGenerationId"),
+    ]);
+}
+
+#[test]
+fn definitions_and_firmware_state() {
+    const OTHER_UUID: Change = |facts| facts.guests[0].identity.uuid = Some("reused".into());
+    const OLD_VOLUME: Change = |facts| facts.guests[0].disks = vec![disk("old-os"), disk("old-data")];
+    const SAVED_FILE: Change = |facts| facts.files.push(File { path: "web.xml".into(), role: Role::Saved, ..File::default() });
+    check(&[
+        (&[NO_REGISTER], PLAIN),
+        (&[EDITED], "Replace Replace InstallFirmware Define"),
+        (&[EDITED, DELETED, NO_REPLACE], "Create Create InstallFirmware"),
+        (&[EDITED, OTHER_UUID], "NameTaken"),
+        (&[EDITED, OTHER_UUID, NO_REGISTER], "DiskTaken"),
+        (&[EDITED, OLD_VOLUME, DELETED, NO_REPLACE], "OtherDisks"),
+        (&[EDITED, OLD_VOLUME, DELETED, NO_REGISTER], "Create Create DiskNotAttached DiskNotAttached"),
+        (&[ELSEWHERE], "Replace Replace InstallFirmware Define DefinedElsewhere"),
+        (&[ELSEWHERE, NO_REGISTER], "Replace Replace DefinedElsewhere"),
+        (&[ELSEWHERE, |facts| facts.request.kind = Kind::Rollback], "WrongHost"),
+        (&[SAVED_FILE], "Replace Replace Create InstallFirmware"),
+        (&[SAVED_FILE, |facts| facts.guests[0].identity.name = "renamed".into()], "Replace Replace Keep InstallFirmware"),
+        (&[|facts| facts.guests.push(Guest { firmware: vec!["tpm".into()], ..guest("test", &[]) })], "FirmwareTaken"),
+        (&[|facts| facts.definitions[0].firmware[0].is_unusual = true], "UnusualFirmwarePath"),
+        (&[|facts| facts.definitions[0].lacks_firmware = true], "Replace Replace InstallFirmware NoFirmware"),
+        (&[ONE_IMAGE, |facts| facts.request.kind = Kind::NewVm], "NoDefinition"),
+    ]);
+}

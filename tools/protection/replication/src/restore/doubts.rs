@@ -1,0 +1,163 @@
+//! The reasons not to use a recovery point that follow from the state of its set. Each has a flag that overrides it.
+
+use super::files::Layout;
+use super::options::RestoreOptions;
+use crate::catalog::{Catalog, DamagedState, Point, STATE_FILE, describe, read_state, set_id};
+use crate::decision::NeedsDecision;
+use crate::list::{self};
+use crate::register::whole_mount;
+use crate::rules::manifest::Image;
+use crate::rules::primary::{Role, SetState};
+use crate::store::{StateLock, Store};
+use anyhow::{Result, bail, ensure};
+use luna_client::escape::escaped;
+use luna_client::failure::one_line;
+use luna_client::images::Policy;
+use luna_client::images::restore_marks::TEST_COPY_MARK;
+use luna_client::progress;
+use luna_client::vms::description::{Description, is_description};
+use luna_format::image::Temporary;
+use std::{
+    collections::HashSet,
+    path::{Path, PathBuf},
+};
+
+const DAMAGED_STATE_FILE: &str = "set.json.damaged";
+
+/// A test ends with `rm -r` of its directory, so that may hold nothing but earlier test copies of these sets.
+pub(super) fn require_no_other_files(options: &RestoreOptions, layout: Layout<'_>, sets: &[PathBuf]) -> Result<()> {
+    let Some(directory) = layout.test_directory().filter(|directory| !options.allows.other_files && directory.is_dir()) else {
+        return Ok(());
+    };
+    let mut copies = HashSet::from([TEST_COPY_MARK.to_owned()]);
+    // An earlier test may have had all VMs.
+    let parents: HashSet<&Path> = sets.iter().filter_map(|set| set.parent()).filter(|_| matches!(layout, Layout::Tree(_))).collect();
+    let sets: HashSet<PathBuf> = parents.into_iter().flat_map(list::sets_below).flatten().chain(sets.iter().cloned()).collect();
+    for point in sets.iter().filter_map(|set| Catalog::default().points(&Store::open(set).ok()?).ok()).flatten() {
+        match layout {
+            Layout::Flat(_) => copies.extend(point.manifest.images.iter().map(|image| image.name.clone())),
+            Layout::NewVm(_, new_vm) => copies.extend(new_vm.file_names.values().cloned()),
+            _ => copies.extend(point.paths().map(String::from).chain(point.manifest.gaps.needs.clone())),
+        }
+    }
+    for file in Policy::Schedule.walk(directory) {
+        let path = file?.path;
+        let relative = path.strip_prefix(directory)?.to_string_lossy();
+        let is_temporary = path.file_name().is_some_and(|name| Temporary::of(name.as_encoded_bytes()).is_some());
+        if !is_temporary && !copies.contains(relative.rsplit_once("@before-").map_or(&*relative, |(image, _)| image)) {
+            bail!(NeedsDecision(format!(
+                "{} is not a test copy; choose an empty directory for --into, or add --allow-other-files or --force",
+                escaped(&path)
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// Rebuilds a damaged `set.json` from the manifests, if the administrator accepts that its safeguards are lost. Only a dry run
+/// can get `None`.
+pub(super) fn usable_state(lock: &StateLock<'_>, points: &[Point], point: &Point, options: &RestoreOptions) -> Result<Option<SetState>> {
+    let create = || lock.read_or_create_state(points, &set_id(points), &point.manifest.primary).map(Some);
+    let read = || if options.is_dry_run { read_state(lock.store, points) } else { create() };
+    match read() {
+        Err(error) if error.is::<DamagedState>() => {
+            ensure!(
+                options.allows.damaged_state,
+                NeedsDecision(format!(
+                    "{}. To restore without knowing which site is the primary one, add --allow-damaged-state or --force",
+                    one_line(&error)
+                ))
+            );
+            if options.is_dry_run {
+                return Ok(None);
+            }
+            std::fs::rename(lock.store.entry(STATE_FILE), lock.store.entry(DAMAGED_STATE_FILE))?;
+            read()
+        }
+        state => state,
+    }
+}
+
+/// Nobody wants to fail over to a VM's configuration alone.
+pub(super) fn require_disk(points: &[Point], point: &Point) -> Result<()> {
+    let has_disk = |point: &&Point| point.manifest.disks().next().is_some();
+    let Some(last) = points.iter().filter(|old| old.is_complete).rfind(has_disk).filter(|_| !has_disk(&point)) else { return Ok(()) };
+    let disks: Vec<String> = last.manifest.disks().map(|disk| escaped(&disk.name)).collect();
+    bail!(NeedsDecision(format!(
+        "the recovery point {} has no disk image; for the last one with {}, add --at {}. To restore anyway, add --allow-incomplete or --force",
+        point.name(),
+        disks.join(" and "),
+        last.name()
+    )))
+}
+
+/// Fails if the recovery point may be stale, or if it names paths that the set has never had. A stolen sender key could otherwise choose which
+/// files root creates or replaces.
+pub(super) fn require_no_doubt(options: &RestoreOptions, store: &Store, state: &SetState, point: &Point, is_newest: bool) -> Result<()> {
+    let mut doubts = Vec::new();
+    if let Some(successor) = &state.successor {
+        doubts.push(format!(
+            "the other site took over {}, and none of its recovery points has arrived here, so this would restore stale data; run 'luna replica handover' \
+            there first, unless that site is lost",
+            describe(successor)
+        ));
+    } else if state.role(&store.volume) == Role::Primary && point.manifest.primary.is_same(&state.primary) {
+        doubts.push("this recovery point was taken at this site, so it has none of the other site's changes; to fail back, run 'luna replica handover' there first".into());
+    } else if state.role(&store.volume) == Role::Primary && state.confirmed_ms.is_some() && is_newest {
+        // The sender has deleted its own recovery points for lack of space.
+        doubts.push(
+            "this site has sent newer data than this recovery point holds; to fail back, run 'luna replica failover' at the other site"
+                .into(),
+        );
+    }
+    doubts.retain(|_| !options.allows.stale);
+    let stale_count = doubts.len();
+    let root = whole_mount(store)?;
+    for path in point.paths().filter(|path| !options.allows.new_paths && !state.known_paths.iter().any(|known| known == path)) {
+        let image = root.join(path);
+        if !state.known_paths.iter().any(|known| Path::new(known).parent() == Path::new(path).parent()) {
+            doubts.push(format!("{} is in another directory than the set's earlier images", escaped(&image)));
+        } else if image.symlink_metadata().is_ok() {
+            doubts.push(format!("{} exists, and has not belonged to this set so far", escaped(&image)));
+        }
+    }
+    let flags = match (stale_count, doubts.len() - stale_count) {
+        (_, 0) => "--allow-stale",
+        (0, _) => "--allow-new-paths",
+        _ => "--allow-stale --allow-new-paths",
+    };
+    ensure!(doubts.is_empty(), NeedsDecision(format!("{}. To restore anyway, add {flags} or --force", doubts.join("; "))));
+    Ok(())
+}
+
+/// Somebody may have sent only some disks of the VM by hand.
+pub(super) fn warn_of_dropped_images(points: &[Point], point: &Point) {
+    let earlier: Vec<&Point> = points.iter().take_while(|other| other.name() != point.name()).collect();
+    let is_dropped =
+        |old: &&Image| !point.manifest.images.iter().any(|image| image.path == old.path || old.id.is_some() && image.id == old.id);
+    let dropped: Vec<&String> =
+        earlier.last().into_iter().flat_map(|previous| &previous.manifest.images).filter(is_dropped).map(|old| &old.path).collect();
+    for path in &dropped {
+        progress::notice(format!("{} is in the previous recovery point, but not in this one; use --at if the VM needs it", escaped(path)));
+    }
+    for path in point.manifest.gaps.departed.iter().filter(|path| !dropped.contains(path)) {
+        if let Some(last) = earlier.iter().rfind(|old| old.is_complete && old.manifest.image_at(path).is_some()) {
+            progress::notice(format!("{} has left the set; use --at {} if the VM needs it", escaped(path), last.name()));
+        }
+    }
+}
+
+/// A file that the other site has deleted or renamed would silently join the set again. It may hold writes that were never replicated.
+pub(super) fn warn_of_leftovers(root: &Path, state: &SetState, point: &Point) {
+    let former = state.known_paths.iter().filter(|path| point.manifest.image_at(path).is_none());
+    // Another guest may have taken the former name of this one, and with it the names of its saved files.
+    let guests = former.clone().filter(|path| is_description(path.as_ref())).filter_map(|path| Description::read(root, &root.join(path)));
+    let is_other = |guest: &Description| !guest.images().any(|image| point.paths().any(|path| image == Path::new(path)));
+    let taken: HashSet<PathBuf> = guests.filter(is_other).flat_map(|guest| Vec::from_iter(guest.saved_files())).collect();
+    for image in former.filter(|path| !taken.contains(Path::new(path))).map(|path| root.join(path)).filter(|image| image.exists()) {
+        progress::notice(format!(
+            "{} is not in this recovery point, and stays as it is; delete it if the VM no longer has it",
+            escaped(image)
+        ));
+    }
+}
