@@ -127,6 +127,36 @@ subtest 'a destroyed guest can be undeleted with its small disks and scheduled s
     is(read_disk("$home/300.conf"), 'memory: 512', 'the configuration is back');
 };
 
+# Runs 'luna protect' on a node that has one guest, with this disk.
+sub protect_guest {
+    my ($vmid, $volname) = @_;
+
+    my $etc = "$dir/etc-$vmid";
+    my $storage = $hosts[0]->{path};
+    run("mkdir -p $etc/pve/nodes/a/qemu-server && ln -s nodes/a/qemu-server $etc/pve/qemu-server");
+    run("printf 'luna: vms\\n\\tpath $storage\\n' >$etc/pve/storage.cfg; echo 'scsi0: vms:$volname' >$etc/pve/qemu-server/$vmid.conf");
+    my $protect = "$luna protect $storage/images/$vmid --snapshots daily=1 --run >$dir/log";
+    run(qw(unshare --mount --propagation private sh -ec), "mount -n -t overlay -o lowerdir=$etc:/etc none /etc; $protect");
+    return;
+}
+
+subtest 'the files that luna protect has saved go with the last disk' => sub {
+    my ($host) = @hosts;
+    my $images = "$host->{path}/images";
+    my %disks = map { $_ => $plugin->alloc_image('vms', $host, $_, 'raw', undef, 1024) } 310 .. 312;
+    protect_guest($_, $disks{$_}) for sort keys %disks;
+    ok(-e "$images/$_/$_.conf.luna-vm", "the files of guest $_ are saved") for sort keys %disks;
+    run("touch $images/310/.restored-310.conf $images/312/notes");
+
+    $plugin->free_image('vms', $host, $disks{$_}, undef, 'raw') for 310, 312;
+    $plugin->rename_volume($host, 'vms', $disks{311}, 313);
+    ok(!-e "$images/310", 'after a deletion');
+    ok(!-e "$images/311", 'after a move to another guest');
+    ok(-e "$images/312/312.conf", 'they stay beside any other file');
+    run("$luna undelete $images/310/310.conf.tar >$dir/log && tar -xf $images/310/310.conf.tar -C $images/310");
+    ok(-e "$images/310/$_", "$_ can be undeleted") for qw(310.conf 310.conf.luna-vm .restored-310.conf);
+};
+
 # Sends a command to QEMU, and returns its reply.
 sub qmp {
     my ($socket, $command, %arguments) = @_;

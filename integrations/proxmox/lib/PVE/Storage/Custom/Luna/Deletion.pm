@@ -108,7 +108,8 @@ sub delete_snapshots {
     return;
 }
 
-# Removes the directory of a guest if only the copy of its configuration is left in it.
+# Removes the directory of a guest if only Luna's own files are left in it: the copy of its configuration, the list of its files, and what
+# a restore has set aside.
 sub remove_saved_configuration {
     my ($dir, $retains) = @_;
 
@@ -116,9 +117,12 @@ sub remove_saved_configuration {
     opendir(my $handle, $dir) or return;
     my @left = grep { !m/^\.\.?\z/ } readdir($handle);
     closedir($handle);
-    return if "@left" ne $name;
-    retain_as_archive("$dir/$name.tar", "$dir/$name") if $retains;
-    unlink("$dir/$name") or warn "unlink '$dir/$name' failed - $!\n";
+    my @own = grep { -f } map { "$dir/$_" } $name, "$name.luna-vm", ".restored-$name";
+    return if !@own || @own != @left;
+    retain_as_archive("$dir/$name.tar", @own) if $retains;
+    for my $path (@own) {
+        unlink($path) or warn "unlink '$path' failed - $!\n";
+    }
     rmdir($dir);
     return;
 }
