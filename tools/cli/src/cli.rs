@@ -64,6 +64,8 @@ pub enum Command {
     Diff(cmd::diff::DiffArgs),
     /// Snapshot, back up and replicate all VMs by one policy, and show their state
     Protect(cmd::protect::args::ProtectArgs),
+    /// List whole VMs, roll them back, or register them on this host
+    Vm(cmd::vm::VmArgs),
     /// Back up VMs to other storage, and list, verify, restore or prune backups
     Backup(cmd::backup::args::BackupArgs),
     /// Write a full or incremental backup of a snapshot to a qcow2 file

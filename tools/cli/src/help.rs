@@ -18,7 +18,7 @@ const GROUPS: [Group; 6] = [
     },
     Group { heading: "Disk images", commands: &["import", "attach", "detach", "limit", "quota", "undelete"] },
     Group { heading: "Snapshots and clones", commands: &["snapshot", "clone", "rollback", "diff", "du", "split", "defrag"] },
-    Group { heading: "Backup and replication", commands: &["protect", "backup", "replica", "export", "send"] },
+    Group { heading: "Backup and replication", commands: &["protect", "vm", "backup", "replica", "export", "send"] },
     Group { heading: "Monitoring and repair", commands: &["status", "disks", "top", "events", "web", "doctor", "fsck", "confirm-dead"] },
     Group { heading: "Testing and debugging", commands: &["certify", "serve", "demo", "dump"] },
 ];

@@ -131,6 +131,7 @@ fn run(command: Command) -> anyhow::Result<()> {
         Command::Protect(a) => cmd::protect::run(&a),
         Command::ProtectJob(a) => cmd::protect::run_job(&a),
         Command::ProtectRepository(a) => cmd::protect::run_upkeep(&a),
+        Command::Vm(a) => cmd::vm::run(&a),
         Command::Backup(a) => cmd::backup::run(&a),
         Command::Export(a) => cmd::export::run(&a),
         Command::Du(a) => cmd::du::run(&a),

@@ -52,6 +52,7 @@ pub mod udev;
 pub mod umount;
 mod umount_sync;
 pub mod undelete;
+pub mod vm;
 pub mod volume;
 pub mod web;
 pub mod wreck;

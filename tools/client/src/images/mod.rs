@@ -17,6 +17,7 @@ pub mod vm;
 
 pub use backing::backing_file;
 pub use entry::{Auxiliary, Entry, IMAGE_EXTENSIONS, Kind, has_image_extension, is_auxiliary, is_medium, is_temporary};
+pub use luna_format::image::MIN_IMAGE_BYTES;
 pub use policy::{Listing, Policy};
 pub use references::{Format, data_files, references};
 pub(crate) use references::{Reference, references_as};

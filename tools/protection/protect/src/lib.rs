@@ -14,6 +14,7 @@ mod due;
 pub mod filling;
 pub mod handover;
 mod inheritance;
+pub mod overview;
 mod pace;
 pub mod policy;
 mod presence;

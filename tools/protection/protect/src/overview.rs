@@ -1,0 +1,294 @@
+//! The VMs of a directory tree with their hosts and disks, and the images and snapshots that none of them uses: `luna vm list`.
+//!
+//! Invariant: an administrator may delete what is listed as unused, so nothing is listed on a guess. An image in a directory without any
+//! defined guest is a VM of its own, and nothing is listed while a VM of the volume cannot be examined.
+
+use super::report::{Report, State, VmReport};
+use anyhow::{Context, Result};
+use luna_client::disks::{SpaceReader, freed_together};
+use luna_client::escape::escaped;
+use luna_client::failure::one_line;
+use luna_client::images::{Entry, Kind, MIN_IMAGE_BYTES, Policy, is_medium};
+use luna_client::jobs::JobStore;
+use luna_client::snapshots::names::{dir_of, image_of, possible_images};
+use luna_client::snapshots::users;
+use luna_client::vms::selection::{Candidate, Reach, VmSelector};
+use luna_client::vms::{Description, Inventory, Vms};
+use luna_client::{concurrent, daemon, paste};
+use serde::Serialize;
+use std::collections::{BTreeMap, BTreeSet};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+/// The field names are the keys of `luna vm list --json`. All paths are relative to the root of the volume.
+#[derive(Debug, Default, Serialize)]
+pub struct Overview {
+    /// Sorted by their paths.
+    pub vms: Vec<Vm>,
+    /// Only for a single VM, oldest first.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub snapshots: Option<Vec<VmSnapshot>>,
+    /// Empty for a single VM.
+    pub unused: Vec<Unused>,
+    /// What could not be examined.
+    pub errors: Vec<String>,
+}
+
+/// One VM.
+#[derive(Debug, Serialize)]
+pub struct Vm {
+    /// Its path, as in the [`Report`].
+    pub vm: String,
+    /// What its platform calls it.
+    pub names: Vec<String>,
+    /// Those that have its disks open for writing.
+    pub hosts: BTreeSet<String>,
+    /// The verdict on its protection.
+    pub state: State,
+    /// Its images on this volume, with the backing files that it owns.
+    pub disks: Vec<VmDisk>,
+}
+
+/// One image of a VM.
+#[derive(Debug, Serialize)]
+pub struct VmDisk {
+    /// Its path.
+    pub file: String,
+    /// The length of the file in bytes.
+    pub size: u64,
+    /// Allocated bytes, including shared blocks.
+    pub used: u64,
+    /// Another guest has it as a disk too.
+    pub shared: bool,
+    #[serde(skip)]
+    inode: u64,
+}
+
+/// The snapshots of a VM's disks that have one name.
+#[derive(Debug, Default, Serialize)]
+pub struct VmSnapshot {
+    /// What follows the `@`.
+    pub name: String,
+    /// The change time of its files, in milliseconds since 1970.
+    pub taken_ms: i64,
+    /// The images that have it.
+    pub disks: Vec<String>,
+}
+
+/// An image that no VM uses, with its snapshots.
+#[derive(Debug, Serialize)]
+pub struct Unused {
+    /// Its path.
+    pub image: String,
+    /// Only its snapshots are left.
+    pub deleted: bool,
+    /// Their paths.
+    pub snapshots: Vec<String>,
+    /// The bytes that deleting all these files would free, if they could be counted.
+    pub reclaimable: Option<u64>,
+}
+
+impl Overview {
+    /// Everything in and below a directory, as [`JobStore::holding`] returns it.
+    pub fn of_tree(store: &JobStore, directory: &Path) -> Result<Self> {
+        let volume = Volume::read(store)?;
+        let report = Report::of_tree(store, directory)?;
+        let mut overview = Self { vms: volume.describe(report.vms)?, ..Self::default() };
+        match volume.unused(directory) {
+            Ok(unused) => overview.unused = unused,
+            Err(error) => overview.errors.push(format!("cannot tell which images are unused: {}", one_line(&error))),
+        }
+        Ok(overview)
+    }
+
+    /// The VM in or below a directory that has this name, ID or path.
+    pub fn of_vm(store: &JobStore, directory: &Path, word: &Path) -> Result<Self> {
+        let mut reports = Report::of_tree(store, directory)?.vms;
+        let candidate = |vm: &VmReport| Candidate { source: vm.vm.clone().into(), names: vm.names.clone(), ..Candidate::default() };
+        let index = select(store, &Vec::from_iter(reports.iter().map(candidate)), word)?;
+        let index =
+            index.with_context(|| format!("there is no VM {}; 'luna vm list {}' lists them", escaped(word), paste::path(directory)))?;
+        let vms = Volume::read(store)?.describe(vec![reports.swap_remove(index)])?;
+        Ok(Self { snapshots: Some(snapshots_of(store, &vms[0])?), vms, ..Self::default() })
+    }
+}
+
+/// The absolute paths of the images of the VM with this name, ID or path. `None` if there is no such VM.
+pub fn images_of(store: &JobStore, word: &Path) -> Result<Option<Vec<PathBuf>>> {
+    let volume = Volume::read(store)?;
+    let candidate = |source: &PathBuf| Candidate {
+        source: store.relative(source).into(),
+        names: volume.description(source).map(|guest| guest.names.clone()).unwrap_or_default(),
+        ..Candidate::default()
+    };
+    let index = select(store, &Vec::from_iter(volume.vms.keys().map(candidate)), word)?;
+    Ok(index.and_then(|index| volume.vms.keys().nth(index)).map(|source| volume.images(source)))
+}
+
+fn select(store: &JobStore, candidates: &[Candidate], word: &Path) -> Result<Option<usize>> {
+    if word.is_absolute() || word == Path::new(".") {
+        let (_, path) = JobStore::holding(&store.root.join(word))?;
+        return Ok(candidates.iter().position(|vm| store.root.join(&vm.source) == path));
+    }
+    Ok(VmSelector { candidates, reach: Reach::Single }.select(word)?.indexes.first().copied())
+}
+
+fn snapshots_of(store: &JobStore, vm: &Vm) -> Result<Vec<VmSnapshot>> {
+    let mut by_name = BTreeMap::<String, VmSnapshot>::new();
+    for disk in &vm.disks {
+        let prefix = format!("{}@", disk.file);
+        for entry in Policy::Schedule.list(dir_of(&store.absolute(&disk.file)))?.files {
+            // A schedule may delete a snapshot at any time.
+            if let Some(name) = store.relative(&entry.path).strip_prefix(&prefix)
+                && let Ok(Kind::Snapshot) = entry.kind()
+                && let Ok(metadata) = entry.metadata()
+            {
+                let taken_ms = metadata.ctime().saturating_mul(1000).saturating_add(metadata.ctime_nsec() / 1_000_000);
+                let first = || VmSnapshot { name: name.into(), taken_ms, disks: Vec::new() };
+                by_name.entry(name.into()).or_insert_with(first).disks.push(disk.file.clone());
+            }
+        }
+    }
+    let mut snapshots = Vec::from_iter(by_name.into_values());
+    snapshots.sort_by_key(|snapshot| snapshot.taken_ms);
+    Ok(snapshots)
+}
+
+/// All VMs of a volume, because one in any directory may use a file.
+struct Volume<'a> {
+    store: &'a JobStore,
+    inventory: Inventory,
+    vms: Vms,
+}
+
+impl<'a> Volume<'a> {
+    fn read(store: &'a JobStore) -> Result<Self> {
+        let mut inventory = Inventory::of(store)?;
+        let vms = inventory.search(&store.root, &|_| true);
+        Ok(Self { store, inventory, vms })
+    }
+
+    fn description(&self, source: &Path) -> Option<&Description> {
+        self.inventory.catalog.descriptions().get(source)
+    }
+
+    /// The saved files of a guest outlast its disks, so not every description stands for a VM.
+    fn guests(&self) -> impl Iterator<Item = &Description> {
+        self.vms.keys().filter_map(|source| self.description(source))
+    }
+
+    fn images(&self, source: &Path) -> Vec<PathBuf> {
+        let Some(guest) = self.description(source) else {
+            let files = self.vms.get(source).into_iter().flatten();
+            return files.flat_map(|files| files.disks().map(|disk| &disk.path).chain(&files.excluded)).cloned().collect();
+        };
+        let mut images = Vec::new();
+        for (depth, layer) in guest.disks.iter().flat_map(|disk| disk.layers.iter().enumerate()) {
+            let path = self.store.root.join(&layer.path);
+            let is_template = depth > 0 && self.inventory.catalog.owner_of(&path) != Some(source);
+            if !is_template && path.symlink_metadata().is_ok_and(|metadata| metadata.is_file()) {
+                images.push(path);
+            }
+        }
+        images
+    }
+
+    fn describe(&self, mut reports: Vec<VmReport>) -> Result<Vec<Vm>> {
+        let writers = self.writers_by_inode()?;
+        let mut seen = BTreeSet::new();
+        let repeated = self.guests().flat_map(Description::images).filter(|image| !seen.insert(*image));
+        let shared: BTreeSet<PathBuf> = repeated.map(|image| self.store.root.join(image)).collect();
+        let describe_disk = |path: &PathBuf| {
+            let metadata = path.symlink_metadata().ok()?;
+            let file = self.store.relative(path);
+            Some(VmDisk { file, size: metadata.len(), used: metadata.blocks() * 512, shared: shared.contains(path), inode: metadata.ino() })
+        };
+        reports.sort_by(|one, other| one.vm.cmp(&other.vm));
+        let vms = concurrent::map(reports, |report| {
+            let disks: Vec<VmDisk> = self.images(&self.store.absolute(&report.vm)).iter().filter_map(describe_disk).collect();
+            Ok(Vm { hosts: self.hosts(&disks, &writers)?, vm: report.vm, names: report.names, state: report.state, disks })
+        });
+        vms.into_iter().collect()
+    }
+
+    fn writers_by_inode(&self) -> Result<BTreeMap<u64, Vec<String>>> {
+        let status = daemon::status(&self.store.root)?;
+        let mut writers = BTreeMap::<u64, Vec<String>>::new();
+        for open in daemon::disks(&self.store.root)?.disks.iter().filter(|open| open.writers > 0) {
+            writers.entry(open.inode).or_default().extend(status.member(open.slot).map(|member| member.name.clone()));
+        }
+        Ok(writers)
+    }
+
+    /// The writer of a shared disk may be the other guest. The daemons report only large images, so they are asked about the small ones.
+    fn hosts(&self, disks: &[VmDisk], writers: &BTreeMap<u64, Vec<String>>) -> Result<BTreeSet<String>> {
+        let has_own_disk = disks.iter().any(|disk| !disk.shared);
+        let telling = disks.iter().filter(|disk| !disk.shared || !has_own_disk);
+        let mut hosts: BTreeSet<String> = telling.clone().filter_map(|disk| writers.get(&disk.inode)).flatten().cloned().collect();
+        for disk in telling.filter(|disk| disk.size < MIN_IMAGE_BYTES) {
+            if hosts.is_empty() {
+                let openers = users::openers(&self.store.root, disk.inode)?.hosts.into_iter();
+                let writing = openers.filter(|host| host.device.is_some() || host.processes.iter().any(|process| process.writable));
+                hosts.extend(writing.map(|host| host.host));
+            }
+        }
+        Ok(hosts)
+    }
+
+    /// The files that a definition or the header of an image names, whether or not they exist.
+    fn needed_files(&self) -> Result<BTreeSet<PathBuf>> {
+        let named = self.guests().flat_map(|guest| guest.layers().map(|layer| &layer.path).chain(&guest.firmware).chain(&guest.copies));
+        let mut needed: BTreeSet<PathBuf> = named.map(|path| self.store.root.join(path)).collect();
+        for dependencies in concurrent::map(self.vms.keys(), |source| self.inventory.dependencies(source)) {
+            needed.extend(dependencies?);
+        }
+        Ok(needed)
+    }
+
+    fn unused(&self, directory: &Path) -> Result<Vec<Unused>> {
+        let needed = self.needed_files()?;
+        let images = self.guests().flat_map(Description::images);
+        let guest_directories: BTreeSet<PathBuf> = images.map(|image| dir_of(&self.store.root.join(image)).to_owned()).collect();
+        let entries: Vec<Entry> = Policy::Schedule.walk(directory).collect::<Result<_>>()?;
+        let existing: BTreeSet<&Path> = entries.iter().map(|entry| entry.path.as_path()).collect();
+        let mut families = BTreeMap::<PathBuf, Vec<&Entry>>::new();
+        for entry in entries.iter().filter(|entry| !is_lunas_own(&entry.path, &existing)) {
+            let present = possible_images(&entry.path).find(|image| existing.contains(image.as_path()));
+            let image = present.unwrap_or_else(|| image_of(&entry.path).unwrap_or(&entry.path).to_owned());
+            families.entry(image).or_default().push(entry);
+        }
+        families.retain(|image, files| {
+            let is_needed = needed.contains(image) || files.iter().any(|file| needed.contains(&file.path));
+            let is_vm_without_definition = existing.contains(image.as_path()) && !guest_directories.contains(dir_of(image));
+            !is_needed && !is_vm_without_definition && !is_medium(image)
+        });
+        let spaces = SpaceReader::quick();
+        let examined = concurrent::map(&families, |(image, files)| self.examine_family(&spaces, image, files));
+        examined.into_iter().filter_map(Result::transpose).collect()
+    }
+
+    /// `files` are the image, if it exists, and those that are named like its snapshots. `None` if they are something else, or are open.
+    fn examine_family(&self, spaces: &SpaceReader, image: &Path, files: &[&Entry]) -> Result<Option<Unused>> {
+        let mut snapshots = Vec::new();
+        for file in files {
+            match file.kind() {
+                Ok(Kind::Image | Kind::SmallImage) if file.path == image => {}
+                Ok(Kind::Snapshot) if file.path != image => snapshots.push(self.store.relative(&file.path)),
+                _ => return Ok(None),
+            }
+            let openers = users::openers(&self.store.root, file.inode)?;
+            if !openers.hosts.is_empty() || !openers.unknown_hosts.is_empty() {
+                return Ok(None);
+            }
+        }
+        let paths: Vec<PathBuf> = files.iter().map(|file| file.path.clone()).collect();
+        let reclaimable = freed_together(spaces, &paths, &[], None);
+        Ok(Some(Unused { image: self.store.relative(image), deleted: snapshots.len() == files.len(), snapshots, reclaimable }))
+    }
+}
+
+/// Hidden files and recovery points are deleted by the jobs that have created them.
+fn is_lunas_own(path: &Path, existing: &BTreeSet<&Path>) -> bool {
+    let is_hidden = path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"."));
+    is_hidden || existing.contains(path.with_file_name("set.json").as_path())
+}
