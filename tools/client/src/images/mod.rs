@@ -17,6 +17,7 @@ pub mod vm;
 
 pub use backing::{backing_file, rebased_header};
 pub use entry::{Auxiliary, Entry, IMAGE_EXTENSIONS, Kind, has_image_extension, is_auxiliary, is_medium, is_temporary};
+pub use luna_format::image::MIN_IMAGE_BYTES;
 pub use policy::{Listing, Policy};
 pub(crate) use references::references_as;
 pub use references::{Format, HEAD_BYTES, Reference, data_files, references, references_in};
