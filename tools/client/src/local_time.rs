@@ -1,11 +1,14 @@
 //! The date format of `luna status`, `luna events`, `luna disks` and `luna dump`, and the wall clock.
 
 use crate::duration;
-use jiff::civil::{Date, Time};
-use jiff::{Timestamp, tz::TimeZone};
+use jiff::civil::{Date, DateTime, Time};
+use jiff::{Timestamp, tz::Offset, tz::TimeZone};
 
 /// The clocks of healthy hosts differ by less than this.
 const MAX_CLOCK_SKEW_MS: i64 = 60_000;
+
+/// The time in the name of a snapshot.
+pub const TIME_FORMAT: &str = "%Y-%m-%d-%H%M%SZ";
 
 /// The wall clock, in milliseconds since the Unix epoch.
 pub fn now_ms() -> i64 {
@@ -26,6 +29,11 @@ pub enum DayBound {
     End,
 }
 
+/// Whether the value of `--at` asks for the newest copy, whatever its time.
+pub fn is_latest(text: &str) -> bool {
+    text.trim().eq_ignore_ascii_case("latest")
+}
+
 /// Parses a time such as `2026-12-22 10:15`, or a day: a date alone, `today` or `yesterday`. Without an offset, it is in the time zone of
 /// this host.
 pub fn parse_local(text: &str, bound: DayBound) -> Option<Timestamp> {
@@ -39,7 +47,10 @@ fn parse_at(text: &str, bound: DayBound, now: Timestamp, zone: TimeZone) -> Opti
     if let Some(age) = text.strip_suffix("ago").filter(|age| !duration::is_bare(age)) {
         return Timestamp::from_second(now.as_second().checked_sub_unsigned(duration::parse(age).ok()?.as_secs())?).ok();
     }
-    let (text, zone) = text.strip_suffix("utc").or(text.strip_suffix('z')).map_or((text, zone), |rest| (rest.trim_end(), TimeZone::UTC));
+    if let Ok(time) = DateTime::strptime(TIME_FORMAT, text.rsplit(['@', '.']).next()?.to_ascii_uppercase()) {
+        return Offset::UTC.to_timestamp(time).ok();
+    }
+    let (text, zone) = split_offset(text).map_or((text, zone), |(rest, offset)| (rest.trim_end(), TimeZone::fixed(offset)));
     let today = zone.to_datetime(now).date();
     let time_of_bound = match bound {
         DayBound::Start => Time::midnight(),
@@ -52,6 +63,18 @@ fn parse_at(text: &str, bound: DayBound, now: Timestamp, zone: TimeZone) -> Opti
     };
     let time_alone = || Some(today.to_datetime(parse_time_of_day(text)?));
     zone.to_timestamp(day_alone().or_else(|| text.parse().ok()).or_else(day_and_time).or_else(time_alone)?).ok()
+}
+
+/// Splits off a final `utc`, `z`, `+01:00`, `-0500` or `+01`.
+fn split_offset(text: &str) -> Option<(&str, Offset)> {
+    if let Some(rest) = text.strip_suffix("utc").or(text.strip_suffix('z')) {
+        return Some((rest, Offset::UTC));
+    }
+    let (rest, offset) = text.split_at(text.rfind(['+', '-'])?);
+    // Without a time before it, the hyphen is that of a date.
+    let follows_time = rest.contains(':') || rest.ends_with(' ');
+    let epoch: Timestamp = format!("1970-01-01T00:00{offset}").parse().ok().filter(|_| follows_time)?;
+    Some((rest, Offset::from_seconds((-epoch.as_second()).try_into().ok()?).ok()?))
 }
 
 /// The year must come first, because 01/02/2026 means different days in different countries.
@@ -104,11 +127,14 @@ mod tests {
             assert_eq!(parsed(text).as_deref(), Some("2026-03-05T08:30:00Z"), "{text}");
             assert_eq!(bounded(text, DayBound::Start), parsed(text), "{text}");
         }
+        for text in ["2026-03-05-083000z", "a.raw@protect.2026-03-05-083000z", "10:30 +02:00", "3:30-0500", "2026-03-05 14:00 +05:30"] {
+            assert_eq!(parsed(text).as_deref(), Some("2026-03-05T08:30:00Z"), "{text}");
+        }
         for text in ["2026-03-04", "20260304", "yesterday"] {
             assert_eq!(parsed(text).as_deref(), Some("2026-03-04T22:59:59Z"), "{text}");
             assert_eq!(bounded(text, DayBound::Start).as_deref(), Some("2026-03-03T23:00:00Z"), "{text}");
         }
-        for text in ["", "7", "00001", "04/03/2026", "2026-02-30", "13pm", "25:00", "2 ago"] {
+        for text in ["", "7", "00001", "04/03/2026", "2026-02-30", "13pm", "25:00", "2 ago", "9:30 +99:00", "+01:00"] {
             assert_eq!(parsed(text), None, "{text}");
         }
     }

@@ -57,10 +57,14 @@ fn a_proxmox_configuration_is_saved_and_names_the_disks_elsewhere() -> Result {
     ensure!(node.disks_elsewhere(&directory).is_empty() && bare.disks_elsewhere(&directory).is_empty());
 
     fs::write(node.root.join(VM_CONFIGURATION), [VM, OTHER_DRIVES].concat())?;
-    fs::write(node.root.join("etc/pve/lxc/101.conf"), "rootfs: vms:100/vm-100-disk-0.raw\nmp0: /home,mp=/home\nmp1: lvm:a,mp=/a\n")?;
+    fs::write(
+        node.root.join("etc/pve/lxc/101.conf"),
+        "rootfs: vms:100/vm-100-disk-0.raw\nmp0: /home,mp=/home\nmp1: lvm:a,backup=1\nmp2: lvm:b\n",
+    )?;
     save(&node, &directory)?;
     let elsewhere = node.disks_elsewhere(&directory);
-    ensure!(elsewhere.iter().filter_map(|sentence| sentence.split(' ').nth(2)).eq(["scsi1", "virtio0", "mp1"]), "{elsewhere:?}");
+    let labels = elsewhere.iter().map(|defect| defect.to_string().split(' ').nth(2).unwrap_or_default().to_owned());
+    ensure!(labels.eq(["scsi1", "virtio0", "mp1"]), "{elsewhere:?}");
     for other in [&node, &bare] {
         ensure!(other.disks_elsewhere(&cluster.path(1, "images/100")) == elsewhere);
     }

@@ -1,5 +1,6 @@
 //! One regular file of the inventory, and what it is.
 
+use super::backing::backing_file;
 use crate::escape::escaped;
 use crate::snapshots::attribute::is_snapshot;
 use anyhow::{Context, Result};
@@ -11,6 +12,8 @@ use std::sync::OnceLock;
 
 /// A file with one of these extensions is an image whatever its size, because a VM also needs its EFI variables, TPM state and overlays.
 pub const IMAGE_EXTENSIONS: [&str; 5] = ["raw", "img", "qcow2", "vmdk", "fd"];
+/// A header, a refcount table and a refcount block, with the smallest clusters.
+const MIN_QCOW2_BYTES: u64 = 3 * 512;
 
 fn has_extension(path: &Path, extensions: &[&str]) -> bool {
     path.extension().is_some_and(|extension| extensions.iter().any(|known| extension.eq_ignore_ascii_case(known)))
@@ -43,7 +46,7 @@ pub fn is_temporary(path: &Path) -> bool {
 pub enum Kind {
     /// A writable file of at least [`MIN_IMAGE_BYTES`].
     Image,
-    /// A smaller one with the extension of an image, such as an EFI or TPM disk, or a new overlay.
+    /// A smaller one with the extension of an image, such as an EFI or TPM disk, or a new qcow2 overlay with any name.
     SmallImage,
     /// A snapshot, whatever its name.
     Snapshot,
@@ -119,7 +122,7 @@ impl Entry {
         self.classify(self.is_snapshot()?)
     }
 
-    fn classify(&self, is_snapshot: bool) -> Result<Kind> {
+    pub(crate) fn classify(&self, is_snapshot: bool) -> Result<Kind> {
         Ok(if let Some(temporary) = Temporary::of(self.name()) {
             Kind::Temporary(temporary)
         } else if is_snapshot {
@@ -128,11 +131,16 @@ impl Entry {
             Kind::Auxiliary(auxiliary)
         } else if self.is_on_volume_with(MIN_IMAGE_BYTES)? {
             Kind::Image
-        } else if has_image_extension(&self.path) {
+        } else if has_image_extension(&self.path) || self.is_overlay()? {
             Kind::SmallImage
         } else {
             Kind::Other
         })
+    }
+
+    /// libvirt names an overlay after its snapshot. The header only gets the file itself copied, so it need not be trusted.
+    pub(super) fn is_overlay(&self) -> Result<bool> {
+        Ok(self.is_on_volume_with(MIN_QCOW2_BYTES)? && matches!(backing_file(&self.path), Ok(Some(_))))
     }
 
     /// Whether it has at least this size, and no file of another file system is mounted over it.

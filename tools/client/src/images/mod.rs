@@ -8,6 +8,7 @@
 //! - The attributes of a file are read only when a rule needs them, because that takes the file's lock from the host that runs its VM.
 
 mod backing;
+pub mod defect;
 mod entry;
 pub mod links;
 mod policy;

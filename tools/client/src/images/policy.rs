@@ -41,7 +41,8 @@ impl Policy {
             _ if self.ignores(&file.path) => Ok(false),
             Self::AllFiles => file.is_on_volume_with(0),
             Self::Schedule if has_image_extension(&file.path) => Ok(true),
-            Self::LargeFiles | Self::Schedule => file.is_on_volume_with(MIN_IMAGE_BYTES),
+            Self::Schedule => Ok(file.is_on_volume_with(MIN_IMAGE_BYTES)? || file.is_overlay()?),
+            Self::LargeFiles => file.is_on_volume_with(MIN_IMAGE_BYTES),
             Self::Replication => Ok(true),
         }
     }

@@ -1,5 +1,6 @@
 //! The files that a VM needs. Every job has [`crate::vms`] find them on each run.
 
+use super::defect::Defect;
 use crate::snapshots::attribute::token;
 use crate::snapshots::names::dir_of;
 use anyhow::{Context, Result};
@@ -41,6 +42,16 @@ pub enum Role {
     Other,
 }
 
+/// Who needs a medium.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Usage {
+    /// Only this VM.
+    Exclusive,
+    /// Another VM uses it too, or has it among its own files.
+    Shared,
+}
+
 /// A regular file on the volume.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VmFile {
@@ -57,8 +68,8 @@ pub struct VmFile {
 pub struct VmFiles {
     /// Snapshots are included only as dependencies, and a platform's auxiliary files not at all.
     pub files: Vec<VmFile>,
-    /// A sentence for each file that is needed, but cannot be protected.
-    pub missing: Vec<String>,
+    /// What is needed, but cannot be protected.
+    pub defects: Vec<Defect>,
     /// What its platform calls the VM, such as its ID and its name.
     pub names: Vec<String>,
     /// The symbolic links on the volume through which the VM reaches its files, each with its content.
@@ -73,6 +84,10 @@ pub struct VmFiles {
     pub excluded: BTreeSet<PathBuf>,
     /// The files that its definition leaves out of backups.
     pub without_backup: BTreeSet<PathBuf>,
+    /// The files that are in its CD-ROM and floppy drives.
+    pub media: BTreeMap<PathBuf, Usage>,
+    /// See [`DescribedDisk::committed`](crate::vms::description::DescribedDisk::committed).
+    pub committed: BTreeSet<PathBuf>,
     /// A sentence for each thing that is left out on purpose, or is uncertain.
     pub notes: Vec<String>,
     /// It has a disk on the volume, or a symbolic link that stands for one.

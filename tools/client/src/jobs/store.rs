@@ -21,6 +21,8 @@ use std::path::{Path, PathBuf};
 /// In the root of the volume.
 pub const STORE_DIRECTORY: &str = ".luna-protect";
 const RECORD_SUFFIX: &str = ".job";
+/// Follows the key of a job in the name of the file with the result of `--after-backup`.
+pub const AFTER_BACKUP_SUFFIX: &str = ".after";
 const MAX_FILE_BYTES: u64 = 16 << 20;
 
 /// Sixteen hexadecimal digits for a file name. They are the same in every release.
@@ -112,9 +114,9 @@ impl JobStore {
         copied.map(|file| Disk { path: self.relative(&file.path), id: file.id }).collect()
     }
 
-    /// Whether a disk that a job no longer copies is gone, rather than excluded or part of another VM.
-    pub fn is_lost(&self, disk: &Disk) -> bool {
-        !is_medium(disk.path.as_ref()) && !self.has(disk)
+    /// Whether a disk that a job no longer copies is gone, rather than excluded, committed or part of another VM.
+    pub fn is_lost(&self, disk: &Disk, vm: &VmFiles) -> bool {
+        !is_medium(disk.path.as_ref()) && !vm.committed.contains(&self.absolute(&disk.path)) && !self.has(disk)
     }
 
     fn has(&self, file: &Disk) -> bool {
@@ -239,7 +241,7 @@ impl JobStore {
     /// Removes all that the store has of a job. The caller has its lock.
     pub fn forget(&self, job: &Job) -> Result<()> {
         self.release_snapshots(job)?;
-        for suffix in [RECORD_SUFFIX, ".lock"] {
+        for suffix in [RECORD_SUFFIX, AFTER_BACKUP_SUFFIX, ".lock"] {
             let path = self.path(&(job.key() + suffix));
             if_present(fs::remove_file(&path)).with_context(|| format!("cannot delete {}", escaped(&path)))?;
         }

@@ -3,6 +3,7 @@
 //! Invariant: a snapshot gets its name only when it is complete, and is durable when the function returns.
 
 use crate::escape::escaped;
+pub use crate::local_time::TIME_FORMAT;
 use crate::snapshots::new_file::{NewFile, NewKind, make_durable};
 use crate::snapshots::source::{Source, snapshot_together};
 use anyhow::{Context, Result, ensure};
@@ -18,8 +19,6 @@ use std::{
 pub const MAX_IMAGES: usize = 32;
 /// `NAME_MAX` of Linux.
 const MAX_NAME_BYTES: usize = 255;
-/// How a time in UTC appears in the name of a snapshot.
-pub const TIME_FORMAT: &str = "%Y-%m-%d-%H%M%SZ";
 
 /// Creates `IMAGE@NAME` for each source, beside it or in `dir`, and returns the paths. `prepare` is called with each new file while that is still
 /// empty and hidden.

@@ -3,13 +3,17 @@
 //! Invariant: each disk of a description, and each file that a disk refers to, is among the files, or is named as missing or as left out.
 
 use super::catalog::Catalog;
-use super::description::{DescribedDisk, Description, Layer};
+use super::description::{DescribedDisk, DescribedMedium, Description, Layer};
+use super::media::{MAX_MEDIUM_BYTES, sole_user};
 use super::resolver::{Place, Resolved, Resolver};
 use crate::escape::escaped;
 use crate::failure::one_line;
-use crate::images::vm::{FileId, Role, VmFile, VmFiles};
+use crate::images::defect::{Cause, NamedDisk, sentences};
+use crate::images::vm::{FileId, Role, Usage, VmFile, VmFiles};
 use crate::images::{Entry, Format, Kind, Listing, Policy, Reference, has_image_extension, is_medium, references_as};
+use crate::jobs::JobKind;
 use crate::snapshots::attribute::is_snapshot;
+use crate::snapshots::create::MAX_IMAGES;
 use crate::snapshots::names::{dir_of, image_of};
 use anyhow::{Result, ensure};
 use std::collections::{BTreeMap, HashSet};
@@ -26,12 +30,26 @@ pub(super) enum Depth {
     Full,
 }
 
+/// What only the daemon knows about a file. With other answers, the rules work in any directory.
+#[derive(Clone, Copy)]
+pub(super) struct Probe {
+    pub(super) id_of: fn(&Path) -> Result<FileId>,
+    pub(super) is_snapshot: fn(&Path) -> Result<bool>,
+}
+
+impl Probe {
+    pub(super) const DAEMON: Self = Self { id_of: FileId::of, is_snapshot };
+}
+
 pub(super) struct Assembly<'a> {
     catalog: &'a Catalog,
     resolver: &'a Resolver,
     /// `None` for files and directories that the user has listed. Those are taken whoever owns them.
     source: Option<&'a Path>,
     depth: Depth,
+    probe: Probe,
+    /// The images whose headers name each file.
+    referrers: BTreeMap<PathBuf, Vec<PathBuf>>,
     formats: BTreeMap<PathBuf, Format>,
     pub(super) vm: VmFiles,
 }
@@ -44,8 +62,8 @@ fn is_regular_file(path: &Path) -> Result<bool> {
 }
 
 impl<'a> Assembly<'a> {
-    pub(super) fn new(catalog: &'a Catalog, resolver: &'a Resolver, source: Option<&'a Path>, depth: Depth) -> Self {
-        Self { catalog, resolver, source, depth, formats: BTreeMap::new(), vm: VmFiles::default() }
+    pub(super) fn new(catalog: &'a Catalog, resolver: &'a Resolver, probe: Probe, source: Option<&'a Path>, depth: Depth) -> Self {
+        Self { catalog, resolver, source, depth, probe, referrers: BTreeMap::new(), formats: BTreeMap::new(), vm: VmFiles::default() }
     }
 
     fn has(&self, path: &Path) -> bool {
@@ -62,7 +80,7 @@ impl<'a> Assembly<'a> {
 
     pub(super) fn add(&mut self, path: &Path, role: Role) -> Result<()> {
         if !self.has(path) {
-            self.vm.files.push(VmFile { id: FileId::of(path)?, path: path.to_owned(), role });
+            self.vm.files.push(VmFile { id: (self.probe.id_of)(path)?, path: path.to_owned(), role });
         }
         Ok(())
     }
@@ -70,16 +88,17 @@ impl<'a> Assembly<'a> {
     pub(super) fn add_description(&mut self, description: &Description) -> Result<()> {
         self.vm.names.clone_from(&description.names);
         self.vm.definition = Some(self.catalog.absolute(&description.definition));
-        self.vm.missing.clone_from(&description.missing);
+        self.vm.defects.extend(description.missing.iter().map(|error| Cause::Unsaved(error.clone()).affecting([])));
         self.vm.notes.clone_from(&description.notes);
         description.disks.iter().try_for_each(|disk| self.add_disk(description, disk))?;
         let saved: Vec<PathBuf> = description.firmware.iter().cloned().chain(description.saved_files()).collect();
-        self.vm.outline = Some(crate::jobs::short_hash(&[&serde_json::to_string(&(&saved, &self.vm.missing))?]));
+        // All releases must arrive at the same hash, or they would keep repeating each other's copies.
+        self.vm.outline = Some(crate::jobs::short_hash(&[&serde_json::to_string(&(&saved, sentences(&self.vm.defects)))?]));
         let examined = if self.depth == Depth::Full { &saved } else { &description.firmware };
         for relative in examined {
             let path = self.catalog.absolute(relative);
             if !self.is_file_on_volume(&path)? {
-                self.vm.missing.push(format!("{}, which guest {} needs, does not exist", escaped(relative), escaped(description.name())));
+                self.vm.defects.push(Cause::FileAbsent { guest: description.name().to_owned(), path: relative.clone() }.affecting([path]));
             } else if self.belongs_to_other(&path) {
                 self.add(&path, Role::Dependency)?;
             } else {
@@ -97,7 +116,7 @@ impl<'a> Assembly<'a> {
 
     fn add_disk(&mut self, description: &Description, disk: &DescribedDisk) -> Result<()> {
         let label = escaped(&disk.label);
-        let subject = format!("the disk {label} of guest {} ({})", escaped(description.name()), escaped(&disk.name));
+        let named = NamedDisk { guest: description.name().to_owned(), label: disk.label.clone(), name: disk.name.clone() };
         let resolved = disk.path.as_ref().map(|path| self.resolver.resolve(&self.catalog.absolute(path)));
         let is_excluded = self.is_excluded(&self.catalog.absolute(&description.source).join(&disk.label))
             || resolved.as_ref().is_some_and(|resolved| self.is_excluded(&resolved.path));
@@ -117,6 +136,7 @@ impl<'a> Assembly<'a> {
             }
             Some(image) if exists => {
                 self.formats.insert(image.clone(), disk.format);
+                self.vm.committed.extend(disk.committed.iter().map(|path| self.catalog.absolute(path)));
                 let count_before = self.vm.files.len();
                 self.add_layer(&image, !self.belongs_to_other(&image))?;
                 for path in &lower {
@@ -130,20 +150,20 @@ impl<'a> Assembly<'a> {
                     self.vm.without_backup.extend(self.vm.files[count_before..].iter().map(|file| file.path.clone()));
                 }
             }
-            _ if disk.skips_backup => self.vm.notes.push(format!("the disk {label} has backup=0, and is not on this volume")),
-            Some(_) => {
-                self.vm.missing.push(format!("{subject} does not exist as a regular file; restore it, or use '--exclude --disk {label}'"))
+            _ if disk.skips_backup => {
+                self.vm.notes.push(format!("the disk {label} is not on this volume, and its definition leaves it out of backups"))
             }
+            Some(image) => self.vm.defects.push(Cause::DiskAbsent(named).affecting([image])),
             None if disk.is_protected_elsewhere => {
                 self.vm.notes.push(format!("the disk {label} is on another Luna volume, which copies it at another instant"));
             }
-            None => self.vm.missing.push(format!("{subject} is not on this volume; move it here, or use '--exclude --disk {label}'")),
+            None => self.vm.defects.push(Cause::DiskElsewhere(named).affecting([])),
         }
         Ok(())
     }
 
     fn add_layer(&mut self, path: &Path, is_own: bool) -> Result<()> {
-        let role = if is_own && !is_snapshot(path)? { Role::Disk } else { Role::Dependency };
+        let role = if is_own && !(self.probe.is_snapshot)(path)? { Role::Disk } else { Role::Dependency };
         self.add_as(path, role)
     }
 
@@ -183,11 +203,12 @@ impl<'a> Assembly<'a> {
     fn add_entry(&mut self, entry: &Entry) -> Result<()> {
         let path = &entry.path;
         let is_described = self.catalog.format_of(path).is_some();
-        let role = match entry.kind()? {
+        let role = match entry.classify((self.probe.is_snapshot)(path)?)? {
             Kind::Snapshot | Kind::Temporary(_) => return Ok(()),
             _ if is_described => Role::Disk,
             Kind::Auxiliary(_) => return Ok(()),
             Kind::Image | Kind::SmallImage if !is_medium(path) => Role::Disk,
+            _ if self.is_medium_of_other(entry)? => return Ok(()),
             _ => Role::Other,
         };
         self.vm.is_present |= role == Role::Disk;
@@ -199,6 +220,46 @@ impl<'a> Assembly<'a> {
         self.add_as(path, role)
     }
 
+    fn is_medium_of_other(&self, entry: &Entry) -> Result<bool> {
+        let Some((source, user)) = self.source.zip(sole_user(self.catalog, &entry.path)) else { return Ok(false) };
+        Ok(source != user && !self.is_excluded(user) && entry.metadata()?.len() <= MAX_MEDIUM_BYTES)
+    }
+
+    /// This comes last, so that no medium takes the place of a file that a disk needs.
+    pub(super) fn add_media(&mut self, kind: JobKind) -> Result<()> {
+        let catalog = self.catalog;
+        for medium in self.source.and_then(|source| catalog.descriptions().get(source)).into_iter().flat_map(|guest| &guest.media) {
+            if let Some(obstacle) = self.add_medium(medium, kind)? {
+                self.vm.notes.push(format!("the medium {} {obstacle}; if it is lost, eject it to start the VM", escaped(&medium.name)));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns why it is left out, if it is.
+    fn add_medium(&mut self, medium: &DescribedMedium, kind: JobKind) -> Result<Option<&'static str>> {
+        let resolved = medium.path.as_ref().map(|path| self.resolver.resolve(&self.catalog.absolute(path)));
+        let Some(Resolved { path, links, place: Place::Volume, .. }) = resolved else {
+            return Ok(Some("is not on this volume, so it is not copied"));
+        };
+        let usage = if sole_user(self.catalog, &path) == self.source { Usage::Exclusive } else { Usage::Shared };
+        let obstacle = match usage {
+            _ if self.has(&path) => None,
+            _ if self.is_excluded(&path) => Some("is excluded"),
+            _ if !is_regular_file(&path)? => Some("does not exist"),
+            _ if path.symlink_metadata()?.len() > MAX_MEDIUM_BYTES => Some("is too large to be copied with the VM"),
+            _ if self.vm.files.len() >= MAX_IMAGES => Some("is not copied, because the VM has too many files"),
+            Usage::Shared if kind == JobKind::Replication => Some("is shared, so it is not replicated with this VM"),
+            Usage::Shared | Usage::Exclusive => None,
+        };
+        if obstacle.is_none() {
+            self.add(&path, Role::Other)?;
+            self.vm.links.extend(links);
+            self.vm.media.insert(path, usage);
+        }
+        Ok(obstacle)
+    }
+
     fn add_special_file(&mut self, path: &Path) {
         if self.vm.definition.is_some() {
             self.vm.links.extend(path.read_link().map(|content| (path.to_owned(), content)));
@@ -208,7 +269,7 @@ impl<'a> Assembly<'a> {
         let is_described = |disk: &PathBuf| self.source.is_some() && path.strip_prefix(self.catalog.root()) == Ok(disk);
         if is_foreign_disk(path) && !self.is_excluded(path) && !described.any(is_described) {
             self.vm.is_present = true;
-            self.vm.missing.push(format!("{} is a symbolic link or a device, not an image of this directory", escaped(path)));
+            self.vm.defects.push(Cause::SpecialFile(path.to_owned()).affecting([path.to_owned()]));
         }
     }
 
@@ -227,10 +288,11 @@ impl<'a> Assembly<'a> {
             let Some((path, format)) = unread.find_map(|file| Some((file.path.clone(), self.format_of(&file.path)?))) else { break };
             match references_as(&path, format) {
                 Ok(references) => references.iter().for_each(|reference| self.add_dependency(&path, reference)),
-                Err(error) => self.vm.missing.push(one_line(&error)),
+                Err(error) => self.vm.defects.push(Cause::Unreadable(one_line(&error)).affecting([path.clone()])),
             }
             examined.insert(path);
         }
+        self.spread_defects();
         for file in self.vm.files.iter().filter(|file| file.role != Role::Other && !examined.contains(&file.path)) {
             if references_as(&file.path, Format::Qcow2).is_ok_and(|references| !references.is_empty()) {
                 self.vm.notes.push(format!(
@@ -241,9 +303,21 @@ impl<'a> Assembly<'a> {
         }
     }
 
+    /// An overlay is unusable if any file below it is.
+    fn spread_defects(&mut self) {
+        for defect in &mut self.vm.defects {
+            let mut pending = Vec::from_iter(defect.affected.clone());
+            while let Some(file) = pending.pop() {
+                let overlays = self.referrers.get(&file).into_iter().flatten();
+                pending.extend(overlays.filter(|overlay| defect.affected.insert((*overlay).clone())).cloned());
+            }
+        }
+    }
+
     fn add_dependency(&mut self, image: &Path, reference: &Reference) {
         let resolved = self.resolve_reference(image, &reference.name);
         let path = resolved.path;
+        self.referrers.entry(path.clone()).or_default().push(image.to_owned());
         let add = || {
             ensure!(resolved.place == Place::Volume, "it is not on this volume");
             ensure!(path.symlink_metadata()?.is_file(), "it is not a regular file");
@@ -254,7 +328,8 @@ impl<'a> Assembly<'a> {
             self.add(&path, Role::Dependency)
         };
         if let Err(error) = add() {
-            self.vm.missing.push(format!("{} needs {}: {}", escaped(image), escaped(&path), one_line(&error)));
+            let cause = Cause::BrokenReference { image: image.to_owned(), needed: path, error: one_line(&error) };
+            self.vm.defects.push(cause.affecting([image.to_owned()]));
         }
     }
 

@@ -28,6 +28,8 @@ pub struct Description {
     pub uuid: Option<String>,
     /// Those of the definition, and those that were attached while it runs.
     pub disks: Vec<DescribedDisk>,
+    /// What is in its CD-ROM and floppy drives.
+    pub media: Vec<DescribedMedium>,
     /// The firmware, UEFI variables and TPM state that it uses directly on the volume.
     pub firmware: Vec<PathBuf>,
     /// The copies of the UEFI variables and the TPM state that it has on its host.
@@ -54,10 +56,24 @@ pub struct DescribedDisk {
     pub layers: Vec<Layer>,
     /// As QEMU opens it.
     pub format: Format,
-    /// It has `backup=0`.
+    /// It has `backup=0`, or is a container's mount point on other storage without `backup=1`.
     pub skips_backup: bool,
     /// It is on another Luna volume, whose jobs copy it.
     pub is_protected_elsewhere: bool,
+    /// Its former overlays, newest first. They were merged into the layers below them, so their deletion loses no disk.
+    pub committed: Vec<PathBuf>,
+}
+
+/// The medium in one drive.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct DescribedMedium {
+    /// As the definition names it.
+    pub name: String,
+    /// Where that name enters the volume, if it does. Symbolic links may follow.
+    pub path: Option<PathBuf>,
+    /// The file to which those led.
+    pub file: Option<PathBuf>,
 }
 
 /// One of the files of a disk.
@@ -89,7 +105,15 @@ impl Description {
 
     fn paths(&self) -> impl Iterator<Item = &PathBuf> {
         let disks = self.disks.iter().flat_map(|disk| &disk.path).chain(self.layers().map(|layer| &layer.path));
-        disks.chain([&self.source, &self.definition]).chain(&self.firmware).chain(&self.copies).chain(&self.directories)
+        let committed = self.disks.iter().flat_map(|disk| &disk.committed);
+        let media = self.media.iter().flat_map(|medium| medium.path.iter().chain(&medium.file));
+        disks
+            .chain(committed)
+            .chain(media)
+            .chain([&self.source, &self.definition])
+            .chain(&self.firmware)
+            .chain(&self.copies)
+            .chain(&self.directories)
     }
 
     /// Where it is saved.
@@ -117,6 +141,11 @@ impl Description {
     /// The top layer of each disk on this volume.
     pub fn images(&self) -> impl Iterator<Item = &Path> {
         self.disks.iter().filter_map(|disk| Some(disk.layers.first()?.path.as_path()))
+    }
+
+    /// Whether this file is in one of its drives.
+    pub fn has_medium(&self, file: &Path) -> bool {
+        self.media.iter().any(|medium| medium.file.as_deref() == Some(file))
     }
 
     /// The files of all disks.

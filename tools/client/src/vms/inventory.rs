@@ -1,6 +1,6 @@
 //! Finds the VMs of a directory tree, and the files of one VM.
 
-use super::assembly::{Assembly, Depth};
+use super::assembly::{Assembly, Depth, Probe};
 use super::catalog::Catalog;
 use super::description::{Description, Layer, is_description};
 use super::resolver::{Place, Resolver};
@@ -9,11 +9,11 @@ use crate::images::restore_marks::{RESTORE_MARK, require_finished};
 use crate::images::vm::{Role, VmFiles};
 use crate::images::{Listing, Policy};
 use crate::jobs::{JobKind, JobStore};
-use crate::snapshots::names::dir_of;
+use crate::snapshots::names::{dir_of, image_of};
 use crate::{concurrent, mounts};
 use anyhow::{Context, Result};
 use parking_lot::Mutex;
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -32,6 +32,7 @@ pub struct Inventory {
     /// It includes the descriptions that a search has found.
     pub catalog: Catalog,
     resolver: Resolver,
+    pub(super) probe: Probe,
     directories: Mutex<HashMap<PathBuf, Arc<Directory>>>,
 }
 
@@ -48,13 +49,13 @@ impl Inventory {
         Self::with(stored.and_then(Result::ok).unwrap_or_else(|| Catalog::empty(&mount.dir)))
     }
 
-    fn with(catalog: Catalog) -> Result<Self> {
-        Ok(Self { resolver: Resolver::new(catalog.root())?, catalog, directories: Mutex::default() })
+    pub(super) fn with(catalog: Catalog) -> Result<Self> {
+        Ok(Self { resolver: Resolver::new(catalog.root())?, catalog, probe: Probe::DAEMON, directories: Mutex::default() })
     }
 
     /// The files of one disk for its description: those that its definition names by their absolute paths, and all that they refer to.
     pub fn layers(root: &Path, resolver: &Resolver, named: &[Layer]) -> Vec<Layer> {
-        Assembly::new(&Catalog::empty(root), resolver, None, Depth::Full).into_layers(named)
+        Assembly::new(&Catalog::empty(root), resolver, Probe::DAEMON, None, Depth::Full).into_layers(named)
     }
 
     /// One that is gone, or has been replaced by something else, is empty.
@@ -89,7 +90,7 @@ impl Inventory {
     }
 
     fn assemble<'a>(&'a self, source: &'a Path, depth: Depth) -> Result<Assembly<'a>> {
-        let mut assembly = Assembly::new(&self.catalog, &self.resolver, Some(source), depth);
+        let mut assembly = Assembly::new(&self.catalog, &self.resolver, self.probe, Some(source), depth);
         let mut directories = BTreeSet::from([source.to_owned()]);
         if let Some(description) = self.catalog.descriptions().get(source) {
             assembly.add_description(description)?;
@@ -120,6 +121,7 @@ impl Inventory {
             assembly.vm.files.retain(|file| !assembly.vm.without_backup.contains(&file.path));
         }
         assembly.follow_references();
+        assembly.add_media(kind)?;
         Ok(assembly.vm)
     }
 
@@ -136,7 +138,7 @@ impl Inventory {
 
     /// Takes images, and all files directly in directories, as one VM.
     pub fn listed(&self, paths: &[PathBuf]) -> Result<VmFiles> {
-        let mut assembly = Assembly::new(&self.catalog, &self.resolver, None, Depth::Full);
+        let mut assembly = Assembly::new(&self.catalog, &self.resolver, self.probe, None, Depth::Full);
         for path in paths {
             if path.is_dir() {
                 self.require_finished_in(path, |_| true)?;
@@ -180,6 +182,21 @@ impl Inventory {
             sources.extend(images.any(|image| image.starts_with(root) && image.symlink_metadata().is_ok()).then(|| source.clone()));
         }
         sources
+    }
+
+    /// The files `IMAGE@NAME` that the searches have passed and whose image is gone, by that image. They need not be snapshots.
+    pub fn named_after_absent_images(&self) -> BTreeMap<PathBuf, Vec<PathBuf>> {
+        let mut found = BTreeMap::<PathBuf, Vec<PathBuf>>::new();
+        for directory in self.directories.lock().values() {
+            let paths = || directory.listing.files.iter().map(|entry| &entry.path);
+            let present: HashSet<_> = paths().map(|path| path.as_os_str()).collect();
+            for path in paths() {
+                if let Some(image) = image_of(path).filter(|image| !present.contains(image.as_os_str())) {
+                    found.entry(image.to_owned()).or_default().push(path.clone());
+                }
+            }
+        }
+        found
     }
 
     /// Returns the directories that may hold a VM. Adds the descriptions that the catalog lacks, as after a restore or a failover.

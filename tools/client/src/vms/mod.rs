@@ -12,8 +12,11 @@ mod assembly;
 mod catalog;
 pub mod description;
 mod inventory;
+mod media;
 mod resolver;
 pub mod selection;
+#[cfg(test)]
+mod tests;
 
 pub use catalog::{Catalog, POLICIES_FILE};
 pub use description::Description;

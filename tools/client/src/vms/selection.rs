@@ -15,6 +15,14 @@ use anyhow::{Error, Result, anyhow};
 use std::collections::BTreeSet;
 use std::path::{Component, Path, PathBuf};
 
+/// The path of the VM that the images in the root of a volume form. Its source is empty.
+const ROOT_VM: &str = ".";
+
+/// The source of a VM as output shows it and commands take it.
+pub fn shown_source(source: &str) -> &str {
+    if source.is_empty() { ROOT_VM } else { source }
+}
+
 /// A VM that a command could work on.
 #[derive(Clone, Debug, Default)]
 pub struct Candidate {
@@ -148,7 +156,8 @@ impl VmSelector<'_> {
             (Reach::Tree { base }, _) => {
                 let directory = Some(base.join(word));
                 let by_directory = read(Reading::Directory, &|vm| vm.directory == directory);
-                let by_path = read(Reading::Path, &|vm| vm.source.starts_with(anchored.unwrap_or(word)));
+                let is_root_vm = |vm: &Candidate| word == Path::new(ROOT_VM) && vm.source.as_os_str().is_empty();
+                let by_path = read(Reading::Path, &|vm| is_root_vm(vm) || vm.source.starts_with(anchored.unwrap_or(word)));
                 let whole = [by_directory, by_path].into_iter().find(|selected| !selected.indexes.is_empty());
                 whole.unwrap_or_else(|| read(Reading::Name, &|vm| vm.source.ends_with(word)))
             }
@@ -314,6 +323,7 @@ mod tests {
             ("images/100=100,web images/100=100,db", "web", &[0]),
             ("images/100=100,web -images/100=100,db", "100", &[0, 1]),
             ("web=web", ".", &[]),
+            ("web=web =", ".", &[1]),
         ] {
             let selected = VmSelector { candidates: &candidates(vms), reach: tree() }.select(word.as_ref())?;
             assert_eq!(selected.indexes, expected, "{vms}: {word}");

@@ -2,12 +2,14 @@
 
 use super::inventory::{Inventory, Predecessor, Presence};
 use super::repository::Repository;
-use super::set::BackupSet;
+use super::set::{BackupSet, Placement};
 use anyhow::Result;
 use luna_client::failure::one_line;
+use luna_client::images::vm::Role;
 use luna_client::jobs::JobStore;
 use luna_client::local_time::from_unix_ms;
 use luna_client::progress;
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A volume that has backups in the repository, or that is being filled from them.
@@ -100,6 +102,35 @@ impl Catalog {
     /// Those of these volumes that none of the others has replaced.
     pub(crate) fn latest_of<'a>(&self, volumes: &BTreeSet<&'a str>) -> Vec<&'a str> {
         volumes.iter().copied().filter(|volume| !volumes.iter().any(|other| self.succeeds(other, volume))).collect()
+    }
+
+    /// The other sets that have the disks of a VM, the most recent first. Those of other VMs are reduced to its files.
+    pub fn earlier_history(&self, set: &BackupSet) -> Vec<BackupSet> {
+        let Some(volume) = set.volume().filter(|_| set.placement == Placement::Original) else { return Vec::new() };
+        let lineage = self.lineage(volume);
+        let mut paths = BTreeSet::new();
+        for backup in &set.backups {
+            let own_files = backup.files.iter().filter(|file| file.role != Role::Dependency && !backup.media.contains_key(&file.path));
+            paths.extend(own_files.map(|file| file.path.as_str()));
+        }
+        let mut history = Vec::new();
+        for other in self.sets.iter().filter(|other| other.directory != set.directory && other.placement == Placement::Original) {
+            if other.volume().is_some_and(|volume| lineage.contains(&volume)) {
+                history.extend(if other.source == set.source { Some(other.clone()) } else { other.narrowed(&set.source, &paths) });
+            }
+        }
+        for earlier in &mut history {
+            earlier.backups.retain(|backup| backup.files.iter().any(|file| !backup.media.contains_key(&file.path)));
+        }
+        history.retain(|earlier| !earlier.backups.is_empty());
+        history.sort_by_key(|earlier| Reverse(earlier.backups.last().map(|newest| newest.time_ms)));
+        history
+    }
+
+    /// Whether one of `sets` continues the VM of `set` on a volume that has replaced its own.
+    pub fn is_superseded(&self, set: &BackupSet, sets: &[BackupSet]) -> bool {
+        let namesakes = sets.iter().filter(|other| other.source == set.source);
+        namesakes.filter_map(|other| other.volume().zip(set.volume())).any(|(later, earlier)| self.succeeds(later, earlier))
     }
 
     /// What helps an administrator to recognize a volume. It is not escaped.

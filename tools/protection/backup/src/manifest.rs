@@ -4,10 +4,10 @@ use super::settings::{FileSettings, QuotaLimits};
 use anyhow::{Result, ensure};
 use luna_client::escape::escaped;
 use luna_client::images::links;
-use luna_client::images::vm::{FileId, Role};
+use luna_client::images::vm::{FileId, Role, Usage};
 use luna_client::vms::description::DESCRIPTION_SUFFIX;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{File, Permissions};
 use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
 use std::path::{Component, Path, PathBuf};
@@ -39,6 +39,12 @@ pub struct Manifest {
     pub directories: BTreeMap<String, Rights>,
     /// A sentence for each file that the VM needs, but the backup lacks.
     pub missing: Vec<String>,
+    /// For each of those, the paths of the files that it makes unusable. Earlier releases have not recorded them.
+    #[serde(default)]
+    pub affected: Vec<BTreeSet<String>>,
+    /// The files that were in its CD-ROM and floppy drives, by their paths.
+    #[serde(default)]
+    pub media: BTreeMap<String, Usage>,
     /// A sentence for each thing that was left out on purpose, or is uncertain.
     #[serde(default)]
     pub notes: Vec<String>,
@@ -139,6 +145,19 @@ impl Manifest {
     pub(crate) fn is_saved_by_luna(&self, file: &SavedFile) -> bool {
         let mut definitions = self.files.iter().filter_map(|other| other.path.strip_suffix(DESCRIPTION_SUFFIX));
         file.role == Role::Other && definitions.any(|definition| file.path.starts_with(definition))
+    }
+
+    /// Drops the defects that are known to affect none of these files.
+    pub(crate) fn keep_defects_of(&mut self, paths: &BTreeSet<&str>) {
+        if self.affected.len() != self.missing.len() {
+            // Any image may be the one that lacks its backing file.
+            if self.files.iter().all(|file| file.role == Role::Other) {
+                self.missing.clear();
+            }
+            return;
+        }
+        let defects = std::mem::take(&mut self.missing).into_iter().zip(std::mem::take(&mut self.affected));
+        (self.missing, self.affected) = defects.filter(|(_, affected)| affected.iter().any(|path| paths.contains(path.as_str()))).unzip();
     }
 
     /// Whether it is older than its retention by the calendar.

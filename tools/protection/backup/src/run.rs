@@ -258,7 +258,11 @@ impl Backup<'_> {
 
     fn save(&self, set: &BackupSet, vm: &VmFiles, empty: &Manifest, chain: ChainLength) -> Result<Manifest> {
         let mut manifest = empty.clone();
-        manifest.missing.extend(vm.missing.iter().cloned());
+        for defect in &vm.defects {
+            manifest.missing.push(defect.to_string());
+            manifest.affected.push(defect.affected.iter().map(|path| self.store.relative(path)).collect());
+        }
+        manifest.media = vm.media.iter().map(|(path, usage)| (self.store.relative(path), *usage)).collect();
         manifest.notes.clone_from(&vm.notes);
         manifest.names.clone_from(&vm.names);
         manifest.links = vm.links.iter().map(|(path, target)| (self.store.relative(path), target.to_string_lossy().into_owned())).collect();

@@ -127,7 +127,7 @@ impl BackupSet {
             backup.links.retain(|link, target| {
                 backup.files.iter().any(|file| resolve_reference(link.as_ref(), target.as_ref()).ends_with(&file.path))
             });
-            backup.missing.retain(|sentence| paths.iter().any(|path| sentence.contains(path)));
+            backup.keep_defects_of(paths);
             backup
         };
         let backups: Vec<_> = self.backups.iter().filter(|backup| backup.files.iter().any(is_wanted)).map(narrow).collect();

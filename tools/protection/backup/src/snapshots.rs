@@ -32,7 +32,7 @@ pub(crate) fn take(directory: &Path, backup: &str, paths: &[PathBuf]) -> Result<
         let count = vm.files.len();
         // The definition is worth a backup even if all disks have `backup=0`.
         let has_disk = vm.files.iter().any(|file| file.role != Role::Other) || !vm.without_backup.is_empty();
-        ensure!(has_disk, "{}", vm.missing.first().map_or("it has no disk image", String::as_str));
+        ensure!(has_disk, "{}", vm.defects.first().map_or_else(|| "it has no disk image".to_owned(), ToString::to_string));
         ensure!(
             count <= MAX_IMAGES,
             "it has {count} files, and one backup can have {MAX_IMAGES}; exclude some, or move those of other VMs away"

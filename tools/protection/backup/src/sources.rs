@@ -37,7 +37,7 @@ pub fn vms(arguments: &[PathBuf]) -> Result<(JobStore, Vec<Vec<PathBuf>>)> {
 pub(crate) fn files(paths: &[PathBuf]) -> Result<VmFiles> {
     let (store, _) = JobStore::holding(paths.first().context("no VM is specified")?)?;
     let mut vm = Inventory::of(&store)?.vm_or_listed(paths, JobKind::Backup)?;
-    vm.missing.extend(luna_guests::undescribed_disks(&vm));
+    vm.defects.extend(luna_guests::undescribed_disks(&vm));
     Ok(vm)
 }
 
@@ -45,7 +45,7 @@ pub(crate) fn files(paths: &[PathBuf]) -> Result<VmFiles> {
 pub(crate) fn complete_record(store: &JobStore, paths: &[PathBuf], record: &mut Record) {
     let Some((vm, newest)) = files(paths).ok().zip(record.newest.as_mut()) else { return };
     vm.notes.iter().for_each(luna_client::progress::warn);
-    newest.outline = vm.outline;
+    newest.outline.clone_from(&vm.outline);
     // Only a list of images is not present as a VM. An image that has left that list is copied by nothing else.
-    record.departed.retain(|disk| !vm.is_present || store.is_lost(disk));
+    record.departed.retain(|disk| !vm.is_present || store.is_lost(disk, &vm));
 }

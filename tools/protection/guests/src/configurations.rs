@@ -7,7 +7,7 @@ use crate::host::{Host, entries, read_file};
 use crate::libvirt;
 use crate::platforms::Volume;
 use crate::proxmox::{self, Storages};
-use luna_client::escape::escaped;
+use luna_client::images::defect::{Cause, Defect, NamedDisk};
 use luna_client::mounts;
 use luna_client::snapshots::names::dir_of;
 use luna_client::vms::Place;
@@ -26,12 +26,12 @@ impl Host {
     }
 
     /// See [`disks_elsewhere`](fn@crate::disks_elsewhere).
-    pub fn disks_elsewhere(&self, directory: &Path) -> Vec<String> {
+    pub fn disks_elsewhere(&self, directory: &Path) -> Vec<Defect> {
         self.disks_missing_beside(&entries(directory).unwrap_or_default())
     }
 
     /// The same for those of the files of one directory that are configurations.
-    pub(crate) fn disks_missing_beside(&self, files: &[PathBuf]) -> Vec<String> {
+    pub(crate) fn disks_missing_beside(&self, files: &[PathBuf]) -> Vec<Defect> {
         let Some(directory) = files.iter().find(|path| GuestId::of_file(path).is_some()).map(|path| dir_of(path)) else {
             return Vec::new();
         };
@@ -45,14 +45,14 @@ impl Host {
         if saved.iter().any(is_resident) {
             saved.retain(is_resident);
         }
-        let mut sentences = Vec::new();
+        let mut defects = Vec::new();
         for guest in &saved {
-            for disk in guest.disks.iter().filter(|disk| !disk.skips_backup && !is_in(&volume, guest, disk, directory)) {
-                let label = escaped(&disk.label);
-                sentences.push(format!("the disk {label} of {} ({}) is not in the VM's directory", guest.id, escaped(&disk.source)));
+            for disk in guest.disks.iter().filter(|disk| !volume.skips_backup(disk) && !is_in(&volume, guest, disk, directory)) {
+                let named = NamedDisk { guest: guest.names().swap_remove(0), label: disk.label.clone(), name: disk.source.clone() };
+                defects.push(Cause::DiskOutsideDirectory(named).affecting(volume.image(disk).map(|image| volume.root.join(image))));
             }
         }
-        sentences
+        defects
     }
 }
 

@@ -1,14 +1,17 @@
 //! Derives the description of a guest from what this host knows, and matches it with the one that is saved. It writes nothing.
 
 use crate::firmware::Firmware;
-use crate::guest::{Disk, Guest, GuestId};
+use crate::guest::{Disk, Guest, GuestId, Medium};
 use crate::placement::{self, Interest, disk_directories};
 use crate::platforms::Volume;
 use luna_client::jobs::JobStore;
-use luna_client::vms::description::{DescribedDisk, Layer};
+use luna_client::vms::description::{DescribedDisk, DescribedMedium, Layer};
 use luna_client::vms::{Description, Place};
 use std::collections::BTreeSet;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+
+/// The snapshots of still earlier overlays of a disk are reported as leftovers.
+const MAX_COMMITTED_OVERLAYS: usize = 100;
 
 /// Which definitions to save. Paths on the volume are relative to its root.
 pub struct Request<'a> {
@@ -74,8 +77,18 @@ impl Drafter<'_> {
             layers: image.map(|image| Layer { path: self.volume.relative(&image.path), format: disk.format }).collect(),
             path: resolved.and_then(|resolved| resolved.entry).map(|entry| self.volume.relative(&entry)),
             format: disk.format,
-            skips_backup: disk.skips_backup,
+            skips_backup: self.volume.skips_backup(disk),
+            committed: Vec::new(),
             is_protected_elsewhere: false,
+        }
+    }
+
+    fn describe_medium(&self, medium: &Medium) -> DescribedMedium {
+        let path = medium.path.as_deref().filter(|path| path.is_absolute());
+        DescribedMedium {
+            name: medium.source.clone(),
+            path: path.and_then(|path| self.volume.resolver.resolve(path).entry).map(|entry| self.volume.relative(&entry)),
+            file: path.and_then(|path| self.volume.locate(path)),
         }
     }
 
@@ -99,11 +112,47 @@ impl Drafter<'_> {
             }
             let unchanged = old.filter(|old| !self.request.is_for_copy && old.layers.first() == described.layers.first());
             described.layers = unchanged.map_or_else(|| self.volume.layers(disk), |old| old.layers.clone());
+            let old_disks = previous.filter(|previous| previous.uuid == guest.uuid).into_iter().flat_map(|previous| &previous.disks);
+            let same_drive = old_disks.filter(|old| old.label == disk.label);
+            described.committed = same_drive.map(|old| committed_overlays(old, &described.layers)).max_by_key(Vec::len).unwrap_or_default();
         }
+        description.media = guest.media.iter().map(|medium| self.describe_medium(medium)).collect();
         let firmware = Firmware::read(self.volume, &guest, self.request.is_for_copy);
         description.firmware.clone_from(&firmware.on_volume);
         description.missing.clone_from(previous.filter(|_| firmware.is_partial).map_or(&firmware.missing, |previous| &previous.missing));
         description.notes = [&guest.notes[..], &firmware.notes].concat();
         Some(Draft { guest, description, firmware })
+    }
+}
+
+/// See [`DescribedDisk::committed`]. `layers` are those that the disk has now.
+fn committed_overlays(old: &DescribedDisk, layers: &[Layer]) -> Vec<PathBuf> {
+    let remains = |path: &PathBuf| layers.iter().any(|layer| layer.path == *path);
+    let Some(lowest) = old.layers.iter().rposition(|layer| remains(&layer.path)) else { return Vec::new() };
+    // Another overlay on the same template has none of the data of the old one.
+    let has_only_shrunk = layers.iter().all(|layer| old.layers.contains(layer));
+    let merged = old.layers[..lowest].iter().filter(|_| has_only_shrunk).map(|layer| &layer.path);
+    merged.chain(&old.committed).filter(|path| !remains(path)).take(MAX_COMMITTED_OVERLAYS).cloned().collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_overlay_whose_base_takes_its_place_counts_as_committed() {
+        let layers = |chain: &str| Vec::from_iter(chain.split(' ').map(|path| Layer { path: path.into(), format: Default::default() }));
+        for (before, after, expected) in [
+            ("top base", "base", "top earlier"),
+            ("top middle base", "top base", "middle earlier"),
+            ("top base", "top", "earlier"),
+            ("top template", "other template", "earlier"),
+            ("base", "earlier base", ""),
+            ("top base", "other", ""),
+        ] {
+            let old = DescribedDisk { layers: layers(before), committed: vec!["earlier".into()], ..DescribedDisk::default() };
+            let expected = Vec::from_iter(expected.split_whitespace().map(PathBuf::from));
+            assert_eq!(committed_overlays(&old, &layers(after)), expected, "{before} to {after}");
+        }
     }
 }

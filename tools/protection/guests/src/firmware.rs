@@ -69,6 +69,11 @@ impl Firmware {
             }
             let what = if matches!(state, State::Nvram(_)) { "UEFI variables" } else { "TPM state" };
             let subject = format!("the {what} of {} ({})", guest.id, escaped(path));
+            if resolved.place == Place::Volume && !matches!(state, State::Nvram(_)) {
+                firmware
+                    .notes
+                    .push(format!("{subject} is on the volume, where libvirt can delete it during a live migration; keep it on the host"));
+            }
             match firmware.add(volume, state, &resolved.path) {
                 Err(error) => firmware.missing.push(format!("cannot save {subject}: {}", one_line(&error))),
                 // libvirt creates the files when the domain first starts on this host.
@@ -95,7 +100,8 @@ impl Firmware {
             if let Some(relative) = volume.locate(file) {
                 self.on_volume.push(relative);
             } else if file.symlink_metadata()?.len() > MAX_FILE_BYTES {
-                self.notes.push(format!("{} is too large to be saved; move it to the volume", escaped(file)));
+                let advice = if matches!(state, State::Nvram(_)) { "; move it to the volume" } else { "" };
+                self.notes.push(format!("{} is too large to be saved{advice}", escaped(file)));
             } else if let Some(content) = read_file(file)? {
                 self.on_host.push(HostFile { suffix: suffix.clone(), content, changed: modified(file), instance: instance_of(path)? });
             }

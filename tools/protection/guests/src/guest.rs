@@ -61,7 +61,18 @@ pub(crate) struct Disk {
     /// The backing files that the definition names, with their absolute paths.
     pub(crate) backing: Vec<Layer>,
     pub(crate) skips_backup: bool,
+    /// Its platform backs it up only on request, so it is not missed if it is on other storage.
+    pub(crate) is_optional: bool,
     pub(crate) is_writable: bool,
+}
+
+/// What is in a CD-ROM or floppy drive.
+#[derive(PartialEq, Eq)]
+pub(crate) struct Medium {
+    /// As the configuration names it.
+    pub(crate) source: String,
+    /// `None` if it is not a file that this host can find.
+    pub(crate) path: Option<PathBuf>,
 }
 
 /// Where libvirt keeps what the firmware of a domain has stored.
@@ -78,6 +89,7 @@ pub(crate) struct Guest {
     pub(crate) title: Option<String>,
     pub(crate) configuration: Vec<u8>,
     pub(crate) disks: Vec<Disk>,
+    pub(crate) media: Vec<Medium>,
     /// Stays the same when a libvirt domain is renamed.
     pub(crate) uuid: Option<String>,
     /// The firmware, kernel and similar files that it only reads.
@@ -98,6 +110,7 @@ impl Guest {
             title: None,
             configuration: configuration.to_vec(),
             disks,
+            media: Vec::new(),
             uuid: None,
             boot_files: Vec::new(),
             states: Vec::new(),

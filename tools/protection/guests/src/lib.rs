@@ -25,18 +25,19 @@ pub use drafts::Request;
 pub use firmware_history::firmware_notes;
 pub use freezing::Frozen;
 pub use host::Host;
+use luna_client::images::defect::Defect;
 use luna_client::images::vm::{Role, VmFiles};
 pub use placement::Interest;
 pub use registration::{Registration, RestoredFiles, Standing};
 use std::path::Path;
 
-/// A sentence for each disk that a configuration saved in `directory` needs, but that is not in it.
-pub fn disks_elsewhere(directory: &Path) -> Vec<String> {
+/// A defect for each disk that a configuration saved in `directory` needs, but that is not in it.
+pub fn disks_elsewhere(directory: &Path) -> Vec<Defect> {
     Host::default().disks_elsewhere(directory)
 }
 
 /// Like [`disks_elsewhere`], for a VM. A definition that Luna has described is judged by that description instead.
-pub fn undescribed_disks(vm: &VmFiles) -> Vec<String> {
+pub fn undescribed_disks(vm: &VmFiles) -> Vec<Defect> {
     let files = vm.files.iter().filter(|file| vm.definition.is_none() && file.role == Role::Other);
     Host::default().disks_missing_beside(&files.map(|file| file.path.clone()).collect::<Vec<_>>())
 }

@@ -1,6 +1,6 @@
 //! The domains of libvirt. Their XML is read from libvirt's own files where possible, which saves a virsh process for each one.
 
-use crate::guest::{Disk, Guest, GuestId, State};
+use crate::guest::{Disk, Guest, GuestId, Medium, State};
 use crate::host::{Host, entries};
 use anyhow::{Context, Result, ensure};
 use luna_client::images::{Format, is_medium};
@@ -52,25 +52,42 @@ fn format_in(node: Node<'_, '_>, element: &str) -> Format {
     child(node, element).and_then(|element| element.attribute("type")).map_or(Format::Raw, Format::named)
 }
 
+fn source_name<'a>(disk: Node<'a, '_>) -> Option<&'a str> {
+    let source = child(disk, "source")?;
+    ["file", "dev", "volume", "name"].into_iter().find_map(|key| source.attribute(key))
+}
+
+fn holds_medium(disk: Node<'_, '_>) -> bool {
+    let is_read_only_iso = child(disk, "readonly").is_some() && source_name(disk).is_some_and(|name| is_medium(name.as_ref()));
+    is_read_only_iso || matches!(disk.attribute("device"), Some("cdrom" | "floppy"))
+}
+
+fn parse_medium(host: &Host, disk: Node<'_, '_>) -> Option<Medium> {
+    let source = child(disk, "source").filter(|_| holds_medium(disk))?;
+    Some(Medium { source: source_name(disk).filter(|name| !name.is_empty())?.to_owned(), path: path_of(host, source) })
+}
+
 fn parse_disk(host: &Host, disk: Node<'_, '_>) -> Option<Disk> {
-    let source = child(disk, "source").filter(|_| !matches!(disk.attribute("device"), Some("cdrom" | "floppy")))?;
-    let name = ["file", "dev", "volume", "name"].into_iter().find_map(|key| source.attribute(key)).or(disk.attribute("type"))?;
+    let source = child(disk, "source").filter(|_| !holds_medium(disk))?;
+    let name = source_name(disk).or(disk.attribute("type"))?;
     let stores = std::iter::successors(child(disk, "backingStore"), |store| child(*store, "backingStore"));
     let layer = |store| Some(Layer { path: path_of(host, child(store, "source")?)?, format: format_in(store, "format") });
     let is_writable = child(disk, "readonly").is_none();
-    (is_writable || !is_medium(name.as_ref())).then(|| Disk {
+    Some(Disk {
         label: child(disk, "target").and_then(|target| target.attribute("dev")).unwrap_or("?").to_owned(),
         source: name.to_owned(),
         path: path_of(host, source),
         format: format_in(disk, "driver"),
         backing: stores.filter_map(layer).collect(),
         skips_backup: false,
+        is_optional: false,
         is_writable,
     })
 }
 
 fn add_firmware(guest: &mut Guest, os: Node<'_, '_>) {
     guest.boot_files.extend(BOOT_FILES.iter().filter_map(|name| Some(PathBuf::from(child(os, name)?.text()?))));
+    guest.states.extend(child(os, "varstore").and_then(|store| store.attribute("path")).map(|path| State::Nvram(path.into())));
     let Some(nvram) = child(os, "nvram") else { return };
     match child(nvram, "source").map(|source| source.attribute("file")) {
         Some(None) => guest.notes.push("its UEFI variables are not in a file, so they are not saved".into()),
@@ -99,11 +116,13 @@ pub(crate) fn parse(host: &Host, name: &str, text: &str) -> Option<Guest> {
     let domain = child(status, "domain")?;
     child(domain, "name").filter(|node| node.text() == Some(name) && !name.contains('/'))?;
     let devices = child(domain, "devices").into_iter().flat_map(|devices| devices.children());
-    let disks = devices.clone().filter(|device| device.has_tag_name("disk")).filter_map(|disk| parse_disk(host, disk)).collect();
+    let drives = devices.clone().filter(|device| device.has_tag_name("disk"));
+    let disks = drives.clone().filter_map(|disk| parse_disk(host, disk)).collect();
     let is_migrating = child(status, "job").is_some_and(|job| job.attribute("async") == Some("migration out"));
     let mut guest = Guest {
         // The watchdog could not thaw it on the other host.
         freeze_obstacle: is_migrating.then_some("it is being migrated"),
+        media: drives.filter_map(|drive| parse_medium(host, drive)).collect(),
         uuid: child(domain, "uuid").and_then(|uuid| uuid.text()).map(str::to_owned),
         ..Guest::new(GuestId::Libvirt(name.to_owned()), format!("{}\n", &text[domain.range()]).as_bytes(), disks)
     };
@@ -127,6 +146,8 @@ fn merge(defined: &mut Guest, live: Guest) {
             defined.disks.push(disk);
         }
     }
+    defined.media.retain(|medium| !live.media.contains(medium));
+    defined.media.extend(live.media);
     // With automatic selection of the firmware, only the live XML may have the path of the variables.
     if !live.states.is_empty() {
         defined.states = live.states;
@@ -170,4 +191,49 @@ pub(crate) fn guests(host: &Host, view: View, is_wanted: &dyn Fn(&GuestId) -> bo
         }
         Ok(guest)
     }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn domain(os: &str, devices: &str) -> Guest {
+        let xml = format!("<domain><name>a</name><uuid>u</uuid><os>{os}</os><devices>{devices}</devices></domain>");
+        parse(&Host::default(), "a", &xml).expect("a domain")
+    }
+
+    #[test]
+    fn a_drive_has_a_disk_or_a_medium() {
+        for (device, content, disk, medium) in [
+            ("disk", "<source file='/v/a'/>", Some("/v/a"), None),
+            ("disk", "<source dev='/dev/luna/v/a'/>", Some("/v/a"), None),
+            ("disk", "<source file='/v/a.iso'/>", Some("/v/a.iso"), None),
+            ("disk", "<source file='/v/a.iso'/><readonly/>", None, Some("/v/a.iso")),
+            ("cdrom", "<source file='/v/seed'/>", None, Some("/v/seed")),
+            ("floppy", "<source file='/v/a.img'/>", None, Some("/v/a.img")),
+            ("cdrom", "<source index='2'/>", None, None),
+            ("cdrom", "", None, None),
+        ] {
+            let guest = domain("", &format!("<disk type='file' device='{device}'>{content}</disk>"));
+            assert_eq!(guest.disks.first().and_then(|disk| disk.path.as_deref()), disk.map(Path::new), "{content}");
+            assert_eq!(guest.media.first().map(|medium| medium.source.as_str()), medium, "{content}");
+        }
+    }
+
+    #[test]
+    fn the_firmware_state_is_found_in_each_of_its_forms() {
+        let nvram = || Some(State::Nvram("/vars".into()));
+        for (os, tpm, state) in [
+            ("<nvram>/vars</nvram>", "", nvram()),
+            ("<nvram type='file'><source file='/vars'/></nvram>", "", nvram()),
+            ("<nvram type='network'><source protocol='iscsi'/></nvram>", "", None),
+            ("<varstore template='/template.json' path='/vars'/>", "", nvram()),
+            ("<varstore template='/template.json'/>", "", None),
+            ("", "<backend type='emulator'/>", Some(State::TpmDirectory("/var/lib/libvirt/swtpm/u/tpm2".into()))),
+            ("", "<backend type='emulator'><source type='file' path='/t'/></backend>", Some(State::TpmFile("/t".into()))),
+            ("", "<backend type='passthrough'/>", None),
+        ] {
+            assert_eq!(domain(os, &format!("<tpm>{tpm}</tpm>")).states, Vec::from_iter(state), "{os}{tpm}");
+        }
+    }
 }

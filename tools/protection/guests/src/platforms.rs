@@ -62,6 +62,12 @@ impl Volume {
         self.locate(disk.path.as_deref().filter(|path| path.is_absolute())?)
     }
 
+    /// An optional disk is backed up if it is on the volume.
+    pub(crate) fn skips_backup(&self, disk: &Disk) -> bool {
+        let is_optional_elsewhere = disk.is_optional && self.image(disk).is_none();
+        disk.skips_backup || is_optional_elsewhere
+    }
+
     /// This reads the headers, which takes locks from the host that runs the guest.
     pub(crate) fn layers(&self, disk: &Disk) -> Vec<Layer> {
         let Some(path) = disk.path.clone().filter(|_| self.image(disk).is_some()) else { return Vec::new() };

@@ -1,10 +1,10 @@
 //! The configuration files of Proxmox VE. Each guest belongs to one node, but every node can read all of them.
 
-use crate::guest::{Disk, Guest, GuestId};
+use crate::guest::{Disk, Guest, GuestId, Medium};
 use crate::host::{Host, entries, read_file};
 use anyhow::{Context, Result};
 use luna_client::escape::escaped;
-use luna_client::images::Format;
+use luna_client::images::{Format, is_medium};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
@@ -15,14 +15,23 @@ const GUEST_KEYS: [&str; 5] = ["memory", "cores", "ostype", "smbios1", "vmgenid"
 /// The names that different releases have for the agent's option that permits a freeze.
 const FREEZE_OPTIONS: [&str; 3] = ["freeze-fs-on-backup", "freeze-fs", "guest-fsfreeze"];
 
-/// The image directory of each storage, if it has one.
+/// Where a storage keeps its files.
+struct Directories {
+    images: PathBuf,
+    media: PathBuf,
+}
+
+/// The directories of each storage, if it has any.
 #[derive(Default)]
-pub(crate) struct Storages(BTreeMap<String, Option<PathBuf>>);
+pub(crate) struct Storages(BTreeMap<String, Option<Directories>>);
 
 impl Storages {
     pub(crate) fn read(host: &Host) -> Self {
         let bytes = std::fs::read(host.root.join("etc/pve/storage.cfg")).unwrap_or_default();
-        let text = String::from_utf8_lossy(&bytes);
+        Self::parse(&String::from_utf8_lossy(&bytes))
+    }
+
+    fn parse(text: &str) -> Self {
         let mut sections: Vec<(&str, BTreeMap<&str, &str>)> = vec![("local", [("path", "/var/lib/vz")].into())];
         for (key, value) in text.lines().filter(|line| !line.starts_with('#')).filter_map(|line| line.trim().split_once([' ', '\t'])) {
             if key.ends_with(':') {
@@ -31,11 +40,15 @@ impl Storages {
                 settings.insert(key, value.trim());
             }
         }
-        let images = |settings: &BTreeMap<&str, &str>| {
-            let below = settings.get("content-dirs").and_then(|list| option(list, "images")).unwrap_or("images");
-            Some(Path::new(settings.get("path")?).join(below.trim_start_matches('/')))
+        let directories = |settings: &BTreeMap<&str, &str>| {
+            let top = Path::new(settings.get("path")?);
+            let of_content = |content: &str, default: &str| {
+                let below = settings.get("content-dirs").and_then(|list| option(list, content)).unwrap_or(default);
+                top.join(below.trim_start_matches('/'))
+            };
+            Some(Directories { images: of_content("images", "images"), media: of_content("iso", "template/iso") })
         };
-        Self(sections.iter().map(|(name, settings)| ((*name).to_owned(), images(settings))).collect())
+        Self(sections.iter().map(|(name, settings)| ((*name).to_owned(), directories(settings))).collect())
     }
 
     fn path_of(&self, volume: &str) -> Option<PathBuf> {
@@ -43,11 +56,14 @@ impl Storages {
             return Some(volume.into());
         }
         let (storage, name) = volume.split_once(':')?;
+        if let Some(medium) = name.strip_prefix("iso/") {
+            return Some(self.0.get(storage)?.as_ref()?.media.join(medium));
+        }
         // The name of a linked clone begins with that of its base.
         let mut parts = name.rsplit('/');
         let file = parts.next()?;
         let owner = parts.next()?;
-        self.0.get(storage).map_or(Some(file.into()), |images| Some(images.as_ref()?.join(owner).join(file)))
+        self.0.get(storage).map_or(Some(file.into()), |directories| Some(directories.as_ref()?.images.join(owner).join(file)))
     }
 }
 
@@ -59,11 +75,27 @@ fn is_off(list: &str, name: &str) -> bool {
     option(list, name).is_some_and(|value| ["0", "no", "off", "false"].iter().any(|word| value.eq_ignore_ascii_case(word)))
 }
 
-fn parse_disk(key: &str, list: &str, storages: &Storages) -> Option<Disk> {
-    let bus = key.trim_end_matches(|character: char| character.is_ascii_digit());
+fn bus_of(key: &str) -> &str {
+    key.trim_end_matches(|character: char| character.is_ascii_digit())
+}
+
+/// What is in a drive, unless it is the host's CD-ROM or Proxmox VE generates it.
+fn volume_in<'a>(key: &str, list: &'a str) -> Option<&'a str> {
     let volume = option(list, "file").or(option(list, "volume")).or(list.split(',').find(|item| !item.contains('=')))?;
-    let is_cloud_init = Path::new(volume).file_stem()?.to_str()?.ends_with("cloudinit");
-    let is_disk = DISK_KEYS.contains(&bus) && volume != "none" && option(list, "media") != Some("cdrom") && !is_cloud_init;
+    let path = Path::new(volume);
+    let is_cloud_init = path.file_stem()?.to_str()?.ends_with("cloudinit") && !is_medium(path);
+    (DISK_KEYS.contains(&bus_of(key)) && !["none", "cdrom"].contains(&volume) && !is_cloud_init).then_some(volume)
+}
+
+fn parse_medium(key: &str, list: &str, storages: &Storages) -> Option<Medium> {
+    let volume = volume_in(key, list).filter(|_| option(list, "media") == Some("cdrom"))?;
+    Some(Medium { source: volume.to_owned(), path: storages.path_of(volume) })
+}
+
+fn parse_disk(key: &str, list: &str, storages: &Storages) -> Option<Disk> {
+    let bus = bus_of(key);
+    let volume = volume_in(key, list)?;
+    let is_disk = option(list, "media") != Some("cdrom");
     // A bind mount is a directory of the host, and cannot be marked with backup=0 in the web interface.
     let is_bind_mount = bus == "mp" && volume.starts_with('/') && !volume.starts_with("/dev/");
     (is_disk && !is_bind_mount).then(|| Disk {
@@ -73,6 +105,7 @@ fn parse_disk(key: &str, list: &str, storages: &Storages) -> Option<Disk> {
         format: option(list, "format").map(Format::named).or_else(|| Format::of_name(volume.as_ref())).unwrap_or_default(),
         backing: Vec::new(),
         skips_backup: is_off(list, "backup"),
+        is_optional: bus == "mp" && option(list, "backup").is_none(),
         is_writable: option(list, "ro") != Some("1"),
     })
 }
@@ -93,15 +126,18 @@ pub(crate) fn parse(id: GuestId, bytes: &[u8], storages: &Storages) -> Option<Gu
     };
     let is_guest = !disks.is_empty() || GUEST_KEYS.iter().any(|key| settings.contains_key(key));
     let title = settings.get("name").or(settings.get("hostname")).map(|name| (*name).to_owned());
-    is_guest.then(|| Guest { title, freeze_obstacle, ..Guest::new(id, bytes, disks) })
+    let media = settings.iter().filter_map(|(key, value)| parse_medium(key, value, storages)).collect();
+    is_guest.then(|| Guest { title, media, freeze_obstacle, ..Guest::new(id, bytes, disks) })
+}
+
+/// A container has none.
+pub(crate) fn smbios_uuid(configuration: &[u8]) -> Option<String> {
+    String::from_utf8_lossy(configuration).lines().find_map(|line| option(line.strip_prefix("smbios1:")?.trim(), "uuid").map(String::from))
 }
 
 /// Whether two configurations have different SMBIOS UUIDs.
 pub(crate) fn are_other_guests(one: &[u8], other: &[u8]) -> bool {
-    let uuid = |bytes| {
-        String::from_utf8_lossy(bytes).lines().find_map(|line| option(line.strip_prefix("smbios1:")?.trim(), "uuid").map(String::from))
-    };
-    uuid(one).zip(uuid(other)).is_some_and(|(one, other)| one != other)
+    smbios_uuid(one).zip(smbios_uuid(other)).is_some_and(|(one, other)| one != other)
 }
 
 pub(crate) fn agent_socket(host: &Host, id: u32) -> PathBuf {
@@ -137,4 +173,40 @@ pub(crate) fn guests(host: &Host, is_wanted: &dyn Fn(&GuestId) -> bool) -> Resul
         }
     }
     Ok(guests.into_values().collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_line_is_a_disk_a_medium_or_neither() {
+        let storages = Storages::parse("luna: vms\n\tpath /v\ndir: own\n\tpath /o\n\tcontent-dirs iso=/cd\nlvm: lvm\n\tvgname a\n");
+        let shown = |path: &Option<PathBuf>| path.as_deref().unwrap_or("-".as_ref()).display().to_string();
+        let kind = |disk: &Disk| match (disk.skips_backup, disk.is_optional) {
+            (true, _) => "skipped",
+            (false, true) => "optional",
+            (false, false) => "disk",
+        };
+        for (line, expected) in [
+            ("scsi0: vms:1/a.raw,size=1G", "disk /v/images/1/a.raw"),
+            ("scsi0: file=vms:9/base.raw/1/a.qcow2,backup=no", "skipped /v/images/1/a.qcow2"),
+            ("rootfs: lvm:a", "disk -"),
+            ("mp0: lvm:a,mp=/a", "optional -"),
+            ("mp0: lvm:a,mp=/a,backup=1", "disk -"),
+            ("mp0: /host/directory,mp=/a", ""),
+            ("ide2: vms:iso/cloudinit.iso,media=cdrom", "medium /v/template/iso/cloudinit.iso"),
+            ("ide2: own:iso/a.iso,media=cdrom", "medium /o/cd/a.iso"),
+            ("ide2: vms:1/vm-1-cloudinit.qcow2,media=cdrom", ""),
+            ("ide2: none,media=cdrom", ""),
+            ("ide2: cdrom,media=cdrom", ""),
+            ("unused0: vms:1/a.raw", ""),
+            ("[before]\nscsi0: vms:1/a.raw", ""),
+        ] {
+            let guest = parse(GuestId::Proxmox(1), format!("memory: 1\n{line}").as_bytes(), &storages).expect("a guest");
+            let disks = guest.disks.iter().map(|disk| format!("{} {}", kind(disk), shown(&disk.path)));
+            let media = guest.media.iter().map(|medium| format!("medium {}", shown(&medium.path)));
+            assert_eq!(String::from_iter(disks.chain(media)), expected, "{line}");
+        }
+    }
 }

@@ -11,6 +11,7 @@ use anyhow::{Context, Result, ensure};
 use luna_client::concurrent;
 use luna_client::escape::escaped;
 use luna_client::failure::one_line;
+use luna_client::images::defect::sentences;
 use luna_client::jobs::{Job, JobKind, JobStore};
 use luna_client::local_time::now_ms;
 use luna_client::progress::{self, Progress};
@@ -92,7 +93,7 @@ impl Replicated<'_> {
     fn require_ready(&self, survey: &Survey<'_>) -> Result<()> {
         ensure!(self.policy.volume == volume_of(&survey.store.root)?, OTHER_VOLUME);
         let files = survey.inventory.vm(self.source, JobKind::Replication)?;
-        ensure!(files.missing.is_empty(), "{}", files.missing.join("; "));
+        ensure!(files.defects.is_empty(), "{}", sentences(&files.defects).join("; "));
         files.notes.iter().for_each(|note| progress::warn(format!("{}: {note}", self.job.source)));
         files.disks().try_for_each(|disk| require_unused(&disk.path))
     }

@@ -174,7 +174,7 @@ impl VmReport {
         self.compare_policies_of_disks(survey, policy, files);
         self.notes.sort();
         self.notes.dedup();
-        files.missing.iter().for_each(|missing| self.add_reason(State::Unprotected, missing.clone()));
+        files.defects.iter().for_each(|defect| self.add_reason(State::Unprotected, defect.to_string()));
         if self.state == State::Protected && !awaited.is_empty() {
             self.add_reason(State::Pending, format!("its files are new or have changed, so a {} is due", awaited.join(" and ")));
         }

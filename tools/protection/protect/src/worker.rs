@@ -14,6 +14,7 @@ use luna_backup::chain_length::ChainLength;
 use luna_backup::repository::{NotMounted, Repository};
 use luna_backup::run::{Backup, DEFAULT_CHAIN_FILES, DEFAULT_INTERVAL_SECONDS};
 use luna_client::failure::one_line;
+use luna_client::images::defect::sentences;
 use luna_client::images::vm::{Role, VmFiles};
 use luna_client::jobs::{Coverage, JobKind, JobStore, Record, StoreLock};
 use luna_client::local_time::now_ms;
@@ -21,6 +22,7 @@ use luna_client::progress;
 use luna_client::quota::is_too_full_for_bases;
 use luna_client::snapshots::attribute::volume_of;
 use luna_client::snapshots::quiesce;
+use luna_client::vms::selection::shown_source;
 use luna_client::vms::{Catalog, Inventory};
 use luna_replication::send::{Event, SendOptions, Target};
 use luna_schedule::{Outcome, Schedule};
@@ -90,7 +92,7 @@ pub fn run(kind: JobKind, source: &Path, urgency: Urgency) -> Result<bool> {
     } else if record != before {
         store.save(&record)?;
     }
-    result.with_context(|| format!("the {} of {vm} has failed", kind.product()))
+    result.with_context(|| format!("the {} of {} has failed", kind.product(), shown_source(&vm)))
 }
 
 pub(crate) fn wait_for_any(store: &JobStore, locks: &[String]) -> Result<StoreLock> {
@@ -159,7 +161,7 @@ impl Worker<'_> {
                 record.attempt_ms = Some(now_ms());
                 record.error = None;
                 if let Some(newest) = record.newest.as_mut().filter(|newest| newest.missing.is_empty()) {
-                    newest.missing = luna_guests::undescribed_disks(&files);
+                    newest.missing = sentences(&luna_guests::undescribed_disks(&files));
                 }
                 return Ok(false);
             };
@@ -181,7 +183,10 @@ impl Worker<'_> {
         let is_new = |note: &&String| record.newest.as_ref().is_none_or(|newest| !newest.notes.contains(note));
         coverage.notes.iter().filter(is_new).for_each(progress::warn);
         record.succeed(coverage, now_ms());
-        record.departed.retain(|disk| self.store.is_lost(disk));
+        if !record.departed.is_empty() {
+            let files = self.files(kind)?;
+            record.departed.retain(|disk| self.store.is_lost(disk, &files));
+        }
         Ok(true)
     }
 
@@ -209,10 +214,10 @@ impl Worker<'_> {
         let mut coverage = Coverage {
             disks: self.store.disks(&files, record.job.kind),
             dependencies: self.store.dependencies(&files),
-            missing: files.missing.clone(),
+            missing: sentences(&files.defects),
             ..Coverage::default()
         };
-        coverage.missing.extend(luna_guests::undescribed_disks(&files));
+        coverage.missing.extend(sentences(&luna_guests::undescribed_disks(&files)));
         match (record.job.kind, &self.policy.snapshots, &self.policy.replication) {
             (JobKind::Snapshot, Some(keep), _) => {
                 self.take_snapshots(record, &files, &Schedule { is_forced, ..schedule(keep.parse()?) }, &mut coverage)?;
@@ -277,7 +282,7 @@ impl Worker<'_> {
         let time_ms = Cell::new(0);
         luna_replication::send::send_for_policy(&options, &|event| match event {
             Event::Delivered(delivered) => time_ms.set(delivered.point.time_ms),
-            Event::Failed(error, _) => progress::warn(format!("{vm}: {}", one_line(error))),
+            Event::Failed(error, _) => progress::warn(format!("{}: {}", shown_source(&vm), one_line(error))),
         })?;
         coverage.time_ms = time_ms.get();
         let set = luna_replication::report::Report::read(&own_replica)?;

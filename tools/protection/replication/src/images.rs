@@ -7,6 +7,7 @@ use crate::rules::manifest::{Gaps, Image, MAX_IMAGES, Manifest, check_path};
 use crate::rules::primary::{Member, SetState};
 use anyhow::{Context, Result, bail, ensure};
 use luna_client::escape::escaped;
+use luna_client::images::defect::sentences;
 use luna_client::images::vm::{FileId, Role, VmFile, VmFiles};
 use luna_client::images::{Kind, Policy, is_medium};
 use luna_client::jobs::{JobKind, JobStore, Record};
@@ -16,6 +17,7 @@ use luna_client::snapshots::names::dir_of;
 use luna_client::snapshots::source::Source;
 use luna_client::vms::{Catalog, Inventory};
 use rustix::fs::{AtFlags, CWD, FileType, StatxFlags};
+use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
@@ -67,6 +69,8 @@ pub(crate) struct Selection {
     directories: Vec<PathBuf>,
     arguments: Vec<PathBuf>,
     subject: Subject,
+    /// See [`VmFiles::committed`].
+    committed: BTreeSet<PathBuf>,
     /// See [`VmFiles::notes`].
     notes: Vec<String>,
     /// Whatever these directories contain is the same VM, even if all of its files were replaced.
@@ -110,13 +114,14 @@ impl Selection {
         disk.id.is_some() && self.images.iter().any(|image| image.entry.id == disk.id)
     }
 
-    /// Whether a disk that has left the set was only excluded, or has a recovery point as part of another VM.
+    /// Whether a disk that has left the set was only excluded or committed, or has a recovery point as part of another VM.
     fn is_left_out(&self, disk: &Member) -> bool {
         let Subject::Vm { store, source } = &self.subject else { return false };
         let path = store.absolute(&disk.path);
         let exists = !path.is_symlink() && FileId::of(&path).is_ok_and(|id| disk.id.is_none_or(|former| former == id));
         let is_own = || Catalog::read(store).is_ok_and(|catalog| catalog.owner_of(&path).is_none_or(|owner| owner == source));
-        is_medium(&path) || exists && (is_own() || self.is_sent_by_other_vm(&disk.path))
+        let lives_on = || exists && (is_own() || self.is_sent_by_other_vm(&disk.path));
+        is_medium(&path) || self.committed.contains(&path) || lives_on()
     }
 
     /// Until then, this set has the only replica of the disk.
@@ -200,7 +205,7 @@ impl Selection {
 
     fn list_vm(&mut self, store: &JobStore, source: &Path, files: &mut Vec<PathBuf>) -> Result<VmFiles> {
         let mut vm = Inventory::of(store)?.vm(source, JobKind::Replication)?;
-        vm.missing.extend(luna_guests::undescribed_disks(&vm));
+        vm.defects.extend(luna_guests::undescribed_disks(&vm));
         self.directories.push(store.relative(source).into());
         let is_own = |file: &&VmFile| {
             file.role != Role::Dependency || vm.directories.contains(dir_of(&file.path)) && is_snapshot(&file.path).unwrap_or(false)
@@ -229,13 +234,14 @@ impl Selection {
             mounts::above(path)?.with_context(|| format!("cannot replicate {}: it is not on a Luna mount", escaped(path)))?;
         }
         let mut vm = Inventory::holding(real_paths.first().context("no image is specified")?)?.listed(&real_paths)?;
-        vm.missing.extend(real_paths.iter().filter(|path| path.is_dir()).flat_map(|directory| luna_guests::disks_elsewhere(directory)));
+        vm.defects.extend(real_paths.iter().filter(|path| path.is_dir()).flat_map(|directory| luna_guests::disks_elsewhere(directory)));
         Ok(vm)
     }
 
     /// Notes the identities of the images, and what else the VM needs.
     fn compare_with(&mut self, vm: VmFiles) -> Result<()> {
-        let mut missing = vm.missing;
+        let mut missing = sentences(&vm.defects);
+        self.committed = vm.committed;
         self.notes = vm.notes;
         for (link, content) in &vm.links {
             match path_from_root(link)?.to_str().filter(|path| check_path(path).is_ok()).zip(content.to_str()) {

@@ -10,7 +10,7 @@ use jiff::Timestamp;
 use luna_client::escape::escaped;
 use luna_client::failure::one_line;
 use luna_client::images::Policy;
-use luna_client::local_time::{DayBound, from_unix_ms, is_in_future, now_ms, parse_local};
+use luna_client::local_time::{DayBound, from_unix_ms, is_in_future, is_latest, now_ms, parse_local};
 use luna_client::progress;
 use luna_client::vms::description::{Description, is_description};
 use luna_client::vms::selection::{Candidate, Reach, VmSelector, require_unambiguous_among};
@@ -66,9 +66,9 @@ pub enum At {
 }
 
 impl At {
-    /// Reads a name or a time. A time without an offset is in the time zone of this host, and a day stands for its end.
+    /// Reads `latest`, a name or a time. A time without an offset is in the time zone of this host, and a day stands for its end.
     pub fn parse(text: &str) -> Result<Self> {
-        Self::parse_with(text, DayBound::End)
+        if is_latest(text) { Ok(Self::Time(Timestamp::MAX)) } else { Self::parse_with(text, DayBound::End) }
     }
 
     pub(crate) fn parse_with(text: &str, bound: DayBound) -> Result<Self> {
@@ -105,10 +105,7 @@ pub(crate) fn not_later_than(points: &[Point], time: Timestamp) -> Vec<&Point> {
 /// The newest complete recovery point that matches.
 pub(crate) fn choose<'a>(store: &Store, points: &'a [Point], at: Option<&At>) -> Result<&'a Point> {
     let directory = luna_client::paste::path(&store.path);
-    ensure!(
-        !points.is_empty(),
-        "there is no recovery point in {directory}; specify the replica directory of one VM, as in 'luna send --to', or add --all"
-    );
+    ensure!(!points.is_empty(), "there is no recovery point in {directory}; specify the replica directory of one VM, or add --all");
     let matches: Vec<&Point> = match at {
         None => points.iter().collect(),
         Some(At::Name(name)) => points.iter().filter(|point| point.name() == name).collect(),
@@ -148,7 +145,7 @@ pub fn history(directory: &Path) -> Result<History> {
 pub(crate) fn require_replica_directory(store: &Store, points: &[Point]) -> Result<()> {
     ensure!(
         !points.is_empty() || store.entry(STATE_FILE).exists(),
-        "{} is not a replica directory; specify that of one VM, as in 'luna send --to', or add --all",
+        "{} is not a replica directory; specify that of one VM, or add --all",
         escaped(&store.path)
     );
     Ok(())

@@ -28,6 +28,8 @@ use luna_format::pressure::{MIN_FREE_PERCENT_FOR_REPLICATION, MIN_FREE_PERCENT_T
 use std::fs::File;
 use std::time::Duration;
 
+const FAIL_BACK: &str = "To fail back, run 'luna protect --replicate' on that site, stop the VM, and run 'luna replica handover' there";
+
 /// How often the snapshots are taken if the files of the set keep changing.
 const MAX_SNAPSHOT_ATTEMPTS: usize = 5;
 
@@ -104,8 +106,8 @@ impl<'a> Round<'a> {
         let problem = if set.state.role(&self.store.volume) != Role::Primary {
             let primary = describe(set.state.successor.as_ref().unwrap_or(&set.state.primary));
             format!(
-                "the other site became the primary one {primary}, so this site's images may be stale. To fail back, stop the VM and run 'luna send' on that \
-                site, and then 'luna replica failover {directory} --replace' on this one. To override it with this site's images, send once with --claim"
+                "the other site became the primary one {primary}, so this site's images may be stale. {FAIL_BACK}, and \
+                then 'luna replica failover {directory} --replace' on this one. To override it with this site's images, send once with --claim"
             )
         } else if set.state.is_restoring {
             format!(
@@ -383,9 +385,7 @@ impl<'a> Round<'a> {
         let advice = match refusal.code {
             Reason::Full | Reason::Failed => return Ok(()),
             Reason::WrongTarget => bail!(NeedsDecision(format!("{site} reports: {refusal}"))),
-            Reason::Stale => {
-                "To fail back, stop the VM and run 'luna send' on that site. To override it with this site's images, send once with --claim"
-            }
+            Reason::Stale => &format!("{FAIL_BACK}. To override it with this site's images, send once with --claim"),
             Reason::BothRestored => "Decide which site has the right images, and send once from that site with --claim",
             Reason::Reverted => {
                 "To get the newer data, run 'luna replica failover' on that site. To override it with this site's images, send once with --claim"

@@ -5,6 +5,7 @@ use super::groups::{Group, Inventory};
 use jiff::Timestamp;
 use luna_client::escape::escaped;
 use luna_client::failure::one_line;
+use luna_client::images::defect::{Cause, sentences};
 use luna_client::images::vm::{FileId, Role, VmFile, VmFiles};
 use luna_client::snapshots::attribute::is_snapshot;
 use luna_client::vms;
@@ -50,17 +51,20 @@ impl Findings {
                 self.examine(dir);
             }
             if !inventory.histories.is_empty() {
-                self.missing.extend(luna_guests::disks_elsewhere(dir));
+                self.missing.extend(sentences(&luna_guests::disks_elsewhere(dir)));
             }
         }
     }
 
     fn examine(&mut self, path: &PathBuf) -> Vec<VmFile> {
-        let unreadable = |error| VmFiles { missing: path.exists().then(|| one_line(&error)).into_iter().collect(), ..VmFiles::default() };
+        let unreadable = |error| VmFiles {
+            defects: path.exists().then(|| Cause::Unreadable(one_line(&error)).affecting([path.clone()])).into_iter().collect(),
+            ..VmFiles::default()
+        };
         let volume = self.volume.take().map_or_else(|| vms::Inventory::holding(path), Ok);
         let vm = volume.and_then(|volume| self.volume.insert(volume).listed(std::slice::from_ref(path))).unwrap_or_else(unreadable);
         vm.notes.iter().for_each(luna_client::progress::warn);
-        self.missing.extend(vm.missing);
+        self.missing.extend(sentences(&vm.defects));
         vm.files
     }
 

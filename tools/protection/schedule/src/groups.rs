@@ -26,6 +26,8 @@ pub(super) enum Group {
     Vm {
         images: BTreeSet<PathBuf>,
         directories: BTreeSet<PathBuf>,
+        /// The former overlays, whose snapshots expire with those of the images.
+        committed: BTreeSet<PathBuf>,
     },
 }
 
@@ -79,6 +81,11 @@ impl Group {
         }
     }
 
+    pub(super) fn committed(&self) -> impl Iterator<Item = &PathBuf> {
+        let overlays = if let Self::Vm { committed, .. } = self { Some(committed) } else { None };
+        overlays.into_iter().flatten()
+    }
+
     pub(super) fn inventory(&self, schedule: &OsStr) -> Result<Inventory> {
         let mut inventory = Inventory::default();
         // An image with several hard links is snapshotted under its first name.
@@ -105,7 +112,7 @@ impl Group {
             let stamps = terms.keys().copied().collect();
             if let Some(history) = inventory.histories.get_mut(image) {
                 *history = stamps;
-            } else if !matches!(self, Self::Images(_)) && is_gone(image) {
+            } else if !matches!(self, Self::Images(_)) && !self.committed().any(|overlay| overlay == image) && is_gone(image) {
                 inventory.orphans.insert(image.clone(), stamps);
             }
         }
@@ -114,7 +121,7 @@ impl Group {
 
     /// Saves reading the marks of all snapshots in a directory that hundreds of VMs share.
     fn may_concern(&self, file: &Path) -> bool {
-        let Self::Vm { images, directories } = self else { return true };
+        let Self::Vm { images, directories, .. } = self else { return true };
         images.contains(file)
             || image_of(file).is_some_and(|image| images.contains(image) || directories.contains(dir_of(file)) && is_gone(image))
     }

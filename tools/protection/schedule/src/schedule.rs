@@ -109,7 +109,10 @@ impl Schedule<'_> {
     pub fn run_vm(&self, vm: &VmFiles) -> Report {
         let mut recorder = Recorder { report: Report::default(), on_outcome: &mut |_, _| {} };
         let mut findings = Findings::default();
-        let group = Group::Vm { images: vm.disks().map(|disk| disk.path.clone()).collect(), directories: vm.directories.clone() };
+        // While a disk is broken, the snapshot of any layer may be needed for its repair.
+        let committed = if vm.defects.is_empty() { vm.committed.clone() } else { BTreeSet::new() };
+        let group =
+            Group::Vm { images: vm.disks().map(|disk| disk.path.clone()).collect(), directories: vm.directories.clone(), committed };
         if let Err(error) = self.run_group(&group, &BackingFiles::default(), &mut findings, &mut recorder) {
             recorder.fail(error);
         }
@@ -165,6 +168,9 @@ impl Schedule<'_> {
         self.prune(&inventory, backing, retention, new, recorder)?;
         if !self.is_dry_run {
             self.store_retention(&inventory, retention);
+            for overlay in group.committed().filter(|overlay| is_gone(overlay)) {
+                self.prune_committed(overlay, &inventory, backing, recorder)?;
+            }
         }
         self.report_orphans(&inventory, recorder)
     }
@@ -321,6 +327,22 @@ impl Schedule<'_> {
                     Err(_) if is_gone(&snapshot) => {}
                     Err(error) => recorder.fail(error),
                 }
+            }
+        }
+        Ok(())
+    }
+
+    /// Deletes the snapshots of a former overlay from the instants that this run has deleted for all images. They have lost their base.
+    fn prune_committed(&self, overlay: &Path, inventory: &Inventory, backing: &BackingFiles, recorder: &mut Recorder<'_>) -> Result<()> {
+        let deleted: BTreeSet<PathBuf> = recorder.report.with(Outcome::Deleted).map(PathBuf::from).collect();
+        for stamp in inventory.histories.values().flatten().collect::<BTreeSet<_>>() {
+            let mut images = inventory.histories.iter().filter(|(_, history)| history.contains(stamp));
+            let has_expired = images.all(|(image, _)| self.snapshot_path(image, stamp.time).is_ok_and(|path| deleted.contains(&path)));
+            let Some(snapshot) = self.snapshot_path(overlay, stamp.time).ok().filter(|path| has_expired && !is_gone(path)) else {
+                continue;
+            };
+            if mark::read(&snapshot, self.name)?.is_some_and(|scheduled| scheduled.stamp == *stamp) {
+                recorder.add(self.delete(&snapshot, backing)?, &snapshot);
             }
         }
         Ok(())

@@ -6,15 +6,15 @@
 use super::marks::Marks;
 use crate::catalog::Catalog;
 use crate::inventory::Presence;
-use crate::manifest::Manifest;
+use crate::manifest::{Manifest, SavedFile, sequence_of};
 use crate::set::{BackupSet, Placement};
 use anyhow::{Context, Result, bail, ensure};
 use luna_client::escape::escaped;
-use luna_client::images::vm::Role;
-use luna_client::local_time::{DayBound, from_unix_ms, parse_local};
+use luna_client::images::vm::{Role, Usage};
+use luna_client::jobs::JobStore;
+use luna_client::local_time::{DayBound, from_unix_ms, is_latest, parse_local};
 use luna_client::progress;
 use luna_guests::{Host, Registration, RestoredFiles};
-use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
@@ -27,15 +27,24 @@ pub struct Choice {
     pub backup: Manifest,
 }
 
-/// The newest backup, the one with the name `at`, or the last one up to that time.
+/// Eight digits are a date.
+fn number_in(at: &str) -> Option<u64> {
+    at.parse().ok().filter(|_| at.len() < "20261227".len())
+}
+
+fn is_named_by(backup: &Manifest, at: &str) -> bool {
+    backup.name == at || number_in(at).is_some_and(|number| sequence_of(&backup.name) == Some(number))
+}
+
+/// The newest backup, the one with the name or the number `at`, or the last one up to that time.
 pub fn choose<'a>(set: &'a BackupSet, at: Option<&str>) -> Result<&'a Manifest> {
-    let Some(at) = at else {
+    let Some(at) = at.filter(|at| !is_latest(at)) else {
         if let Some(unreadable) = set.unreadable.last().filter(|_| set.is_newest_unreadable()) {
             bail!("{unreadable}; that may be the newest backup, so choose one with --at");
         }
         return set.backups.last().context("there is no backup");
     };
-    if let Some(named) = set.backups.iter().find(|backup| backup.name == at) {
+    if let Some(named) = set.backups.iter().find(|backup| is_named_by(backup, at)) {
         return Ok(named);
     }
     let limit = parse_local(at, DayBound::End)
@@ -56,41 +65,41 @@ pub fn choose<'a>(set: &'a BackupSet, at: Option<&str>) -> Result<&'a Manifest> 
     })
 }
 
-/// The set itself, and then the other sets that have its disks, the most recent first.
-fn history_of(catalog: &Catalog, set: &BackupSet) -> Vec<BackupSet> {
-    let mut history = vec![set.clone()];
-    let Some(volume) = set.volume().filter(|_| set.placement == Placement::Original) else { return history };
-    let lineage = catalog.lineage(volume);
-    let own_files = set.backups.iter().flat_map(|backup| &backup.files).filter(|file| file.role != Role::Dependency);
-    let paths: BTreeSet<&str> = own_files.map(|file| file.path.as_str()).collect();
-    for other in catalog.sets.iter().filter(|other| other.directory != set.directory && other.placement == Placement::Original) {
-        if other.volume().is_some_and(|volume| lineage.contains(&volume)) {
-            history.extend(if other.source == set.source { Some(other.clone()) } else { other.narrowed(&set.source, &paths) });
-        }
-    }
-    history[1..].sort_by_key(|earlier| Reverse(earlier.backups.last().map(|newest| newest.time_ms)));
-    history
-}
-
 impl Choice {
     /// Like [`choose`], but it also looks at the earlier history of the VM.
-    fn find(catalog: &Catalog, set: &BackupSet, at: Option<&str>) -> Result<Self> {
+    pub fn find(catalog: &Catalog, set: &BackupSet, at: Option<&str>) -> Result<Self> {
         let is_covered = |set: &BackupSet| {
-            let Some(at) = at else { return true };
+            // Each set counts its backups from 1.
+            let Some(at) = at.filter(|at| !is_latest(at) && number_in(at).is_none()) else { return true };
             let limit = parse_local(at, DayBound::End).map(|time| time.as_second());
             set.backups.iter().any(|backup| backup.name == at || Some(backup.time_ms / 1000) <= limit)
         };
-        let earlier = if is_covered(set) { None } else { history_of(catalog, set).into_iter().find(is_covered) };
+        let earlier = if is_covered(set) { None } else { catalog.earlier_history(set).into_iter().find(is_covered) };
         let set = earlier.unwrap_or_else(|| set.clone());
         Ok(Self { backup: choose(&set, at)?.clone(), set })
+    }
+
+    /// Other VMs may be reading such a medium, so it is replaced only if it is restored by itself.
+    fn without_present_shared_media(mut self, into: &Path) -> Self {
+        for (path, usage) in self.backup.media.iter().filter(|(path, _)| **path != self.set.source && into.join(path).is_file()) {
+            let guests = || luna_client::vms::Catalog::stored(&JobStore { root: into.to_owned() }).unwrap_or_default();
+            let has_other_user =
+                || guests().iter().any(|guest| guest.source != Path::new(&self.set.source) && guest.has_medium(path.as_ref()));
+            if *usage == Usage::Shared || has_other_user() {
+                for _ in self.backup.files.extract_if(.., |file| file.role == Role::Other && file.path == *path) {
+                    progress::notice(format!("the medium {path} is shared, so it stays as it is; to replace it, restore it by itself"));
+                }
+            }
+        }
+        self
     }
 
     /// Only the name of another backup overrides the choice of an interrupted restore.
     pub(super) fn find_or_resume(catalog: &Catalog, set: &BackupSet, at: Option<&str>, into: &Path) -> Result<Self> {
         let asked = Self::find(catalog, set, at);
-        let is_named = asked.as_ref().is_ok_and(|asked| at == Some(&asked.backup.name));
+        let is_named = asked.as_ref().is_ok_and(|asked| at.is_some_and(|at| is_named_by(&asked.backup, at)));
         let Some(name) = Marks { set, into }.unfinished().filter(|_| !is_named) else {
-            return asked.inspect(Self::point_to_departed_disks);
+            return asked.inspect(|asked| asked.point_to_departed_disks(catalog)).map(|asked| asked.without_present_shared_media(into));
         };
         let shown = escaped(&name);
         let begun = Self::find(catalog, set, Some(&name)).ok();
@@ -101,7 +110,7 @@ impl Choice {
             ensure!(chosen == name, "a restore of {shown} has begun, but --at now means {chosen}; give --at one of these names");
         }
         progress::notice(format!("continuing the interrupted restore of the backup {name}"));
-        Ok(begun)
+        Ok(begun.without_present_shared_media(into))
     }
 
     /// Compares the restored definitions with those of the platform on this host. With `registers`, it defines the guests that are unknown.
@@ -115,11 +124,18 @@ impl Choice {
     }
 
     /// A disk may have been lost some nights before anybody noticed.
-    fn point_to_departed_disks(&self) {
+    fn point_to_departed_disks(&self, catalog: &Catalog) {
+        let other_vms = || catalog.sets.iter().filter(|other| other.source != self.backup.source && other.volume() == self.set.volume());
+        let has_moved = |disk: &SavedFile, since: &Manifest| {
+            let later = other_vms().filter_map(|other| other.backups.last()).filter(|newest| newest.time_ms > since.time_ms);
+            later.flat_map(Manifest::disks).any(|other| other.path == disk.path || other.id == disk.id)
+        };
         let mut paths: BTreeSet<_> = self.backup.files.iter().map(|file| &file.path).collect();
         let mut ids: BTreeSet<_> = self.backup.files.iter().map(|file| file.id).collect();
         for earlier in self.set.backups.iter().rev().skip_while(|backup| backup.name != self.backup.name) {
-            for disk in earlier.disks().filter(|disk| paths.insert(&disk.path) & ids.insert(disk.id)) {
+            for disk in
+                earlier.disks().filter(|disk| paths.insert(&disk.path) & ids.insert(disk.id)).filter(|disk| !has_moved(disk, earlier))
+            {
                 progress::notice(format!("{} is not in this backup; if the VM needs it, use --at {}", disk.path, earlier.name));
             }
         }
@@ -132,7 +148,7 @@ pub(super) fn drop_superseded_files(catalog: &Catalog, choices: &mut Vec<Choice>
     let mut last_copies = BTreeMap::<&str, &Manifest>::new();
     let is_related = |set: &&BackupSet| set.placement == Placement::Original && set.volume().is_some_and(|volume| volumes.contains(volume));
     for backup in catalog.sets.iter().filter(is_related).filter_map(|set| choose(set, at).ok()) {
-        for file in backup.files.iter().filter(|file| file.role != Role::Dependency) {
+        for file in backup.files.iter().filter(|file| file.role != Role::Dependency && !backup.media.contains_key(&file.path)) {
             let last = last_copies.entry(&file.path).or_insert(backup);
             *last = std::cmp::max_by_key(*last, backup, |backup| backup.time_ms);
         }
@@ -147,4 +163,18 @@ pub(super) fn drop_superseded_files(catalog: &Catalog, choices: &mut Vec<Choice>
         backup.files.retain(|file| file.role == Role::Dependency || !last_copies.get(file.path.as_str()).is_some_and(supersedes));
         backup.files.len() == count || backup.disks().next().is_some()
     });
+    drop_repeated_media(choices);
+}
+
+/// The backups of several VMs may have different states of one medium. Only one of them restores it.
+fn drop_repeated_media(choices: &mut [Choice]) {
+    let mut taken = BTreeSet::new();
+    for Choice { backup, .. } in choices.iter() {
+        taken.extend(backup.files.iter().filter(|file| !backup.media.contains_key(&file.path)).map(|file| file.path.clone()));
+    }
+    let mut backups = Vec::from_iter(choices.iter_mut().map(|choice| &mut choice.backup));
+    backups.sort_by_key(|backup| backup.time_ms);
+    for Manifest { files, media, .. } in backups.into_iter().rev() {
+        files.retain(|file| !media.contains_key(&file.path) || taken.insert(file.path.clone()));
+    }
 }

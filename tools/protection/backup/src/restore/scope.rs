@@ -12,6 +12,7 @@ use crate::set::BackupSet;
 use anyhow::{Result, bail, ensure};
 use luna_client::escape::escaped;
 use luna_client::local_time::{DayBound, parse_local};
+use luna_client::vms::selection::shown_source;
 use luna_client::{daemon, paste, progress};
 use std::collections::BTreeSet;
 
@@ -71,11 +72,7 @@ pub(super) fn keep_one_volume(selector: &Selector<'_>, sets: &mut Vec<BackupSet>
             progress::notice(format!("leaving out another volume ({}); to restore from it, add --volume {other}", catalog.describe(other)));
         }
     }
-    let is_superseded = |set: &BackupSet| {
-        let namesakes = sets.iter().filter(|other| other.source == set.source);
-        namesakes.filter_map(|other| other.volume().zip(set.volume())).any(|(later, earlier)| catalog.succeeds(later, earlier))
-    };
-    *sets = sets.iter().filter(|set| !is_superseded(set)).cloned().collect();
+    *sets = sets.iter().filter(|set| !catalog.is_superseded(set, sets)).cloned().collect();
     let latest = catalog.latest_of(&volumes_of(sets));
     let has_namesakes = sets.iter().any(|set| sets.iter().any(|other| other.source == set.source && other.volume() != set.volume()));
     if latest.len() > 1 && has_namesakes {
@@ -117,7 +114,7 @@ pub(super) fn drop_removed_vms(catalog: &Catalog, sets: &mut Vec<BackupSet>, des
     if sets.iter().all(is_removed) {
         return;
     }
-    let mut names: Vec<String> = sets.extract_if(.., |set| is_removed(set)).map(|set| set.source).collect();
+    let mut names: Vec<String> = sets.extract_if(.., |set| is_removed(set)).map(|set| shown_source(&set.source).to_owned()).collect();
     if names.len() > MAX_NAMES_IN_NOTICE {
         let further = names.split_off(MAX_NAMES_IN_NOTICE).len();
         names.push(format!("and {further} more"));
