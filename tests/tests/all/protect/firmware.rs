@@ -143,7 +143,7 @@ fn a_state_that_cannot_be_kept_is_not_replaced() -> Result {
     let host = protected_guest(&lab)?;
     host.save(KEY, 0)?;
     // Without its history, the volume is as the previous release has left it.
-    let history = lab.path(".luna-protect/firmware");
+    let history = lab.path(".luna-protect/guests");
     let _ = fs::remove_dir_all(&history);
     fs::create_dir(&history)?;
     run("chattr", &["+i", &text(&history)])?.ok("chattr")?;
@@ -163,7 +163,7 @@ fn a_kill_at_any_step_loses_no_state() -> Result {
     for step in 1.. {
         let secret = format!("{KEY}-{step}");
         host.save(&secret, 0)?;
-        let _ = fs::remove_dir_all(lab.path(".luna-protect/firmware"));
+        let _ = fs::remove_dir_all(lab.path(".luna-protect/guests"));
         host.boot(BLANK, step)?;
         let inject = format!("inject=?rename,?renameat,renameat2:signal=KILL:when={step}");
         let output = host.platform.run_by(&["strace", "-f", "-o", "/dev/null", "-e", &inject, &text(luna_tests::luna_bin())], SAVE)?;

@@ -96,7 +96,10 @@ pub fn run(args: &SnapshotArgs) -> Result<()> {
     let result = open_sources(args, &name).and_then(|sources| create::snapshots(sources, &name, args.dir.as_deref(), |_| Ok(())));
     result.iter().for_each(|snapshots| print(snapshots, false));
     new_file::remove_left(args.disks.iter().map(|disk| args.dir.as_deref().unwrap_or(dir_of(disk))));
-    result.map(drop)
+    if let Err(error) = luna_protect::definitions::record_manual_snapshots(&result?) {
+        luna_client::progress::warn(one_line(&error));
+    }
+    Ok(())
 }
 
 /// Other tools have a `snapshot list` subcommand. Here `list` would be a file name, so point to the right command unless that file exists.

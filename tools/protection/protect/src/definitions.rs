@@ -9,8 +9,10 @@ use luna_client::failure::one_line;
 use luna_client::images::vm::VmFiles;
 use luna_client::jobs::{JobKind, JobStore, Record};
 use luna_client::lun_check::require_lun;
+use luna_client::snapshots::names::image_of;
 use luna_client::vms::{Catalog, Description, Inventory};
 use luna_client::{mounts, progress};
+use luna_guests::recovery::record_snapshot;
 use luna_guests::{Host, Interest, Request};
 use std::cell::{OnceCell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -116,6 +118,38 @@ impl SavingPace {
 pub(crate) fn save_one(store: &JobStore, source: &Path) -> Result<Vec<Error>> {
     let Some(description) = Catalog::read(store)?.descriptions().get(source).cloned() else { return Ok(Vec::new()) };
     Ok(Saving::start(store, Vec::new(), Guests::One(description.into())).finish_within(MAX_WAIT_FOR_ONE))
+}
+
+/// Ties the saved definition and firmware state of a VM, if it has any, to new snapshots of its disks.
+pub(crate) fn record_snapshots(store: &JobStore, source: &Path, snapshots: &[PathBuf]) -> Result<()> {
+    let catalog = Catalog::read(store)?;
+    let name = snapshots.first().and_then(|first| first.to_str()?.rsplit('@').next());
+    let images: Vec<PathBuf> = snapshots.iter().filter_map(|snapshot| image_of(snapshot)).map(Path::to_owned).collect();
+    catalog.descriptions().get(source).zip(name).map_or(Ok(()), |(guest, name)| record_snapshot(store, guest, name, &images))
+}
+
+/// The same for `luna snapshot`, and each libvirt domain of which it has taken all disks. Proxmox VE saves its own configuration.
+pub fn record_manual_snapshots(given: &[PathBuf]) -> Result<()> {
+    let located: Vec<(JobStore, PathBuf)> = given.iter().filter_map(|snapshot| JobStore::holding(snapshot).ok()).collect();
+    let Some((store, _)) = located.first().filter(|_| rustix::process::geteuid().is_root()) else { return Ok(()) };
+    let catalog = Catalog::read(store)?;
+    for (source, guest) in catalog.descriptions().iter().filter(|(_, guest)| guest.uuid.is_some()) {
+        let is_own = |image: &Path| catalog.owner_of(image) == Some(source);
+        let own: Vec<PathBuf> =
+            located.iter().map(|(_, snapshot)| snapshot.clone()).filter(|path| image_of(path).is_some_and(is_own)).collect();
+        let has_all_disks = |guest: &Description| {
+            let mut images = guest.images().map(|image| store.root.join(image));
+            let is_of_other = |image: &Path| catalog.owner_of(image).is_some_and(|owner| owner != source);
+            images.all(|image| is_of_other(&image) || own.iter().any(|snapshot| image_of(snapshot) == Some(&image)))
+        };
+        if !own.is_empty() && has_all_disks(guest) {
+            save_one(store, source)?.into_iter().try_for_each(Err)?;
+            if Catalog::read(store)?.descriptions().get(source).is_some_and(has_all_disks) {
+                record_snapshots(store, source, &own)?;
+            }
+        }
+    }
+    Ok(())
 }
 
 /// Saves the definitions of the guests in the directories among the arguments of `luna backup run`.

@@ -43,6 +43,8 @@ pub struct Vm {
     pub names: Vec<String>,
     /// Those that have its disks open for writing.
     pub hosts: BTreeSet<String>,
+    /// The hosts that have reported a libvirt definition of it.
+    pub defined_on: BTreeSet<String>,
     /// The verdict on its protection.
     pub state: State,
     /// Its images on this volume, with the backing files that it owns.
@@ -195,6 +197,7 @@ impl<'a> Volume<'a> {
 
     fn describe(&self, mut reports: Vec<VmReport>) -> Result<Vec<Vm>> {
         let writers = self.writers_by_inode()?;
+        let definitions = luna_guests::Hosts::read(self.store)?;
         let mut seen = BTreeSet::new();
         let repeated = self.guests().flat_map(Description::images).filter(|image| !seen.insert(*image));
         let shared: BTreeSet<PathBuf> = repeated.map(|image| self.store.root.join(image)).collect();
@@ -206,7 +209,9 @@ impl<'a> Volume<'a> {
         reports.sort_by(|one, other| one.vm.cmp(&other.vm));
         let vms = concurrent::map(reports, |report| {
             let disks: Vec<VmDisk> = self.images(&self.store.absolute(&report.vm)).iter().filter_map(describe_disk).collect();
-            Ok(Vm { hosts: self.hosts(&disks, &writers)?, vm: report.vm, names: report.names, state: report.state, disks })
+            let defined_on =
+                self.description(&self.store.absolute(&report.vm)).map(|guest| definitions.defining(guest)).unwrap_or_default();
+            Ok(Vm { defined_on, hosts: self.hosts(&disks, &writers)?, vm: report.vm, names: report.names, state: report.state, disks })
         });
         vms.into_iter().collect()
     }

@@ -85,8 +85,6 @@ pub enum Role {
     Own,
     /// It belonged to another VM or to none: a template, or a shared disk.
     Borrowed,
-    /// An ISO image that was not its own.
-    Medium,
     /// Luna's copy of its definition or firmware state, or its description.
     Saved,
 }

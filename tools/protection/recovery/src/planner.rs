@@ -156,7 +156,6 @@ impl<'a> Planner<'a> {
         let action = match file.presence {
             Presence::Absent => Action::Create,
             Presence::Same => Action::Keep,
-            Presence::Different if file.role == Role::Medium => Action::Keep,
             Presence::Different if is_template => return Err(Cause::TemplateDiffers { path }),
             Presence::Different => Action::Replace,
         };

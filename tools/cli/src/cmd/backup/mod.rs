@@ -5,7 +5,7 @@
 pub mod args;
 mod list;
 mod mount;
-mod outcome;
+pub(super) mod outcome;
 mod restore;
 
 use anyhow::{Context, Result, ensure};

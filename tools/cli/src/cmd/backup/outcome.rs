@@ -7,7 +7,7 @@ use luna_client::failure::one_line;
 use serde::Serialize;
 
 /// The outcome for one VM.
-pub(super) trait Outcome: Serialize {
+pub(crate) trait Outcome: Serialize {
     fn text(&self) -> String;
 
     /// What the VM lacks, which counts as a failure.
@@ -30,7 +30,7 @@ struct VmJson<T> {
 }
 
 /// Prints the outcomes as they arrive, or as one JSON array.
-pub(super) fn report<T: Outcome>(results: impl Iterator<Item = (String, Result<T>)>, is_json: bool) -> Result<()> {
+pub(crate) fn report<T: Outcome>(results: impl Iterator<Item = (String, Result<T>)>, is_json: bool) -> Result<()> {
     let mut all = Vec::new();
     for (vm, result) in results {
         let error = match &result {

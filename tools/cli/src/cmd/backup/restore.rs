@@ -39,14 +39,7 @@ impl Outcome for Restored {
             format!("{verb} the backup {}, taken at {}", escaped(&self.backup), from_unix_ms(self.time_ms).unwrap_or_default())
         };
         for file in &self.vm.files {
-            let action = match &file.kept_as {
-                Some(kept) => format!("replaced; its old content is in {}", escaped(kept.file_name().unwrap_or_default())),
-                None if file.replaced => "to be replaced".to_owned(),
-                None if file.created && self.dry_run => "to be created".to_owned(),
-                None if file.created => "created".to_owned(),
-                None => "unchanged".to_owned(),
-            };
-            text += &format!("\n  {}: {action}", escaped(&file.path));
+            text += &format!("\n  {}", file.line(self.dry_run));
         }
         self.vm.outcome.lines(self.dry_run).iter().fold(text, |text, line| format!("{text}\n  {line}"))
     }

@@ -15,7 +15,7 @@ use std::path::PathBuf;
 /// Arguments of `luna vm list`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Columns:
-  HOST        the host that has the VM's disks open for writing
+  HOST        the host that has the VM's disks open for writing, or in parentheses, those that have defined it
   PROTECTION  its state in 'luna protect', which also gives the reasons
   USED        allocated space, including blocks shared with snapshots and clones
   FREES       space that would be freed by deleting an unused image and its snapshots
@@ -83,7 +83,9 @@ fn joined<'a>(words: impl IntoIterator<Item = &'a String>) -> String {
 fn vm_cells(vm: &Vm) -> [String; 6] {
     let path = escaped(if vm.vm.is_empty() { "." } else { &vm.vm });
     let used = human(vm.disks.iter().map(|disk| disk.used).sum());
-    [path, joined(&vm.names), joined(&vm.hosts), vm.state.name().into(), used, joined(vm.disks.iter().map(|disk| &disk.file))]
+    let is_stopped = vm.hosts.is_empty() && !vm.defined_on.is_empty();
+    let hosts = if is_stopped { format!("({})", joined(&vm.defined_on)) } else { joined(&vm.hosts) };
+    [path, joined(&vm.names), hosts, vm.state.name().into(), used, joined(vm.disks.iter().map(|disk| &disk.file))]
 }
 
 fn snapshot_cells(snapshot: &VmSnapshot) -> [String; 3] {

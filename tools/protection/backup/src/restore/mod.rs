@@ -35,7 +35,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::rc::Rc;
 use vm::VmRestore;
-pub use vm::{Options, RestoredFile, RestoredVm};
+pub use vm::{Options, RestoredVm};
 
 /// The backups that a command has asked for.
 #[derive(Debug, Default)]

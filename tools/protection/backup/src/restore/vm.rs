@@ -14,7 +14,7 @@ use crate::manifest::{Manifest, SavedFile};
 use crate::share_files::sync_directory;
 use crate::{qemu_img, verify};
 use anyhow::{Context, Result, ensure};
-use luna_client::escape::{escaped, lossy_optional_path, lossy_path};
+use luna_client::escape::escaped;
 use luna_client::failure::one_line;
 use luna_client::file_flags::require_unprotected;
 use luna_client::images::links;
@@ -25,10 +25,10 @@ use luna_client::snapshots::rollback::{keep_content, roll_back};
 use luna_client::snapshots::users::require_unused;
 use luna_client::temporary::Unfinished;
 use luna_format::attribute::MakeAction;
-use luna_guests::recovery::{Outcome, Recovery, Site, mark_test_copy};
+use luna_guests::recovery::{Outcome, Recovery, RestoredFile, Site, mark_test_copy};
 use luna_recovery::{Action, Kind, Presence};
 use serde::Serialize;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::rc::Rc;
 
 /// What a restore may do.
@@ -48,27 +48,6 @@ pub struct Options {
     pub accepts_damage: bool,
     /// The estimate of the space stops nothing.
     pub ignores_space: bool,
-}
-
-/// What happens to one file.
-#[derive(Debug, Serialize)]
-pub struct RestoredFile {
-    /// Where it is.
-    #[serde(serialize_with = "lossy_path")]
-    pub path: PathBuf,
-    /// It did not exist.
-    pub created: bool,
-    /// It had other content.
-    pub replaced: bool,
-    /// The snapshot of that content.
-    #[serde(serialize_with = "lossy_optional_path")]
-    pub kept_as: Option<PathBuf>,
-}
-
-impl RestoredFile {
-    fn is_written(&self) -> bool {
-        self.created || self.replaced
-    }
 }
 
 /// What has happened to one VM, or would happen.
@@ -145,7 +124,7 @@ impl VmRestore<'_> {
                 require_unprotected(&path)?;
                 require_unused(&path)?;
             }
-            files.push(RestoredFile { path, created: *action == Action::Create, replaced: *action == Action::Replace, kept_as: None });
+            files.push(RestoredFile::planned(path, *action));
         }
         Ok((recovery, files))
     }

@@ -3,6 +3,7 @@
 use super::adaptation::Adapted;
 use super::configuration;
 use super::installing::write_firmware;
+use super::outcome::{Outcome, Registration};
 use super::planning::Recovery;
 use super::relocation::random_uuid;
 use super::stored_state::{State, stored_state};
@@ -15,7 +16,7 @@ use crate::store::hosts::{Hosts, Members, Report};
 use crate::store::instants::{Instant, snapshot_path};
 use crate::store::versions::History;
 use anyhow::{Context, Result};
-use luna_client::escape::{escaped, lossy_path};
+use luna_client::escape::escaped;
 use luna_client::failure::one_line;
 use luna_client::images::{HEAD_BYTES, rebased_header};
 use luna_client::jobs::JobStore;
@@ -26,7 +27,6 @@ use luna_client::snapshots::users::require_unused;
 use luna_client::vms::Description;
 use luna_client::vms::description::DescribedDisk;
 use luna_recovery::{Action, Kind, Role, Standing, Step};
-use serde::Serialize;
 use std::fs::File;
 use std::io::Read;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
@@ -34,52 +34,6 @@ use std::path::{Path, PathBuf};
 
 /// The copy is hidden, so that no job takes it for a file of the VM.
 const COPY_PREFIX: &str = ".restored-";
-
-/// What has become of one definition.
-#[derive(Debug, Serialize)]
-pub struct Registration {
-    /// Its ID in Proxmox VE, or its name in libvirt.
-    pub guest: String,
-    /// What remains to be done.
-    pub state: Standing,
-    /// A file that the platform accepts as it is.
-    #[serde(serialize_with = "lossy_path")]
-    pub definition: PathBuf,
-}
-
-/// What a recovery has done beyond its files, or would do. The field names are JSON keys.
-#[derive(Debug, Default, Serialize)]
-pub struct Outcome {
-    /// One for each definition.
-    pub guests: Vec<Registration>,
-    /// A sentence for each step.
-    pub steps: Vec<String>,
-    /// These have been printed as warnings.
-    pub warnings: Vec<String>,
-    /// A sentence for each thing that still keeps a registered guest from starting.
-    #[serde(skip)]
-    pub defects: Vec<String>,
-}
-
-impl Outcome {
-    /// For the text output.
-    pub fn lines(&self, is_dry_run: bool) -> Vec<String> {
-        let describe = |registration: &Registration| {
-            let definition = registration.definition.display();
-            let state = match registration.state {
-                Standing::Registered if is_dry_run => "would be defined on this host".into(),
-                Standing::Registered => "is now defined on this host".into(),
-                Standing::Unchanged => "already has the restored definition".into(),
-                Standing::Unknown => {
-                    format!("is not defined on this host; its definition is {definition}, which 'luna vm register' installs")
-                }
-                Standing::Different => format!("keeps its current definition, which differs from the restored one in {definition}"),
-            };
-            escaped(format!("guest {} {state}", registration.guest))
-        };
-        self.steps.iter().cloned().chain(self.guests.iter().map(describe)).collect()
-    }
-}
 
 fn rebase(image: &Path, backing_file: &Path) -> Result<()> {
     require_unused(image)?;

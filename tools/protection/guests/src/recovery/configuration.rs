@@ -37,10 +37,6 @@ pub(super) fn setting<'a>(text: &'a [u8], key: &str) -> Option<&'a str> {
     value_of(current_lines(text).find(|line| key_of(line) == key)?)
 }
 
-pub(super) fn uuid(text: &[u8]) -> Option<&str> {
-    option(setting(text, "smbios1")?, "uuid")
-}
-
 /// The configuration with which the guest boots from its restored disks.
 pub(super) fn bootable(text: &[u8]) -> Vec<u8> {
     let is_stale = |key: &str| STALE_KEYS.contains(&key) || key.starts_with(STALE_KEY_PREFIX);
@@ -89,7 +85,12 @@ pub(super) fn relocate(guest: &Guest, relocation: &Relocation<'_>, volume_id: &d
         let is_cloud_init = option(value, "media") == Some("cdrom") && value.contains("-cloudinit");
         let is_host_port = family == "serial" && value.starts_with('/');
         let is_shared = disk.is_some() || is_cloud_init || is_host_port || HOST_DEVICE_KEYS.contains(&family);
+        let medium = guest.media.iter().find(|medium| !key.starts_with('#') && value.split([',', '=']).any(|item| item == medium.source));
+        let lost_medium =
+            medium.filter(|medium| medium.path.as_deref().is_some_and(|path| (relocation.target)(&medium.source, path) == Target::Missing));
+        edited.removed_devices.extend(lost_medium.map(|medium| format!("the medium {}, which is missing", medium.source)));
         let new_value = match (target, relocation.new_uuid) {
+            _ if lost_medium.is_some() => Some("none,media=cdrom".to_owned()),
             (Some((disk, Target::Moved(image))), _) => Some(moved_disk(value, disk, &image, volume_id(&image))),
             (_, None) => None,
             _ if ORIGINAL_ONLY_KEYS.contains(&family) => continue,

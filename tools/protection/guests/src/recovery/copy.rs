@@ -19,7 +19,7 @@ pub struct CopiedFile {
     pub origin: PathBuf,
     /// Where it goes.
     pub path: PathBuf,
-    /// [`Role::Own`] or [`Role::Borrowed`]. The other roles follow from its name.
+    /// [`Role::Own`] or [`Role::Borrowed`]. The description tells which files Luna has saved.
     pub role: Role,
     /// What is there now.
     pub presence: Presence,

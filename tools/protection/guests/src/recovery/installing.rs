@@ -30,7 +30,7 @@ pub(super) fn identity(id: &GuestId, uuid: Option<&str>) -> Identity {
 impl Guest {
     pub(super) fn identity(&self) -> Identity {
         match self.id {
-            GuestId::Proxmox(_) => identity(&self.id, configuration::uuid(&self.configuration)),
+            GuestId::Proxmox(_) => identity(&self.id, proxmox::smbios_uuid(&self.configuration).as_deref()),
             GuestId::Libvirt(_) => identity(&self.id, self.uuid.as_deref()),
         }
     }

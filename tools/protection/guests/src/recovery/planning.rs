@@ -4,7 +4,6 @@ use super::adaptation::{Adapted, adapt};
 use super::copy::{CopiedFile, SavedGuest, VmCopy};
 use super::site::{KnownGuest, Site};
 use anyhow::Result;
-use luna_client::images::is_medium;
 use luna_client::jobs::JobStore;
 use luna_client::snapshots::names::dir_of;
 use luna_client::snapshots::users::{other_hosts, wait_until_unused};
@@ -27,11 +26,7 @@ pub struct Recovery {
 
 fn role_of(file: &CopiedFile, guests: &[SavedGuest]) -> Role {
     let mut saved_files = guests.iter().flat_map(|saved| &saved.description).flat_map(Description::saved_files);
-    match file.role {
-        _ if saved_files.any(|saved| saved == file.origin) => Role::Saved,
-        Role::Borrowed if is_medium(&file.origin) => Role::Medium,
-        role => role,
-    }
+    if saved_files.any(|saved| saved == file.origin) { Role::Saved } else { file.role }
 }
 
 impl Recovery {

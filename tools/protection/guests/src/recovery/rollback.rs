@@ -3,18 +3,18 @@
 //! Invariant: the disks change one after the other, under a restore mark. Until a rollback has finished, the VM is therefore reported as
 //! unprotected, no job copies it, and a repeated command continues with the same snapshot.
 
-use super::applying::Outcome;
+use super::outcome::{Outcome, RestoredFile};
 use super::site::Site;
 use super::stored::{Content, StoredCopy, present_state};
 use crate::host::{entries, modified, replace};
 use crate::store::directory::Directory;
 use crate::store::instants::{self, Instant, snapshot_path};
 use anyhow::{Context, Result, bail, ensure};
-use luna_client::escape::{escaped, lossy_optional_path, lossy_path};
+use luna_client::escape::escaped;
 use luna_client::file_flags::require_unprotected;
 use luna_client::images::restore_marks::{Mark, RESTORE_MARK};
 use luna_client::jobs::{JobStore, short_hash};
-use luna_client::local_time::{DayBound, parse_local};
+use luna_client::local_time::{DayBound, is_latest, parse_local};
 use luna_client::snapshots::attribute::{SCHEDULE_MARK, is_snapshot, read};
 use luna_client::snapshots::changes::is_unchanged;
 use luna_client::snapshots::create::time_as_name;
@@ -32,28 +32,13 @@ use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
-/// What happens to one image. The field names are JSON keys.
-#[derive(Serialize)]
-pub struct RolledBackDisk {
-    /// Where it is.
-    #[serde(serialize_with = "lossy_path")]
-    pub path: PathBuf,
-    /// It had been deleted.
-    pub created: bool,
-    /// It had other content.
-    pub replaced: bool,
-    /// The snapshot of that content.
-    #[serde(serialize_with = "lossy_optional_path")]
-    pub kept_as: Option<PathBuf>,
-}
-
 /// A rollback, or its plan.
 #[derive(Serialize)]
 pub struct RolledBack {
     /// The name of the snapshot.
     pub snapshot: String,
     /// The images that it has.
-    pub files: Vec<RolledBackDisk>,
+    pub files: Vec<RestoredFile>,
     /// What follows them.
     #[serde(flatten)]
     pub outcome: Outcome,
@@ -104,8 +89,8 @@ fn choose<'a>(snapshots: &'a [VmSnapshot], at: Option<&str>) -> Option<&'a VmSna
     let is_named = |snapshot: &&VmSnapshot| at == Some(&snapshot.name);
     let has_time_in_name = |snapshot: &&VmSnapshot| snapshot.time_ms.is_some() && at == snapshot.name.rsplit('.').next();
     snapshots.iter().find(is_named).or_else(|| snapshots.iter().find(has_time_in_name)).or_else(|| {
-        let limit = match at {
-            None | Some("latest") => i64::MAX,
+        let limit = match at.filter(|at| !is_latest(at)) {
+            None => i64::MAX,
             Some(time) => parse_local(time, DayBound::End)?.as_second(),
         };
         snapshots.iter().rfind(|snapshot| snapshot.time_ms.is_some_and(|time_ms| time_ms / 1000 <= limit))
@@ -143,13 +128,8 @@ pub fn roll_back(site: &Rc<Site>, inventory: &Inventory, source: &Path, at: Opti
         bail!("it has no snapshot of all its disks{which}; give --at one of the names that this command shows: {list}");
     };
     let recovery = rollback.copy_of(snapshot)?.plan(site)?;
-    let describe = |(path, action): (&PathBuf, &Action)| RolledBackDisk {
-        path: path.clone(),
-        created: *action == Action::Create,
-        replaced: *action == Action::Replace,
-        kept_as: None,
-    };
-    let mut files: Vec<RolledBackDisk> = snapshot.images.iter().zip(&recovery.plan.actions).map(describe).collect();
+    let describe = |(path, action): (&PathBuf, &Action)| RestoredFile::planned(path.clone(), *action);
+    let mut files: Vec<RestoredFile> = snapshot.images.iter().zip(&recovery.plan.actions).map(describe).collect();
     for file in files.iter().filter(|file| file.replaced) {
         require_unprotected(&file.path)?;
         require_unused(&file.path)?;
@@ -173,7 +153,7 @@ pub fn roll_back(site: &Rc<Site>, inventory: &Inventory, source: &Path, at: Opti
     Ok(RolledBack { snapshot: snapshot.name.clone(), files, outcome })
 }
 
-fn write(file: &RolledBackDisk, name: &str) -> Result<()> {
+fn write(file: &RestoredFile, name: &str) -> Result<()> {
     let path = snapshot_path(&file.path, name);
     let snapshot = Source::open(&path)?;
     if file.replaced {

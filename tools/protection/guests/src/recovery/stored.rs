@@ -1,7 +1,7 @@
 //! Uses the store as the copy: registers a guest from it, and records what belongs to a snapshot.
 
-use super::applying::Outcome;
 use super::copy::{CopiedFile, VmCopy};
+use super::outcome::Outcome;
 use super::planning::Recovery;
 use super::site::Site;
 use super::stored_state::{State, stored_state};

@@ -1,9 +1,10 @@
 //! Which hosts have defined each libvirt domain. libvirt cannot tell one host about another, so each reports its own.
 
-use super::directory::Directory;
+use super::directory::{Directory, key_of};
 use anyhow::{Context, Result};
 use luna_client::daemon;
 use luna_client::jobs::JobStore;
+use luna_client::vms::Description;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -35,10 +36,11 @@ pub(crate) struct Report {
 
 /// By the key of the domain, and then by host. Of a domain without an entry, nothing is known.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Hosts(BTreeMap<String, BTreeMap<String, Report>>);
+pub struct Hosts(BTreeMap<String, BTreeMap<String, Report>>);
 
 impl Hosts {
-    pub(crate) fn read(store: &JobStore) -> Result<Self> {
+    /// Those of a volume.
+    pub fn read(store: &JobStore) -> Result<Self> {
         Directory::top(store).read_list(FILE)
     }
 
@@ -52,6 +54,11 @@ impl Hosts {
 
     pub(crate) fn of(&self, key: &str) -> Option<&BTreeMap<String, Report>> {
         self.0.get(key)
+    }
+
+    /// The hosts that have last reported a definition of this guest.
+    pub fn defining(&self, guest: &Description) -> BTreeSet<String> {
+        self.of(&key_of(guest)).into_iter().flatten().filter(|(_, report)| !report.is_transient).map(|(host, _)| host.clone()).collect()
     }
 
     pub(crate) fn is_undefined(&self, key: &str) -> bool {

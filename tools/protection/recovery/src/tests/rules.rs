@@ -116,7 +116,6 @@ fn overlays_and_templates() {
         (&[OVERLAY, ELSEWHERE], "Overlay"),
         (&[ON_TOP, UNCHANGED, CLONE], "ReadByOther"),
         (&[TEMPLATE], "TemplateDiffers"),
-        (&[TEMPLATE, |facts| facts.files[2].role = Role::Medium], "Replace Replace Keep InstallFirmware"),
         (&[STRAY], "Replace Replace Rebase InstallFirmware"),
         (&[STRAY, |facts| facts.references[0].is_rewritable = false], "StrayReference"),
         (&[STRAY, DELETED, NO_REGISTER, |facts| facts.guests.clear(), |facts| facts.request.kind = Kind::View], "Create Create Rebase"),

@@ -1,0 +1,66 @@
+//! The VMs among which `luna vm rollback` and `luna vm register` choose.
+
+use anyhow::{Context, Result, ensure};
+use luna_client::escape::escaped;
+use luna_client::jobs::JobStore;
+use luna_client::lun_check::require_lun_of;
+use luna_client::paste;
+use luna_client::vms::selection::{Candidate, Reach, VmSelector};
+use luna_client::vms::{Description, Inventory};
+use luna_guests::Host;
+use luna_guests::recovery::Site;
+use luna_lun::Reminder;
+use luna_recovery::{Kind, Overrides, Request};
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
+
+pub(super) struct Volume {
+    pub(super) store: JobStore,
+    pub(super) inventory: Inventory,
+    /// Those in and below the directory, including the VMs whose disks have been deleted.
+    pub(super) sources: BTreeSet<PathBuf>,
+    /// With their present names first.
+    guests: Vec<Description>,
+    _lun: Option<Reminder>,
+}
+
+impl Volume {
+    pub(super) fn open(given: &Path) -> Result<Self> {
+        ensure!(rustix::process::geteuid().is_root(), "only root can recover a VM");
+        let lun = require_lun_of(given, None)?;
+        let (store, directory) = JobStore::holding(given)?;
+        ensure!(directory.is_dir(), "{} is not a directory; specify the mount point, and then the VM", escaped(given));
+        let mut inventory = Inventory::of(&store)?;
+        let mut sources: BTreeSet<PathBuf> = inventory.search(&directory, &|_| true).into_keys().collect();
+        sources.extend(inventory.catalog.descriptions().keys().filter(|source| source.starts_with(&directory)).cloned());
+        let mut guests = Host::default().known_guests(&store)?;
+        guests.extend(inventory.catalog.descriptions().values().cloned());
+        Ok(Self { store, inventory, sources, guests, _lun: lun })
+    }
+
+    /// The source of the VM with this name, ID or path.
+    pub(super) fn select(&self, word: &Path) -> Result<PathBuf> {
+        let unknown = || format!("there is no VM {}; 'luna vm list {}' lists them", escaped(word), paste::path(&self.store.root));
+        if word.is_absolute() || word == Path::new(".") {
+            let (_, path) = JobStore::holding(&self.store.root.join(word))?;
+            return self.sources.get(&path).cloned().with_context(unknown);
+        }
+        let candidate = |source: &PathBuf| {
+            let source = PathBuf::from(self.store.relative(source));
+            let names = self.guests.iter().find(|guest| guest.source == source).map(|guest| guest.names.clone()).unwrap_or_default();
+            Candidate { source, names, ..Candidate::default() }
+        };
+        let candidates = Vec::from_iter(self.sources.iter().map(candidate));
+        let selector = VmSelector { candidates: &candidates, reach: Reach::Single };
+        let selected = selector.select(word)?;
+        selector.require_agreement(word, &selected, &self.guests)?;
+        let vm = &candidates[*selected.indexes.first().with_context(unknown)?];
+        selector.point_out_guest(word, vm, &self.guests);
+        Ok(self.store.root.join(&vm.source))
+    }
+
+    pub(super) fn site(&self, kind: Kind, overrides: Overrides) -> Result<Rc<Site>> {
+        Ok(Site::new(Some(&self.store.root), &self.store.root, Request { kind, replaces: true, registers: true, overrides })?.into())
+    }
+}
