@@ -136,7 +136,9 @@ impl<'a> Planner<'a> {
 
     fn require_free_name(&self, definition: usize) -> Result<(), Cause> {
         let identity = self.identity(definition);
-        let is_new_namesake = self.request.kind == Kind::NewVm && self.others().any(|guest| guest.identity.has_name_of(identity));
+        // Two domains with one name cannot migrate to each other's hosts. A failover must not wait for that.
+        let is_new = self.subject(definition).is_none() && self.request.kind != Kind::Failover;
+        let is_new_namesake = is_new && self.bystanders().any(|guest| guest.identity.has_name_of(identity));
         let is_taken = is_new_namesake || self.has_rival(definition);
         if self.request.registers && is_taken && self.applies(Rule::TakenNames) {
             return Err(Cause::NameTaken { name: identity.name.clone() });

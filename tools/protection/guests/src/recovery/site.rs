@@ -192,9 +192,9 @@ impl Site {
     /// The facts about a guest. If it has to do with the `files` of a copy, its headers are read again.
     pub(super) fn facts_of(&self, guest: &KnownGuest, files: &BTreeSet<&Path>) -> planner::Guest {
         let mut facts = guest.facts.clone();
-        let Some(volume) = self.volume.as_ref().filter(|_| files.iter().any(|path| facts.uses(path))) else { return facts };
         let mut hallmarks = facts.saved_files.iter().chain(facts.disks.first().map(|disk| &disk.path));
         facts.is_recovered_too |= hallmarks.any(|path| self.all_files.contains(path) && !files.contains(path.as_path()));
+        let Some(volume) = self.volume.as_ref().filter(|_| files.iter().any(|path| facts.uses(path))) else { return facts };
         if guest.local.is_none() && facts.identity.uuid.is_none() {
             facts.identity = self.saved_identity(volume, guest).unwrap_or(facts.identity);
         }
