@@ -13,19 +13,64 @@ use luna_format::cluster::FENCE_EXACT;
 use luna_health::doctor::{Finding, State};
 use luna_lun::{LunSpec, device};
 use luna_supervisor::on_evict;
+use std::collections::HashMap;
 use std::io::ErrorKind;
 use std::net::{SocketAddr, TcpListener};
-use std::path::Path;
-use std::sync::mpsc;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, mpsc};
 use std::time::{Duration, Instant};
 
 const TIMEOUT: Duration = Duration::from_secs(8);
+/// Each line whose LUN does not respond holds one thread.
+const MAX_THREADS: usize = 32;
+
+/// A line that awaits its check.
+struct Task {
+    entry: FstabEntry,
+    outcome: mpsc::Sender<Result<()>>,
+}
+
+/// What the lines of the table must not have in common.
+#[derive(Default)]
+struct Claims {
+    lines_by_mount_point: HashMap<PathBuf, usize>,
+    addresses_by_mount_point: HashMap<PathBuf, Vec<SocketAddr>>,
+}
+
+impl Claims {
+    fn of(tasks: &[Task]) -> Self {
+        let mut claims = Self::default();
+        for dir in fstab::mount_points().unwrap_or_default() {
+            *claims.lines_by_mount_point.entry(dir).or_default() += 1;
+        }
+        for entry in tasks.iter().map(|task| &task.entry).filter(|entry| mounts_at_boot(entry)) {
+            for address in settings_of(entry).iter().flat_map(addresses) {
+                claims.addresses_by_mount_point.entry(entry.dir.clone()).or_default().push(address);
+            }
+        }
+        claims
+    }
+}
+
+/// The threads are not joined, because a check may never return.
+fn start_checks(tasks: Vec<Task>) {
+    let claims = Arc::new(Claims::of(&tasks));
+    let thread_count = tasks.len().min(MAX_THREADS);
+    let queue = Arc::new(Mutex::new(tasks.into_iter()));
+    for _ in 0..thread_count {
+        let claims = Arc::clone(&claims);
+        let queue = Arc::clone(&queue);
+        let next_task = move || queue.lock().ok()?.next();
+        std::thread::spawn(move || std::iter::from_fn(next_task).try_for_each(|task| task.outcome.send(check(&task.entry, &claims))));
+    }
+}
 
 /// One finding for each line that would fail.
 pub(super) fn failing_lines() -> Vec<Finding> {
     let text = fstab::read_text().unwrap_or_default();
     let mut findings = Vec::new();
     let mut running = Vec::new();
+    let mut tasks = Vec::new();
     for (number, line) in (1..).zip(text.split(|byte| *byte == b'\n')) {
         let readable = String::from_utf8_lossy(line);
         if let Some(error) = fstab::syntax_error(&readable) {
@@ -34,9 +79,10 @@ pub(super) fn failing_lines() -> Vec<Finding> {
             let (sender, outcome) = mpsc::channel();
             let state = if mounts_at_boot(&entry) { State::Bad } else { State::Warn };
             running.push((state, entry.dir.display().to_string(), number, outcome));
-            std::thread::spawn(move || sender.send(check(&entry)));
+            tasks.push(Task { entry, outcome: sender });
         }
     }
+    start_checks(tasks);
     let deadline = Instant::now() + TIMEOUT;
     for (state, dir, number, outcome) in running {
         match outcome.recv_timeout(deadline.saturating_duration_since(Instant::now())) {
@@ -78,7 +124,7 @@ fn settings_of(entry: &FstabEntry) -> Result<Settings> {
     Ok(settings)
 }
 
-fn check(entry: &FstabEntry) -> Result<()> {
+fn check(entry: &FstabEntry, claims: &Claims) -> Result<()> {
     let source = entry.source.to_str().context("the LUN is not valid UTF-8")?;
     let settings = settings_of(entry)?;
     ensure!(!settings.remount, "the option 'remount' only changes an existing mount");
@@ -89,7 +135,7 @@ fn check(entry: &FstabEntry) -> Result<()> {
     if !mounts_at_boot(entry) {
         return Ok(());
     }
-    check_other_lines(entry, &settings)?;
+    check_other_lines(entry, &settings, claims)?;
     check_addresses(entry, &settings)?;
     let status = mount.as_ref().and_then(|mount| daemon::status(&mount.dir).ok()).map(|reply| reply.fields);
     if let Some((mount, status)) = mount.as_ref().zip(status.as_ref()) {
@@ -138,11 +184,11 @@ fn collide(one: &SocketAddr, other: &SocketAddr) -> bool {
     one.port() != 0 && one.port() == other.port() && (one.ip() == other.ip() || one.ip().is_unspecified() || other.ip().is_unspecified())
 }
 
-fn check_other_lines(entry: &FstabEntry, settings: &Settings) -> Result<()> {
-    let lines = fstab::mount_points()?.iter().filter(|dir| **dir == entry.dir).count();
+fn check_other_lines(entry: &FstabEntry, settings: &Settings, claims: &Claims) -> Result<()> {
+    let lines = claims.lines_by_mount_point.get(&entry.dir).copied().unwrap_or(0);
     ensure!(lines <= 1, "{lines} lines have this mount point, and systemd uses only the first");
-    let others = fstab::read()?.into_iter().filter(|other| other.dir != entry.dir && mounts_at_boot(other));
-    let mut taken: Vec<SocketAddr> = others.filter_map(|other| settings_of(&other).ok()).flat_map(|other| addresses(&other)).collect();
+    let others = claims.addresses_by_mount_point.iter().filter(|(dir, _)| **dir != entry.dir);
+    let mut taken: Vec<SocketAddr> = others.flat_map(|(_, addresses)| addresses).copied().collect();
     for address in addresses(settings) {
         ensure!(!taken.iter().any(|other| collide(other, &address)), "the port {} is used twice in /etc/fstab", address.port());
         taken.push(address);
