@@ -9,14 +9,17 @@ use luna_client::disks::{Disk, Snapshot, add_traffic, all_disks, all_snapshots, 
 use luna_client::duration;
 use luna_client::escape::escaped;
 use luna_client::images::Policy;
+use luna_client::jobs::JobStore;
 use luna_client::local_time;
 use luna_client::lun_check::require_lun;
 use luna_client::size::human;
 use luna_client::snapshots::users;
+use luna_client::vms::selection::{is_plain_word, require_unambiguous_path};
 use luna_client::{daemon, mounts};
 use luna_control::disks::{OpenDisk, Openers};
 use luna_control::state::MemberState;
 use luna_control::status::{Member, Status};
+use luna_protect::overview::images_of;
 use serde::Serialize;
 use std::path::{Path, PathBuf};
 
@@ -30,6 +33,9 @@ use std::path::{Path, PathBuf};
   EXCLUSIVE             space that would be freed by deleting only this file
   SNAPSHOTS             the number of snapshots named IMAGE@NAME in the same directory, and what deleting all of them frees
 
+A directory selects the images in and below it. A name or ID selects the disks of that VM, whatever their size; that needs root, and a \
+host with one volume.
+
 With an image instead of a mount point, the command also lists the processes on all hosts that have it open or locked.
 
 Space is 'unknown' while a deleted snapshot of the image is being freed.
@@ -41,11 +47,12 @@ owner or permissions resets it. IMAGE is '-' if the image was deleted or is in a
 
 Examples:
   luna disks /srv/vms
+  luna disks web
   luna disks /srv/vms/web.raw
   luna disks /srv/vms --snapshots")]
 pub struct DisksArgs {
-    /// Mount point of the volume, or one image [default: the only Luna mount on this host]
-    #[arg(value_name = "DIR|IMAGE")]
+    /// Mount point of the volume, a directory on it, the name or ID of a VM, or one image [default: the only Luna mount on this host]
+    #[arg(value_name = "DIR|VM|IMAGE")]
     pub dir: Option<PathBuf>,
     /// Include files smaller than 16 MiB, which have no I/O statistics
     #[arg(long, short)]
@@ -58,6 +65,12 @@ pub struct DisksArgs {
     pub json: bool,
     #[command(flatten)]
     pub patience: Patience,
+}
+
+impl DisksArgs {
+    fn policy(&self) -> Policy {
+        if self.all { Policy::AllFiles } else { Policy::LargeFiles }
+    }
 }
 
 /// The output of `--json`.
@@ -88,13 +101,13 @@ pub fn run(args: &DisksArgs) -> Result<()> {
     // For a host that is not connected, only the membership log shows whether its writes may be waiting for space.
     let waits = |m: &&Member| m.data_waits.unwrap_or(m.state == MemberState::Member && status.storage_full);
     let waiting: Vec<&str> = status.members.iter().filter(waits).map(|m| m.name.as_str()).collect();
-    let policy = if args.all { Policy::AllFiles } else { Policy::LargeFiles };
+    let policy = args.policy();
     let hosts = waiting.join(" and ");
     let lun = status.full_luns.first().map_or("of this volume", String::as_str);
     if let Some(image) = image {
         let context = format!("cannot examine {}", escaped(image));
         ensure!(waiting.is_empty(), "{context}: writes from {hosts} are waiting for space on the full LUN {lun}; see 'luna status'");
-        return show_image(args, &mount, image, &traffic, &status).context(context);
+        return show_part(args, &mount, image, &traffic, &status).context(context);
     }
     if args.snapshots {
         ensure!(
@@ -138,15 +151,55 @@ pub fn run(args: &DisksArgs) -> Result<()> {
 /// The mount, and the path again if that is not its mount point.
 fn choose(path: Option<&Path>) -> Result<(mounts::Mount, Option<&Path>)> {
     match (mounts::chosen(path), path) {
-        (Err(error), Some(image)) => Ok((mounts::holding(image)?.ok_or(error)?, path)),
+        (Err(error), Some(given)) => {
+            let may_be_name = || is_plain_word(given) && !given.exists();
+            let only_mount = || mounts::chosen(None).ok().filter(|_| may_be_name());
+            Ok((mounts::holding(given)?.or_else(only_mount).ok_or(error)?, path))
+        }
         (mount, _) => Ok((mount?, None)),
     }
 }
 
-fn show_image(args: &DisksArgs, mount: &mounts::Mount, image: &Path, traffic: &[OpenDisk], status: &Status) -> Result<()> {
+/// Shows an image, a directory or a VM.
+fn show_part(args: &DisksArgs, mount: &mounts::Mount, given: &Path, traffic: &[OpenDisk], status: &Status) -> Result<()> {
+    let mut disks = Vec::new();
+    let mut snapshots = Vec::new();
+    if given.is_dir() {
+        require_unambiguous_path(given)?;
+        let directory = given.canonicalize()?;
+        if args.snapshots {
+            snapshots = all_snapshots(mount, args.policy())?;
+            snapshots.retain(|snapshot| mount.dir.join(&snapshot.file).starts_with(&directory));
+        } else {
+            disks = all_disks(mount, traffic, args.policy(), args.json)?;
+            disks.retain(|disk| mount.dir.join(&disk.file).starts_with(&directory));
+        }
+    } else if given.try_exists()? {
+        return show_image(args, mount, given, traffic, status);
+    } else {
+        for image in images_of_vm(mount, given)? {
+            let (disk, own_snapshots) = one_disk(mount, &image)?;
+            disks.push(disk);
+            snapshots.extend(own_snapshots);
+        }
+    }
+    disks.iter_mut().for_each(|disk| add_traffic(disk, traffic, status));
+    match (args.snapshots, args.json) {
+        (true, as_json) => print_snapshots(&snapshots, as_json),
+        (false, true) => print_json(&DisksJson { format: 1, disks: &disks, partial: false, users: None }),
+        (false, false) => print(&disks),
+    }
+    Ok(())
+}
+
+fn images_of_vm(mount: &mounts::Mount, word: &Path) -> Result<Vec<PathBuf>> {
+    let can_read_definitions = rustix::process::geteuid().is_root() && mount.is_whole();
+    let images = if can_read_definitions { images_of(&JobStore { root: mount.dir.clone() }, word)? } else { None };
     let dir = luna_client::paste::path(&mount.dir);
-    ensure!(image.try_exists()?, "there is no such file; 'luna undelete {dir}' lists the deleted images");
-    ensure!(!image.is_dir(), "it is not a Luna mount or an image; 'luna disks {dir}' lists the images of its volume");
+    images.with_context(|| format!("there is no such file or VM; 'luna undelete {dir}' lists the deleted images"))
+}
+
+fn show_image(args: &DisksArgs, mount: &mounts::Mount, image: &Path, traffic: &[OpenDisk], status: &Status) -> Result<()> {
     let (mut disk, snapshots) = one_disk(mount, &image.canonicalize()?)?;
     if args.snapshots {
         print_snapshots(&snapshots, args.json);
