@@ -98,7 +98,7 @@ const PREFIXES: &[(Part, &[&str])] = &[
             "value status ",
         ],
     ),
-    (Part::Protection, &["exit protection:", "json backup ", "json protect", "value protect "]),
+    (Part::Protection, &["exit protection:", "json backup ", "json protect", "json vm ", "value protect "]),
     (Part::Replication, &["exit replication:", "json replica", "json restore", "json send:", "value restore "]),
     (Part::Resignature, &["exit resignature:", "json resignature:"]),
     (Part::Status, &["exit general:", "json status DIR:", "json status LUN:", "json tune:", "tune "]),

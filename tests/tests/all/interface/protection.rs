@@ -38,6 +38,11 @@ fn protection_is_as_listed() -> Result {
     observer.record_values("protect", &report["vms"], "state");
     observer.record_values("protect", &report["vms"][0]["jobs"], "kind");
     observer.record_keys("protect", &[report]);
+    std::fs::remove_file(lab.path("images/102/disk.raw"))?;
+    observer.record_keys("vm list", &[lab.json("vm list VOLUME")?, lab.json("vm list VOLUME 101")?]);
+    for line in ["luna vm list VMS", "luna vm list MISSING"] {
+        observer.record_exit("protection", line, "")?;
+    }
     let status = lab.json("status VOLUME")?;
     observer.record_keys("protection in status", &[Value::from_iter([("protection", status["protection"].clone())])]);
     lab.finish()?;

@@ -41,6 +41,8 @@ pub struct Vm {
     pub vm: String,
     /// What its platform calls it.
     pub names: Vec<String>,
+    /// That of its libvirt domain.
+    pub uuid: Option<String>,
     /// Those that have its disks open for writing.
     pub hosts: BTreeSet<String>,
     /// The verdict on its protection.
@@ -205,8 +207,11 @@ impl<'a> Volume<'a> {
         };
         reports.sort_by(|one, other| one.vm.cmp(&other.vm));
         let vms = concurrent::map(reports, |report| {
-            let disks: Vec<VmDisk> = self.images(&self.store.absolute(&report.vm)).iter().filter_map(describe_disk).collect();
-            Ok(Vm { hosts: self.hosts(&disks, &writers)?, vm: report.vm, names: report.names, state: report.state, disks })
+            let source = self.store.absolute(&report.vm);
+            let uuid = self.description(&source).and_then(|guest| guest.uuid.clone());
+            let names = report.names.into_iter().filter(|name| Some(name) != uuid.as_ref()).collect();
+            let disks: Vec<VmDisk> = self.images(&source).iter().filter_map(describe_disk).collect();
+            Ok(Vm { hosts: self.hosts(&disks, &writers)?, vm: report.vm, names, uuid, state: report.state, disks })
         });
         vms.into_iter().collect()
     }
