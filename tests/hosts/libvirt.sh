@@ -5,6 +5,8 @@ getent group kvm >/dev/null || echo "kvm:x:64054:" >>/etc/group
 echo "libvirt-qemu:x:64055:libvirt-qemu" >>/etc/group
 echo "libvirt-qemu:x:64055:$(getent group kvm | cut -d: -f3):Libvirt Qemu:/var/lib/libvirt:/usr/sbin/nologin" >>/etc/passwd
 getent passwd sshd >/dev/null || echo "sshd:x:64056:65534::/run/sshd:/usr/sbin/nologin" >>/etc/passwd
+getent passwd tss >/dev/null || useradd --system --user-group tss
+install -d -o tss -g tss /var/lib/swtpm-localca
 mkdir -p /etc/libvirt /var/lib/libvirt/qemu /run/sshd /root/.ssh /etc/ssh
 chmod 700 /root /root/.ssh
 # All hosts have the same key, and trust it.

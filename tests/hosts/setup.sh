@@ -1,5 +1,5 @@
 #!/bin/bash
-# Unpacks what the simulated hosts of the tests run (libvirt, an SSH server, sanlock) into target/hosts/VERSION, without installing it:
+# Unpacks what the simulated hosts of the tests run (libvirt, OVMF, swtpm, sshd, sanlock) into target/hosts/VERSION, without installing it:
 # the libvirt of Debian's backports and, with the argument "with-older", that of the release itself. Needs apt, and root.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
@@ -10,12 +10,12 @@ say() { echo "setup: $*" >&2; }
 
 # unpack SUFFIX APT-OPTION...: SUFFIX selects the release of the libvirt packages, for example /bookworm-backports
 unpack() {
-    local suffix=$1 packages=(openssh-server sanlock python3-yaml) name version root deb part
+    local suffix=$1 packages=(openssh-server sanlock python3-yaml ovmf swtpm swtpm-tools) name version root deb part
     shift
     # The packages of the newer libvirt have more parts.
     while read -r name version; do packages+=("$name=$version"); done < <(
         apt-cache "$@" madison libvirt0 libvirt-common libvirt-daemon libvirt-daemon-common libvirt-daemon-log libvirt-daemon-driver-qemu \
-            libvirt-daemon-driver-storage libvirt-clients |
+            libvirt-daemon-driver-storage libvirt-daemon-driver-secret libvirt-clients |
             awk -F' *[|] *' -v r=" ${suffix#/}/" 'index($3, r) && !seen[$1]++ { print $1, $2 }')
     version=$(printf '%s\n' "${packages[@]}" | sed -n 's/^libvirt0=\([0-9.]*\).*/\1/p')
     [ -n "$version" ] && [ ! -d "$all/$version" ] || return 0
@@ -31,7 +31,7 @@ unpack() {
     for deb in "$all"/deb/*.deb "$all"/deb/own/*.deb; do
         name=$(dpkg-deb -f "$deb" Package)
         case $name in
-        libvirt* | openssh* | sanlock | libsanlock*) ;;
+        libvirt* | openssh* | sanlock | libsanlock* | ovmf | swtpm*) ;;
         *systemd* | *-dev) continue ;;
         *) ! dpkg -s "$name" >/dev/null 2>&1 || continue ;;
         esac
@@ -41,8 +41,8 @@ unpack() {
     for part in bin sbin lib lib64; do
         [ ! -d "$root/$part" ] || { mkdir -p "$root/usr/$part" && cp -a "$root/$part/." "$root/usr/$part/" && rm -rf "${root:?}/$part"; }
     done
-    # The test needs the drivers for QEMU and for storage pools. The others ask for programs and devices that a simulated host does not have.
-    rm -f "$root"/usr/lib/*/libvirt/connection-driver/libvirt_driver_{network,nodedev,nwfilter,interface,secret}.so
+    # The tests need the drivers for QEMU, storage pools and secrets. The others ask for programs and devices that a simulated host does not have.
+    rm -f "$root"/usr/lib/*/libvirt/connection-driver/libvirt_driver_{network,nodedev,nwfilter,interface}.so
     # Hides what the machine itself has there.
     for part in etc/libvirt var/lib/libvirt var/log/libvirt var/cache/libvirt; do
         mkdir -p "$root/$part" && setfattr -n trusted.overlay.opaque -v y "$root/$part"

@@ -19,6 +19,7 @@ pub mod creds;
 pub mod deviations;
 pub mod exerciser;
 pub mod io;
+pub mod judge;
 pub mod large;
 pub mod liar;
 pub mod lin;

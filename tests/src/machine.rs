@@ -13,6 +13,7 @@ use crate::{
     wait_until,
 };
 use anyhow::{Context, ensure};
+use rustix::process::{Pid, Signal, kill_process};
 use std::{
     fs::{self, File},
     path::{Path, PathBuf},
@@ -23,13 +24,13 @@ use std::{
 /// The working directory of all commands.
 pub const HOME: &str = "/root";
 
-/// Machines that share one LUN, which each of them sees as `/dev/mapper/mpatha`.
+/// Machines on one network. Those of a site share one LUN, which each of them sees as `/dev/mapper/mpatha`.
 #[derive(Debug)]
 pub struct Machines {
     /// All machines, called `hosta`, `hostb` and so on.
     pub all: Vec<Machine>,
-    /// The loop device of the LUN, which the kernel removes when it is closed.
-    lun: (String, File),
+    /// The loop device of each LUN, which the kernel removes when it is closed.
+    luns: Vec<File>,
     dir: PathBuf,
     is_successful: bool,
     net: Net,
@@ -43,6 +44,7 @@ pub struct Machine {
     parent: Child,
     /// Process id of its first process.
     init: i32,
+    lun: String,
 }
 
 /// The unpacked packages below `target/hosts`, as pairs of the libvirt version and the directory, older versions first.
@@ -60,24 +62,36 @@ pub fn layers() -> Vec<(u32, PathBuf)> {
 impl Machines {
     /// Starts `count` machines with the packages in `layer`, and an empty LUN of 16 GiB.
     pub fn start(count: usize, layer: &Path) -> Result<Self> {
+        Self::start_sites(&[count], layer)
+    }
+
+    /// Like [`Self::start`], with a LUN for each site. `counts` has the number of machines at each.
+    pub fn start_sites(counts: &[usize], layer: &Path) -> Result<Self> {
+        let total = counts.iter().sum();
         let dir = tempfile::TempDir::with_prefix("lm-")?.keep();
-        let file = dir.join("lun.img");
-        File::create(&file)?.set_len(16 << 30)?;
-        let net = Net::new(count)?;
-        let device = tool("losetup", &["--find", "--show", "--direct-io=on", &file.display().to_string()])?.trim().to_owned();
-        let lun = (device.clone(), File::open(&device)?);
-        tool("losetup", &["-d", &device])?;
-        let mut machines = Self { all: Vec::new(), lun, dir, is_successful: false, net };
+        let mut machines = Self { all: Vec::new(), luns: Vec::new(), dir, is_successful: false, net: Net::new(total)? };
         let name = |n: usize| format!("host{}", char::from(b'a' + n as u8));
-        let names: String = (0..count).map(|n| format!("10.77.0.{} {}\n", n + 1, name(n))).collect();
-        for n in 0..count {
-            let machine = machines.boot(&name(n), &machines.net.namespaces[n], layer, &names)?;
-            machines.all.push(machine);
+        let names: String = (0..total).map(|n| format!("10.77.0.{} {}\n", n + 1, name(n))).collect();
+        for count in counts {
+            let lun = machines.add_lun()?;
+            for n in machines.all.len()..machines.all.len() + count {
+                let machine = machines.boot(&name(n), &machines.net.namespaces[n], layer, &names, &lun)?;
+                machines.all.push(machine);
+            }
         }
         Ok(machines)
     }
 
-    fn boot(&self, name: &str, namespace: &str, layer: &Path, names: &str) -> Result<Machine> {
+    fn add_lun(&mut self) -> Result<String> {
+        let file = self.dir.join(format!("lun{}.img", self.luns.len()));
+        File::create(&file)?.set_len(16 << 30)?;
+        let device = tool("losetup", &["--find", "--show", "--direct-io=on", &file.display().to_string()])?.trim().to_owned();
+        self.luns.push(File::open(&device)?);
+        tool("losetup", &["-d", &device])?;
+        Ok(device)
+    }
+
+    fn boot(&self, name: &str, namespace: &str, layer: &Path, names: &str, lun: &str) -> Result<Machine> {
         let dir = self.dir.join(name);
         fs::create_dir(&dir)?;
         fs::write(self.dir.join(format!("{name}.hosts")), names)?;
@@ -88,9 +102,9 @@ impl Machines {
         command.args(["--pdeathsig", "KILL", "nsenter", &format!("--net=/run/netns/{namespace}"), "unshare"]);
         command.args(["--pid", "--fork", "--kill-child", "--mount", "--uts", "--ipc", "--propagation", "private", "bash"]);
         command.arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("hosts/init.sh"));
-        command.arg(&dir).arg(name).arg(layer).arg(luna_bin().canonicalize()?).arg(&self.lun.0).current_dir("/");
+        command.arg(&dir).arg(name).arg(layer).arg(luna_bin().canonicalize()?).arg(lun).current_dir("/");
         let parent = command.stdin(Stdio::null()).stderr(out.try_clone()?).stdout(out).spawn().context("cannot run setpriv")?;
-        let mut machine = Machine { name: name.into(), parent, init: 0 };
+        let mut machine = Machine { name: name.into(), parent, init: 0, lun: lun.into() };
         let said = || fs::read_to_string(&log).unwrap_or_default();
         wait_until("the machine", Duration::from_secs(30), || {
             said().ends_with("ready\n") || machine.parent.try_wait().is_ok_and(|s| s.is_some())
@@ -127,16 +141,31 @@ impl Machines {
 
     /// Unmounts the volume everywhere and checks it.
     pub fn finish(mut self, mount: &str) -> Result {
-        for machine in &self.all {
+        let mut running: Vec<&Machine> = self.all.iter().filter(|machine| machine.is_running()).collect();
+        for machine in &running {
             machine.sh(&format!("luna umount {mount}"))?.ok(&format!("{}: luna umount", machine.name))?;
         }
-        self.all[0].sh("luna fsck -n /dev/mapper/mpatha")?.ok("fsck -n")?;
+        running.dedup_by_key(|machine| machine.lun.clone());
+        for machine in running {
+            machine.sh("luna fsck -n /dev/mapper/mpatha")?.ok("fsck -n")?;
+        }
         self.is_successful = true;
         Ok(())
     }
 }
 
 impl Machine {
+    /// Kills all its processes together. Its root file system is lost with them.
+    pub fn power_off(&self) -> Result {
+        kill_process(Pid::from_raw(self.init).context("the machine has not started")?, Signal::KILL)?;
+        wait_until("the end of the machine", Duration::from_secs(60), || !self.is_running())
+    }
+
+    /// Whether it has not been powered off.
+    pub fn is_running(&self) -> bool {
+        Path::new(&format!("/proc/{}", self.init)).exists()
+    }
+
     /// Runs a shell script on this machine, in [`HOME`]. It ends at the first command that fails.
     pub fn sh(&self, script: &str) -> Result<Output> {
         let mut command = Command::new("nsenter");
@@ -169,7 +198,7 @@ impl Drop for Machines {
         }
         for machine in &mut self.all {
             let _ = machine.parent.wait();
-            let _ = wait_until("the processes", Duration::from_secs(20), || !Path::new(&format!("/proc/{}", machine.init)).exists());
+            let _ = wait_until("the processes", Duration::from_secs(20), || !machine.is_running());
         }
         let _ = fs::remove_dir_all(&self.dir);
     }

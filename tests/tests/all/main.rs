@@ -83,6 +83,7 @@ mod qemu_img;
 mod qemu_io;
 mod quotas;
 mod recipes;
+mod recovery;
 mod reformat;
 mod repair;
 mod replication;

@@ -1,0 +1,6 @@
+//! Whole VMs under real libvirt. A recovery counts only if the guest of [`luna_tests::judge`] boots and approves.
+
+mod controls;
+mod encryption;
+mod listing;
+mod site;
