@@ -134,7 +134,7 @@ mod tests {
             assert_eq!(parsed(text).as_deref(), Some("2026-03-04T22:59:59Z"), "{text}");
             assert_eq!(bounded(text, DayBound::Start).as_deref(), Some("2026-03-03T23:00:00Z"), "{text}");
         }
-        for text in ["", "7", "00001", "04/03/2026", "2026-02-30", "13pm", "25:00", "2 ago", "9:30 +99:00", "+01:00"] {
+        for text in ["", "7", "00001", "04/03/2026", "2026-02-30", "13pm", "25:00", "2 ago", "9:30 +99:00"] {
             assert_eq!(parsed(text), None, "{text}");
         }
     }

@@ -28,7 +28,10 @@ fn protection_is_as_listed() -> Result {
     for line in ["luna backup verify REPOSITORY", "luna backup list MISSING", "luna protect VMS"] {
         observer.record_exit("protection", line, "")?;
     }
-    lab.run("protect VOLUME/images/101 --snapshots daily=1 --backup SHARE --backup-keep 3 --replicate /replica --via false --run")?;
+    let backups = "--backup-keep-weekly 1 --backup-keep-monthly 1 --backup-keep-yearly 1 --after-backup true --after-backup-timeout 1h";
+    lab.run(&format!(
+        "protect VOLUME/images/101 --snapshots daily=1 --backup SHARE --backup-keep 3 {backups} --replicate /replica --via false --run"
+    ))?;
     lab.ok("protect VOLUME/images/102 --snapshots daily=1 --run")?;
     lab.ok("protect VOLUME/images/103 --backup SHARE --run")?;
     lab.ok("protect VOLUME/images/104 --exclude")?;

@@ -1,16 +1,20 @@
 //! `luna backup` and `luna protect` on real mounts. `qemu-img` judges what they restore, and `faketime` makes the days pass.
 
 mod backups;
+mod contents;
 mod definitions;
 mod deletions;
 mod firmware;
+mod histories;
 pub(crate) mod lab;
 mod layouts;
+mod long_term;
 mod names;
 mod ninety_days;
 mod platform;
 mod policies;
 mod recoveries;
+mod reports;
 mod repository;
 mod restored_guests;
 mod restores;

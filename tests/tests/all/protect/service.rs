@@ -137,3 +137,22 @@ fn the_cost_of_protecting_500_idle_vms() -> Result {
     }
     finish(lab)
 }
+
+#[test]
+fn the_service_runs_the_command_after_a_backup_and_takes_it_down_with_itself() -> Result {
+    let lab = Lab::new("protect-command", 1)?;
+    lab.new_vm(100)?;
+    let script = lab.cluster.dir.join("after");
+    fs::write(&script, "#!/bin/sh\nflock \"$0\" sleep 600\n")?;
+    fs::set_permissions(&script, Permissions::from_mode(0o755))?;
+    lab.ok("protect VOLUME/images --backup SHARE --run")?;
+    lab.ok(&format!("protect VOLUME/images --after-backup {}", text(&script)))?;
+    let is_running = || fs::File::open(&script).is_ok_and(|file| file.try_lock().is_err());
+    let service = Service::start(&lab, 0)?;
+    wait_until("the command runs", PATIENCE, is_running)?;
+    ensure!(lab.ok("protect VOLUME --now")?.out.contains("has not finished yet"));
+    ensure!(lab.json("backup list SHARE")?[1].is_object(), "the command has held up a backup");
+    drop(service);
+    wait_until("the command has exited", PATIENCE, || !is_running())?;
+    finish(lab)
+}

@@ -187,7 +187,7 @@ impl Inventory {
     /// The files `IMAGE@NAME` that the searches have passed and whose image is gone, by that image. They need not be snapshots.
     pub fn named_after_absent_images(&self) -> BTreeMap<PathBuf, Vec<PathBuf>> {
         let mut found = BTreeMap::<PathBuf, Vec<PathBuf>>::new();
-        for directory in self.directories.lock().values() {
+        for directory in self.directories.lock().values().filter(|directory| !is_replica_directory(&directory.listing)) {
             let paths = || directory.listing.files.iter().map(|entry| &entry.path);
             let present: HashSet<_> = paths().map(|path| path.as_os_str()).collect();
             for path in paths() {

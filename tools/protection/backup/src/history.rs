@@ -3,7 +3,8 @@
 //! The record of a job lists the backups that its set had at the last look. Any host may prune, so a backup counts as lost only if the
 //! retention of the set would have kept it.
 
-use super::manifest::DAY_MS;
+use super::holds;
+use super::manifest::{DAY_MS, time_in_name};
 use super::set::BackupSet;
 use luna_client::jobs::Record;
 use std::collections::BTreeSet;
@@ -27,6 +28,11 @@ pub(crate) fn compare(record: &mut Record, set: &BackupSet) {
     // A newest backup that only lacks an export is repeated at once, and stays in the list as a damaged one.
     let repeated_ms = set.backups.last().map(|newest| newest.time_ms);
     let keep_days = set.backups.last().map_or(usize::MAX, |newest| newest.keep_days as usize);
+    // A mark is removed before its backup expires.
+    let is_present = |name: &str| set.backups.iter().any(|backup| backup.name == name && present.contains(&backup.time_ms));
+    for (name, _) in holds::long_term_marks(set).into_iter().filter(|(name, _)| !is_present(name)) {
+        record.history.lost_ms.extend(expected.iter().find(|time_ms| name.ends_with(&time_in_name(**time_ms))));
+    }
     let mut days = BTreeSet::new();
     record.history.lost_ms.extend(expected.into_iter().rev().take_while(|time_ms| {
         days.insert(time_ms.div_euclid(DAY_MS));

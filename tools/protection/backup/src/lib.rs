@@ -13,6 +13,7 @@ mod history;
 pub mod holds;
 mod identity;
 pub mod inventory;
+pub mod long_term;
 pub mod manifest;
 pub mod mounted;
 mod pending_marks;

@@ -191,3 +191,8 @@ pub(crate) fn sequence_of(name: &str) -> Option<u64> {
     let (number, time) = name.split('.').next()?.split_once('-')?;
     number.parse().ok().filter(|_| time.len() == "20261228T010000Z".len() && time.ends_with('Z'))
 }
+
+/// The time with which the name of a backup ends.
+pub(crate) fn time_in_name(time_ms: i64) -> String {
+    jiff::Timestamp::from_millisecond(time_ms).unwrap_or_default().strftime("%Y%m%dT%H%M%SZ").to_string()
+}

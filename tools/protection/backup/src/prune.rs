@@ -3,6 +3,7 @@
 use super::catalog::Catalog;
 use super::holds;
 use super::inventory::Presence;
+use super::long_term::{Counts, Period};
 use super::manifest::{Manifest, SavedFile, sequence_of};
 use super::pending_marks;
 use super::retention::Retention;
@@ -19,10 +20,12 @@ use std::cell::LazyCell;
 use std::collections::BTreeSet;
 
 /// The settings of `luna backup prune`.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct PruneOptions {
     /// A new retention, which may be shorter.
     pub keep_days: Option<u32>,
+    /// Likewise. The periods that it omits keep their counts.
+    pub keep_periods: Counts,
     /// The last backups of disks that have left the VM expire like the others.
     pub drops_departed_disks: bool,
     /// A VM that is gone, or that other sets continue, loses all its backups once the newest one has expired.
@@ -41,7 +44,7 @@ pub struct Pruned {
 }
 
 /// Prunes a set that the selector has returned.
-pub fn prune(catalog: &Catalog, selected: &BackupSet, options: PruneOptions) -> Result<Pruned> {
+pub fn prune(catalog: &Catalog, selected: &BackupSet, options: &PruneOptions) -> Result<Pruned> {
     let _lock = set::lock(&selected.directory)?;
     let mut set = BackupSet::read(&selected.directory)?;
     // A set that was unreadable when it was selected may turn out to belong to another volume.
@@ -52,19 +55,37 @@ pub fn prune(catalog: &Catalog, selected: &BackupSet, options: PruneOptions) -> 
         Err(error) => progress::warn(format!("cannot look on the volume for known damage: {}", one_line(&error))),
     }
     let days = options.keep_days.or(set.backups.last().map(|newest| newest.keep_days)).unwrap_or(u32::MAX);
+    let mut counts = set.long_term_counts()?;
+    counts.extend(&options.keep_periods);
+    let long_term = long_term_backups(&set, &counts, days);
     if let Some(newest) = set.backups.last().filter(|_| options.drops_removed_vms && !set.is_from_script && set.unreadable.is_empty())
         && (Manifest { keep_days: days, ..newest.clone() }).has_expired_at(now_ms())
         && !set.backups.iter().any(|backup| holds::is_held(&set, backup))
+        && long_term.is_empty()
         && has_ended(catalog, &set, newest, options.drops_departed_disks)
     {
         return delete_all(&set, options.is_dry_run);
     }
-    let pruned = apply(&set, Retention { days, keeps_departed_disks: !options.drops_departed_disks }, options.is_dry_run)?;
+    let pruned = apply(&set, Retention { days, keeps_departed_disks: !options.drops_departed_disks }, &long_term, options.is_dry_run)?;
     // This comes last, because a full share has no room for it before.
     if let Some(newest) = set.backups.last().filter(|newest| newest.keep_days != days && !options.is_dry_run) {
         set.write(&Manifest { keep_days: days, ..newest.clone() })?;
     }
+    if !options.keep_periods.is_empty() && !options.is_dry_run {
+        set.store_long_term_counts(&counts)?;
+    }
     Ok(pruned)
+}
+
+/// The names of the backups that stay for a period. Without a count for it, those stay that are marked.
+pub(crate) fn long_term_backups<'a>(set: &'a BackupSet, counts: &Counts, days: u32) -> BTreeSet<(&'a str, Period)> {
+    let mut kept = holds::long_term_marks(set);
+    kept.retain(|(_, period)| !counts.contains_key(period));
+    for (period, count) in counts {
+        let backups = period.kept(*count, days, &set.backups, |backup| set.check(backup).is_ok());
+        kept.extend(backups.into_iter().map(|backup| (backup.name.as_str(), *period)));
+    }
+    kept
 }
 
 /// Whether a set will get no more backups, and other sets have what still exists of its VM.
@@ -97,16 +118,20 @@ fn delete_all(set: &BackupSet, is_dry_run: bool) -> Result<Pruned> {
 }
 
 /// The caller has the lock of the set.
-pub(crate) fn apply(set: &BackupSet, retention: Retention, is_dry_run: bool) -> Result<Pruned> {
+pub(crate) fn apply(set: &BackupSet, retention: Retention, long_term: &BTreeSet<(&str, Period)>, is_dry_run: bool) -> Result<Pruned> {
     if set.is_from_script {
         bail!("{} was made by the backup script; delete its chains with rm -r", escaped(&set.directory));
     }
     if let Some(unreadable) = set.unreadable.first() {
         bail!("{unreadable}; nothing is pruned until you repair or delete that file");
     }
+    if !is_dry_run {
+        holds::set_long_term_marks(set, long_term)?;
+    }
+    let is_long_term = |backup: &Manifest| long_term.iter().any(|(name, _)| *name == backup.name);
     let current_names = LazyCell::new(|| set::names_in(&set.directory).ok());
     let is_held = |backup: &Manifest| current_names.as_ref().is_none_or(|names| holds::among(names, backup).next().is_some());
-    let kept = retention.kept(&set.backups, |backup| set.check(backup).is_ok(), is_held);
+    let kept = retention.kept(&set.backups, |backup| set.check(backup).is_ok(), |backup| is_long_term(backup) || is_held(backup));
     let (staying, expired): (Vec<_>, Vec<_>) = set.backups.iter().partition(|backup| kept.contains(backup.name.as_str()));
     let mut pruned = Pruned::default();
     for backup in expired {

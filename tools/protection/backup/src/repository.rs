@@ -129,7 +129,7 @@ impl Repository {
     }
 
     /// The directory for the backups of one source. Equal paths on two volumes get different ones.
-    pub(crate) fn set_directory(&self, volume: &str, source: &str) -> PathBuf {
+    pub fn set_directory(&self, volume: &str, source: &str) -> PathBuf {
         let label = label(if source.is_empty() { "volume" } else { source });
         self.path.join(format!("{label}.{}", short_hash(&[volume, source])))
     }

@@ -61,6 +61,7 @@ impl Retention {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::long_term::Period;
     use crate::manifest::{Export, Rights, SavedFile};
 
     /// Full backups of one disk on these days, named by their positions.
@@ -86,6 +87,53 @@ mod tests {
             .kept(backups, |backup| !damaged.contains(&backup.name), |_| false)
             .into_iter()
             .collect()
+    }
+
+    /// The days that are left after a backup on each of `days`, which count from 1970. Those on Thursdays are full ones.
+    fn long_term(period: Period, count: u16, days: impl Iterator<Item = i64>, damaged_day: Option<i64>) -> Vec<i64> {
+        let is_intact = |backup: &Manifest| Some(backup.time_ms / DAY_MS) != damaged_day;
+        let mut set: Vec<Manifest> = Vec::new();
+        for mut backup in backups(&Vec::from_iter(days)) {
+            if let Some(previous) = set.last().filter(|_| backup.time_ms / DAY_MS % 7 != 0) {
+                backup.files[0].chain.splice(..0, previous.exports().cloned());
+            }
+            set.push(backup);
+            let marked = period.kept(count, 3, &set, is_intact);
+            let is_marked = |backup: &Manifest| marked.iter().any(|other| other.name == backup.name);
+            let kept = Retention { days: 3, keeps_departed_disks: true }.kept(&set, is_intact, is_marked);
+            set = set.iter().filter(|backup| kept.contains(backup.name.as_str())).cloned().collect();
+        }
+        set.iter().map(|backup| backup.time_ms / DAY_MS).collect()
+    }
+
+    #[test]
+    fn each_period_keeps_its_first_intact_full_backup() {
+        for (period, count, damaged_day, expected) in [
+            (Period::Weekly, 0, None, &[][..]),
+            (Period::Weekly, 2, None, &[784, 791]),
+            (Period::Monthly, 3, None, &[735, 763, 791]),
+            (Period::Monthly, 2, Some(763), &[763, 770, 791]),
+            (Period::Yearly, 2, None, &[371, 735]),
+            (Period::Yearly, 9, None, &[0, 371, 735]),
+        ] {
+            assert_eq!(long_term(period, count, 0..=800, damaged_day), [expected, &[798, 799, 800]].concat(), "{period:?} {count}");
+        }
+    }
+
+    #[test]
+    fn a_week_without_a_full_backup_keeps_a_chain() {
+        assert_eq!(long_term(Period::Weekly, 1, [0, 1, 4, 5, 14, 15, 16].into_iter(), None), [0, 1, 4, 14, 15, 16]);
+    }
+
+    #[test]
+    fn a_wrong_date_displaces_no_yearly_backup_and_expires() {
+        for wrong_day in [-7000, 7000] {
+            for day in [400, 750, 800] {
+                let until = |last: i64| long_term(Period::Yearly, 3, (0..=day).chain([wrong_day]).chain(day + 1..=last), None);
+                assert!([0, 371, 735].iter().all(|first| until(800).contains(first)), "{wrong_day} after {day}");
+                assert!(!until(2300).contains(&wrong_day), "{wrong_day} after {day}");
+            }
+        }
     }
 
     #[test]

@@ -5,7 +5,8 @@
 //! - A failed run leaves no file in the repository, and keeps the base of the next incremental backup.
 
 use super::chain_length::ChainLength;
-use super::manifest::{DAY_MS, Export, FORMAT, Manifest, Rights, SavedFile, sequence_of};
+use super::long_term::{self, Counts};
+use super::manifest::{DAY_MS, Export, FORMAT, Manifest, Rights, SavedFile, sequence_of, time_in_name};
 use super::prune::{self, Pruned};
 use super::repository::{Repository, label};
 use super::retention::Retention;
@@ -48,6 +49,8 @@ pub struct Backup<'a> {
     pub repository: &'a Repository,
     /// Can only lengthen the retention of an existing set.
     pub keep_days: Option<u32>,
+    /// Likewise.
+    pub keep_periods: Counts,
     /// When the backup is a full one.
     pub chain: ChainLength,
     /// Whether new exports are compressed.
@@ -190,20 +193,36 @@ impl Backup<'_> {
         let released = snapshots::delete(&working_directory, |backup| (backup == name) != saved.is_ok());
         let mut finished = saved?;
         finished.warnings.extend(released.err().as_ref().map(one_line));
-        let retention = Retention { days: finished.manifest.keep_days, keeps_departed_disks: true };
-        match self.read_set(&set.directory).and_then(|set| prune::apply(&set, retention, false)) {
+        let keep_days = finished.manifest.keep_days;
+        match self.read_set(&set.directory).and_then(|set| self.prune(&set, keep_days, &mut finished.warnings)) {
             Ok(pruned) => {
                 finished.pruned.deleted.extend(pruned.deleted);
                 finished.pruned.freed_bytes += pruned.freed_bytes;
             }
             Err(error) => finished.warnings.push(one_line(&error)),
         }
-        if let Some(days) = self.keep_days.filter(|days| *days < retention.days) {
+        if let Some(days) = self.keep_days.filter(|days| *days < keep_days) {
             // The path of the VM would also select the VMs below it, and may lead to another volume on another host.
             let command = format!("luna backup prune {} --keep {days}", paste::path(&set.directory));
-            finished.warnings.push(format!("the retention stays at {} days; to shorten it, run: {command}", retention.days));
+            finished.warnings.push(format!("the retention stays at {keep_days} days; to shorten it, run: {command}"));
         }
         Ok(finished)
+    }
+
+    /// `days` is less than the retention on a full share. That does not shorten the weekly, monthly and yearly retention.
+    fn prune(&self, set: &BackupSet, days: u32, warnings: &mut Vec<String>) -> Result<Pruned> {
+        let stored = set.long_term_counts()?;
+        let counts = long_term::union(&stored, &self.keep_periods);
+        for (period, count) in self.keep_periods.iter().filter(|(period, count)| stored.get(period) > Some(count)) {
+            let command = format!("luna backup prune {} --keep-{} {count}", paste::path(&set.directory), period.name());
+            warnings.push(format!("the {} retention stays at {}; to shorten it, run: {command}", period.name(), stored[period]));
+        }
+        let long_term = prune::long_term_backups(set, &counts, set.backups.last().map_or(days, |newest| newest.keep_days));
+        let pruned = prune::apply(set, Retention { days, keeps_departed_disks: true }, &long_term, false)?;
+        if counts != stored {
+            warnings.extend(set.store_long_term_counts(&counts).err().as_ref().map(one_line));
+        }
+        Ok(pruned)
     }
 
     fn new_manifest(&self, set: &BackupSet) -> Result<Manifest> {
@@ -211,7 +230,7 @@ impl Backup<'_> {
         let sequence = set.names.iter().filter_map(|name| sequence_of(name)).max().unwrap_or(0).saturating_add(1);
         Ok(Manifest {
             format: FORMAT,
-            name: format!("{sequence:05}-{}", now.strftime("%Y%m%dT%H%M%SZ")),
+            name: format!("{sequence:05}-{}", time_in_name(now.as_millisecond())),
             time_ms: now.as_millisecond(),
             volume: volume_of(&self.store.root)?,
             source: self.job().source,
@@ -233,7 +252,7 @@ impl Backup<'_> {
             full_days.insert(manifest.time_ms.div_euclid(DAY_MS));
             self.store.write(&full_days_file, &full_days)?;
             let days = manifest.keep_days.saturating_sub(full_days.len() as u32).max(manifest.keep_days.div_ceil(2));
-            pruned = prune::apply(set, Retention { days, keeps_departed_disks: true }, false)?;
+            pruned = self.prune(set, days, &mut Vec::new())?;
             if pruned.freed_bytes > 0 {
                 saved = self.save(set, vm, &manifest, self.chain);
             }

@@ -119,15 +119,36 @@ impl Selector<'_> {
             ensure!(!sets.is_empty(), "there is no backup of {}; {} shows the VMs", escaped(vm), self.list_command());
         }
         match purpose {
+            Purpose::List if self.vm.is_some() => self.add_earlier_history(&mut sets),
             Purpose::List | Purpose::Verify => {}
             Purpose::Restore => self.prefer_originals(&mut sets),
             Purpose::Hold => {
                 self.prefer_originals(&mut sets);
-                ensure!(self.is_volume_unambiguous(&known_volumes), "the repository has several volumes; specify one with --volume");
+                let latest = self.catalog.latest_of(&known_volumes.iter().map(String::as_str).collect());
+                ensure!(
+                    latest.len() == 1 || self.is_volume_unambiguous(&known_volumes),
+                    "the repository has several volumes; specify one with --volume"
+                );
             }
             Purpose::Prune => self.keep_prunable(&mut sets, &known_volumes),
         }
         Ok(sets)
+    }
+
+    /// Puts the backups that `--at` finds in other sets before each set.
+    fn add_earlier_history(&self, sets: &mut Vec<BackupSet>) {
+        let selected: BTreeSet<PathBuf> = sets.iter().map(|set| set.directory.clone()).collect();
+        for set in std::mem::take(sets) {
+            let start_ms = set.backups.first().map(|oldest| oldest.time_ms);
+            for mut earlier in self.catalog.earlier_history(&set).into_iter().rev() {
+                earlier.backups.retain(|backup| Some(backup.time_ms) < start_ms);
+                let is_wanted = self.volume.is_none() || earlier.volume() == set.volume();
+                if is_wanted && !earlier.backups.is_empty() && !selected.contains(&earlier.directory) {
+                    sets.push(earlier);
+                }
+            }
+            sets.push(set);
+        }
     }
 
     fn candidate(&self, set: &BackupSet, shows_volume: bool) -> Candidate {
@@ -186,7 +207,12 @@ impl Selector<'_> {
 
     /// A volume that has replaced a lost one may not have backed up all VMs yet.
     fn with_predecessors<'v>(&'v self, volume: &'v str, purpose: Purpose) -> Vec<&'v str> {
-        if purpose == Purpose::Restore { self.catalog.lineage(volume) } else { vec![volume] }
+        let includes_them = match purpose {
+            Purpose::Restore => true,
+            Purpose::List | Purpose::Hold => self.volume.is_none(),
+            Purpose::Verify | Purpose::Prune => false,
+        };
+        if includes_them { self.catalog.lineage(volume) } else { vec![volume] }
     }
 
     /// The mount point of the only volume on this host that the selected backups come from.
@@ -195,7 +221,17 @@ impl Selector<'_> {
             return Ok(JobStore::holding(vm)?.0.root);
         }
         let volumes = volumes_of(&self.find(Purpose::Restore)?);
-        let mut homes = Mounted::find().all()?;
+        let mounted = Mounted::find();
+        let mut homes = mounted.answered();
+        if let Err(error) = mounted.all() {
+            let is_answered = |volume: &String| homes.keys().any(|uuid| self.catalog.lineage(uuid).contains(&volume.as_str()));
+            ensure!(
+                volumes.iter().all(is_answered),
+                "{}; if the backups are not for that mount, specify the destination with --into",
+                one_line(&error)
+            );
+            progress::warn(format!("skipping a mount: {}", one_line(&error)));
+        }
         homes.retain(|uuid, _| self.catalog.lineage(uuid).into_iter().any(|volume| volumes.contains(volume)));
         let (_, mount_point) =
             homes.pop_first().context("the volume of these backups is not mounted here; specify the destination with --into")?;

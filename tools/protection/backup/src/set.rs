@@ -1,5 +1,6 @@
 //! The backups of one VM, which share a directory.
 
+use super::long_term::Counts;
 use super::manifest::{Manifest, SavedFile, sequence_of};
 use super::{script_chains, share_files};
 use anyhow::{Context, Result, bail, ensure};
@@ -15,6 +16,8 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 pub(crate) const MANIFEST_SUFFIX: &str = ".json";
+/// It is separate from the manifests, because an earlier release would not pass it on from one to the next.
+const LONG_TERM_FILE: &str = "retention.json";
 /// An empty file with this suffix marks the export whose checksum was found wrong.
 pub(crate) const DAMAGED_SUFFIX: &str = ".damaged";
 
@@ -167,6 +170,18 @@ impl BackupSet {
     /// The qcow2 file that `qemu-img` converts to get this file back.
     pub fn top_of(&self, file: &SavedFile) -> PathBuf {
         self.directory.join(file.chain.last().map_or("", |export| &export.file))
+    }
+
+    /// Its weekly, monthly and yearly retention.
+    pub(crate) fn long_term_counts(&self) -> Result<Counts> {
+        let path = self.directory.join(LONG_TERM_FILE);
+        let read = || -> Result<Counts> { Ok(serde_json::from_slice(&share_files::read(&path)?)?) };
+        let counts = self.names.contains(LONG_TERM_FILE).then(read).unwrap_or(Ok(Counts::new()));
+        counts.with_context(|| format!("cannot read {}, so nothing is pruned until you repair or delete it", escaped(&path)))
+    }
+
+    pub(crate) fn store_long_term_counts(&self, counts: &Counts) -> Result<()> {
+        share_files::write_json(&self.directory.join(LONG_TERM_FILE), "retention", counts)
     }
 
     /// Creates or replaces a manifest, atomically and durably.

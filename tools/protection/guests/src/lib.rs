@@ -12,6 +12,7 @@ mod firmware_history;
 mod freezing;
 mod guest;
 mod host;
+mod identities;
 mod libvirt;
 mod naming;
 mod placement;

@@ -1,7 +1,7 @@
 //! Gives a restored volume the policies of the volume that it replaces.
 //!
-//! Invariant: whoever can write to the share cannot make root run a command, or send data anywhere but to that share. So replication and
-//! backups to other repositories are only named.
+//! Invariant: whoever can write to the share cannot make root run a command, or send data anywhere but to that share. So replication,
+//! backups to other repositories and the command after a backup are only named.
 
 use super::policy::Policies;
 use anyhow::{Context, Result};
@@ -47,9 +47,15 @@ pub fn adopt_policies(store: &JobStore, catalog: &Catalog, lost_volume: &str) ->
         }
         if let Some(backup) = &mut policy.backup {
             backup.repository = catalog.repository.target();
+            if backup.after_command.take().is_some() {
+                progress::warn(format!("the command after each backup is off; to set it again, use '{command} --after-backup'"));
+            }
         }
     }
     all.policies.retain(|policy| policy.snapshots.is_some() || policy.backup.is_some());
+    // The restored images are new files.
+    all.excluded_guests.retain(|_, guest| guest.uuid.is_some());
+    all.excluded_guests.values_mut().for_each(|guest| guest.images.clear());
     if !all.policies.is_empty() {
         all.write(store)?;
         progress::notice(format!("the policies are restored too; check them with 'luna protect {}'", paste::path(&store.root)));

@@ -7,10 +7,11 @@ use super::inheritance;
 use super::policy::{BackupPolicy, Policies, Policy, ReplicationPolicy, Scope, schedule};
 use super::survey::Survey;
 use anyhow::{Context, Result, bail, ensure};
+use luna_backup::long_term::Counts;
 use luna_backup::repository::Repository;
 use luna_client::escape::escaped;
 use luna_client::failure::one_line;
-use luna_client::jobs::{JobKind, JobStore, Record};
+use luna_client::jobs::{Disk, JobKind, JobStore, Record};
 use luna_client::progress::Progress;
 use luna_client::snapshots::attribute::volume_of;
 use luna_client::vms::{Catalog, Inventory};
@@ -59,6 +60,12 @@ pub struct Settings {
     pub backup_minute: Option<u16>,
     /// See [`BackupPolicy::keep_days`].
     pub backup_keep_days: Option<u32>,
+    /// See [`BackupPolicy::keep_periods`].
+    pub backup_keep_periods: Counts,
+    /// See [`BackupPolicy::after_command`].
+    pub after_backup: Option<Switch<String>>,
+    /// See [`BackupPolicy::after_timeout_seconds`].
+    pub after_backup_timeout: Option<Duration>,
     /// See [`BackupPolicy::chain_days`].
     pub backup_chain_days: Option<u16>,
     /// See [`Policies::verify_seconds`].
@@ -93,12 +100,15 @@ impl Settings {
             (inheritance::BACKUP_AT, self.backup_minute.is_some()),
             (inheritance::BACKUP_KEEP, self.backup_keep_days.is_some()),
             (inheritance::BACKUP_CHAIN, self.backup_chain_days.is_some()),
+            (inheritance::AFTER_BACKUP, self.after_backup.is_some()),
+            (inheritance::AFTER_BACKUP_TIMEOUT, self.after_backup_timeout.is_some()),
             (inheritance::COMPRESS, self.compress.is_some()),
             (inheritance::REPLICATE, self.replication.is_some() || self.via.is_some()),
             (inheritance::EVERY, self.interval.is_some()),
         ];
         let periods = self.snapshots.iter().filter_map(Switch::value).flat_map(|counts| counts.periods());
-        options.into_iter().filter(|(_, is_given)| *is_given).map(|(option, _)| option).chain(periods).map(str::to_owned)
+        let given = options.into_iter().filter(|(_, is_given)| *is_given).map(|(option, _)| option).chain(periods).map(str::to_owned);
+        given.chain(self.backup_keep_periods.keys().copied().map(inheritance::backup_keep))
     }
 
     fn apply_to_snapshots(&self, policy: &mut Policy) {
@@ -141,11 +151,18 @@ impl Settings {
             Some(Switch::Off) => *backup = None,
             None => {}
         }
-        if self.backup_minute.is_some() || self.backup_keep_days.is_some() || self.backup_chain_days.is_some() || self.compress.is_some() {
+        let sets_retention = self.backup_keep_days.is_some() || !self.backup_keep_periods.is_empty();
+        let sets_command = self.after_backup.is_some() || self.after_backup_timeout.is_some();
+        if sets_retention || sets_command || self.backup_minute.is_some() || self.backup_chain_days.is_some() || self.compress.is_some() {
             let backup = backup.as_mut().context("this policy has no backups; add --backup")?;
             backup.start_minute = self.backup_minute.unwrap_or(backup.start_minute);
             backup.keep_days = self.backup_keep_days.or(backup.keep_days);
             backup.chain_days = self.backup_chain_days.or(backup.chain_days);
+            backup.keep_periods.extend(&self.backup_keep_periods);
+            backup.after_command = self.after_backup.as_ref().map_or(backup.after_command.take(), |command| command.value().cloned());
+            let is_blank = backup.after_command.as_ref().is_some_and(|command| command.trim().is_empty());
+            ensure!(!is_blank, "--after-backup is empty; specify a command, or 'off'");
+            backup.after_timeout_seconds = self.after_backup_timeout.map(|timeout| timeout.as_secs()).or(backup.after_timeout_seconds);
             backup.compress = self.compress.unwrap_or(backup.compress);
         }
         Ok(())
@@ -245,7 +262,7 @@ pub fn set(store: &JobStore, directory: &Path, settings: &Settings) -> Result<()
     ensure!(Inventory::of(store)?.is_vm(directory), "{} is not a directory or a VM; {NAMING_ADVICE}", escaped(directory));
     let before = Policies::read(store)?;
     update(store, directory, |all, relative| {
-        all.excluded.remove(&relative);
+        all.end_exclusion(&relative);
         let mut policy = if let Scope::Covered(policy) = all.scope(&relative) { policy.clone() } else { Policy::default() };
         policy.volume = volume_of(&store.root)?;
         policy.own_options.take_if(|_| policy.directory != relative);
@@ -312,19 +329,30 @@ fn add_exclusion(store: &JobStore, directory: &Path) -> Result<()> {
             "{} has a policy of its own; turn off single jobs, as with '--replicate off', or --remove it first",
             escaped(directory)
         );
+        all.excluded_guests.remove(&relative);
         all.excluded.insert(relative);
         Ok(())
-    })
+    })?;
+    // This binds the exclusion to its guest.
+    Saving::of_policies(store, &Catalog::read(store)?).finish();
+    Ok(())
 }
 
 /// Removes the policy or the exclusion of exactly this directory.
 pub fn remove(store: &JobStore, directory: &Path) -> Result<()> {
     update(store, directory, |all, relative| {
         let had_policy = all.policies.extract_if(.., |policy| policy.directory == relative).count() > 0;
-        let was_excluded = all.excluded.remove(&relative);
+        let was_excluded = all.end_exclusion(&relative);
         ensure!(had_policy || was_excluded, "{} has no policy or exclusion of its own; to leave it out, use --exclude", escaped(directory));
         Ok(())
     })
+}
+
+/// The disks that are gone, but that a job would miss only in its next run.
+fn unnoticed_departures(survey: &Survey<'_>, record: &Record) -> Vec<Disk> {
+    let Some(Ok(vm)) = survey.vms.get(&survey.store.absolute(&record.job.source)) else { return Vec::new() };
+    let remains = |disk: &Disk| vm.disks().any(|own| own.id == disk.id || own.path == survey.store.absolute(&disk.path));
+    record.newest.iter().flat_map(|newest| &newest.disks).filter(|disk| !remains(disk) && survey.store.is_lost(disk, vm)).cloned().collect()
 }
 
 /// Confirms that the VMs and disks that have left this tree are gone on purpose, and that its late or failed jobs outside a policy have
@@ -342,7 +370,8 @@ pub fn forget(store: &JobStore, directory: &Path, now_ms: i64) -> Result<usize> 
         // After a failover, only the set knows of a disk that had left.
         let has_departed =
             |replica: &PathBuf| luna_replication::report::Report::read(replica).is_ok_and(|set| !set.concerns.departed.is_empty());
-        if !has_ended && confirmable == 0 && !replica.as_ref().is_some_and(has_departed) {
+        let unnoticed = unnoticed_departures(&survey, record);
+        if !has_ended && confirmable == 0 && unnoticed.is_empty() && !replica.as_ref().is_some_and(has_departed) {
             continue;
         }
         let _lock = store.lock_job(job)?;
@@ -355,7 +384,8 @@ pub fn forget(store: &JobStore, directory: &Path, now_ms: i64) -> Result<usize> 
         let mut record = store.record(job);
         record.departed.clear();
         record.history.lost_ms.clear();
-        replica.as_deref().map(luna_replication::acknowledge_departures).transpose()?;
+        record.newest.iter_mut().for_each(|newest| newest.disks.retain(|disk| !unnoticed.contains(disk)));
+        replica.as_deref().map(|replica| luna_replication::acknowledge_departures(replica, &unnoticed)).transpose()?;
         store.save(&record)?;
     }
     Ok(count)

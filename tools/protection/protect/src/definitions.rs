@@ -2,6 +2,7 @@
 //!
 //! Invariant: the platforms and other volumes are read on a thread that can be left behind. While they hang, the jobs use what is saved.
 
+use super::exclusions;
 use super::policy::{Policies, Scope};
 use super::survey::Survey;
 use anyhow::{Error, Result, anyhow};
@@ -133,11 +134,23 @@ pub fn save_for_backup(arguments: &[PathBuf]) -> Result<()> {
 }
 
 fn save(store: &JobStore, found: &[Description], guests: &Guests) -> Result<Vec<Error>> {
+    let mut errors = save_once(store, found, guests)?;
+    if !matches!(guests, Guests::One(_)) {
+        match exclusions::review(store) {
+            Ok(true) => return save_once(store, found, guests),
+            Ok(false) => {}
+            Err(error) => errors.push(error.context("cannot check whether the exclusions still have their guests")),
+        }
+    }
+    Ok(errors)
+}
+
+fn save_once(store: &JobStore, found: &[Description], guests: &Guests) -> Result<Vec<Error>> {
     let policies = Policies::read(store)?;
     let interest = |path: &Path| match (policies.scope(&path.to_string_lossy()), guests) {
-        (Scope::Covered(_), _) => Interest::Wanted,
+        (Scope::Covered(_), _) if policies.test_copy_of(store, &store.root.join(path)).is_none() => Interest::Wanted,
         (_, Guests::Below(trees)) if trees.iter().any(|tree| store.root.join(path).starts_with(tree)) => Interest::Wanted,
-        (Scope::Unmanaged, Guests::UnderPolicies) => Interest::Unwanted,
+        (Scope::Unmanaged | Scope::Covered(_), Guests::UnderPolicies) => Interest::Unwanted,
         _ => Interest::Kept,
     };
     let mounts = mounts::all_members()?;

@@ -65,8 +65,46 @@ pub(crate) fn need(policy: &Policy, record: &Record, disks: &[Disk], now_ms: i64
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::policy::BackupPolicy;
+    use crate::policy::{BackupPolicy, ReplicationPolicy};
     use luna_client::jobs::Coverage;
+
+    #[test]
+    fn a_job_is_due_after_its_interval_a_failure_or_a_change_of_its_disks() {
+        use JobKind::{Backup, Replication, Snapshot};
+        let replication = ReplicationPolicy { targets: vec!["b:/r".into()], interval_seconds: 900, ..ReplicationPolicy::default() };
+        let policy = Policy {
+            snapshots: Some("daily=1".into()),
+            backup: Some(BackupPolicy::default()),
+            replication: Some(replication),
+            ..Policy::default()
+        };
+        let disks = |paths: &str| Vec::from_iter(paths.split(' ').map(|path| Disk { path: path.into(), id: Default::default() }));
+        for (kind, minute, present, has_failed, expected, waits) in [
+            (Snapshot, 59, "a b", false, None, false),
+            (Snapshot, 60, "a b", false, Some(Need::Run), false),
+            (Snapshot, 0, "a b", true, Some(Need::Run), true),
+            (Snapshot, 1, "a b", true, Some(Need::Run), false),
+            (Replication, 14, "a b", false, None, false),
+            (Replication, 15, "a b", false, Some(Need::Run), false),
+            (Backup, 59, "a b", false, None, false),
+            (Backup, 60, "a b", false, Some(Need::Check), false),
+            (Backup, 1, "a", false, Some(Need::Run), false),
+            (Backup, 1, "a c", false, Some(Need::Run), false),
+            (Backup, 29, "a b", true, Some(Need::Run), true),
+            (Backup, 30, "a b", true, Some(Need::Run), false),
+            (Backup, -5, "a b", true, Some(Need::Run), false),
+        ] {
+            let mut record = Record::new(policy.job("vm", kind).expect("a job"), 0);
+            record.succeed(Coverage { disks: disks("a b"), ..Coverage::default() }, 0);
+            record.error = has_failed.then(String::new);
+            assert_eq!(
+                need(&policy, &record, &disks(present), minute * MINUTE_MS, &TimeZone::UTC),
+                expected,
+                "{kind:?} {minute} {present}"
+            );
+            assert_eq!(is_backing_off(&record, minute * MINUTE_MS), waits, "{kind:?} {minute}");
+        }
+    }
 
     #[test]
     fn a_backup_is_due_once_a_day_at_its_local_time() {

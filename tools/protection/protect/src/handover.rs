@@ -51,7 +51,7 @@ fn select<'a>(survey: &'a Survey<'_>, directory: &Path, word: Option<&Path>) -> 
         let Scope::Covered(policy) = survey.policies.scope(&vm) else { continue };
         let is_inside =
             source.starts_with(directory) || policy.own_replica(&vm).is_some_and(|own| store.absolute(&own).starts_with(directory));
-        if !is_inside {
+        if !is_inside || survey.test_copies.contains_key(source) {
             continue;
         }
         match policy.job(&vm, JobKind::Replication).filter(|_| !files.as_ref().is_ok_and(|files| files.is_all_excluded())) {

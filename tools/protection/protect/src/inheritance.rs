@@ -3,6 +3,7 @@
 //! Invariant: each policy is stored complete, so that its jobs and earlier releases need not know where a value came from.
 
 use super::policy::{Policies, Policy};
+use luna_backup::long_term::Period;
 use std::collections::BTreeSet;
 use std::path::Path;
 
@@ -13,20 +14,29 @@ pub(crate) const BACKUP: &str = "backup";
 pub(crate) const BACKUP_AT: &str = "backup-at";
 pub(crate) const BACKUP_KEEP: &str = "backup-keep";
 pub(crate) const BACKUP_CHAIN: &str = "backup-chain";
+pub(crate) const AFTER_BACKUP: &str = "after-backup";
+pub(crate) const AFTER_BACKUP_TIMEOUT: &str = "after-backup-timeout";
 pub(crate) const COMPRESS: &str = "compress";
 /// The targets, and the way to them.
 pub(crate) const REPLICATE: &str = "replicate";
 pub(crate) const EVERY: &str = "every";
 
+pub(crate) fn backup_keep(period: Period) -> String {
+    format!("{BACKUP_KEEP}-{}", period.name())
+}
+
 /// The options of the jobs that a policy has turned on.
 fn options_in_use(policy: &Policy) -> impl Iterator<Item = String> + use<> {
-    let groups: [(bool, &[&str]); 4] = [
+    let backup = policy.backup.clone().unwrap_or_default();
+    let groups: [(bool, &[&str]); 5] = [
+        (backup.after_command.is_some(), &[AFTER_BACKUP, AFTER_BACKUP_TIMEOUT]),
         (policy.snapshots.is_some(), &[SNAPSHOTS]),
         (policy.freeze || policy.freeze_backups, &[FREEZE]),
         (policy.backup.is_some(), &[BACKUP, BACKUP_AT, BACKUP_KEEP, BACKUP_CHAIN, COMPRESS]),
         (policy.replication.is_some(), &[REPLICATE, EVERY]),
     ];
-    groups.into_iter().filter(|(is_used, _)| *is_used).flat_map(|(_, options)| options).map(|option| (*option).to_owned())
+    let options = groups.into_iter().filter(|(is_used, _)| *is_used).flat_map(|(_, options)| options).map(|option| (*option).to_owned());
+    options.chain(backup.keep_periods.into_keys().map(backup_keep))
 }
 
 fn above(all: &Policies, index: usize) -> Option<Policy> {
@@ -71,6 +81,10 @@ fn inherit(policy: &mut Policy, above: &Policy, own: &BTreeSet<String>) {
         copy_if(inherits(BACKUP_AT), &mut backup.start_minute, &above.start_minute);
         copy_if(inherits(BACKUP_KEEP), &mut backup.keep_days, &above.keep_days);
         copy_if(inherits(BACKUP_CHAIN), &mut backup.chain_days, &above.chain_days);
+        backup.keep_periods.retain(|period, _| !inherits(&backup_keep(*period)));
+        backup.keep_periods.extend(above.keep_periods.iter().filter(|(period, _)| inherits(&backup_keep(**period))));
+        copy_if(inherits(AFTER_BACKUP), &mut backup.after_command, &above.after_command);
+        copy_if(inherits(AFTER_BACKUP_TIMEOUT), &mut backup.after_timeout_seconds, &above.after_timeout_seconds);
         copy_if(inherits(COMPRESS), &mut backup.compress, &above.compress);
     } else {
         copy_if(inherits(BACKUP), &mut policy.backup, &above.backup);

@@ -8,12 +8,15 @@
 #![forbid(unsafe_code)]
 
 pub mod adoption;
+mod after_backup;
 pub mod change;
 pub mod definitions;
 mod due;
+mod exclusions;
 pub mod filling;
 pub mod handover;
 mod inheritance;
+mod leftovers;
 mod pace;
 pub mod policy;
 mod presence;
@@ -22,7 +25,9 @@ pub mod regrouping;
 pub mod report;
 pub mod service;
 mod stall;
+mod supervised;
 mod survey;
 mod unclaimed;
 pub mod upkeep;
+mod verdict;
 pub mod worker;

@@ -1,11 +1,14 @@
 //! The policies of a volume, as they are stored on it.
 
 use anyhow::{Result, ensure};
+use luna_backup::long_term::{self, Counts};
 use luna_client::escape::escaped;
+use luna_client::images::restore_marks::test_copy_holding;
+use luna_client::images::vm::FileId;
 use luna_client::jobs::{Job, JobKind, JobStore};
 use luna_client::vms::POLICIES_FILE;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::time::Duration;
 
@@ -35,10 +38,22 @@ pub struct Policies {
     pub policies: Vec<Policy>,
     /// The trees, VMs and disks that the policies above them do not cover. A disk is its file, or its label below the source of its VM.
     pub excluded: BTreeSet<String>,
+    /// For whom those exclusions were made that concern one guest.
+    #[serde(default)]
+    pub(crate) excluded_guests: BTreeMap<String, Identity>,
     /// How many backups may run at a time on all hosts together, and likewise how many replications.
     pub transfers: u8,
     /// How long stored backups are verified each day, in each repository. `None` means the default.
     pub verify_seconds: Option<u64>,
+}
+
+/// Tells a guest from a later one with its ID, its name or its paths.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Identity {
+    /// A container has none.
+    pub uuid: Option<String>,
+    /// Its images on this volume, or only the one that is excluded.
+    pub images: BTreeSet<FileId>,
 }
 
 /// What is done for each VM in a tree.
@@ -76,6 +91,13 @@ pub struct BackupPolicy {
     pub compress: bool,
     /// The days from one full backup of a VM to the next. `None` means a week.
     pub chain_days: Option<u16>,
+    /// The weekly, monthly and yearly backups that stay beyond [`Self::keep_days`].
+    #[serde(default)]
+    pub keep_periods: Counts,
+    /// The shell command that follows each backup.
+    pub after_command: Option<String>,
+    /// How long it may run. `None` means the default.
+    pub after_timeout_seconds: Option<u64>,
 }
 
 /// Where and how often recovery points are sent.
@@ -101,12 +123,23 @@ pub(crate) enum Scope<'a> {
     Unmanaged,
 }
 
+impl Default for Policies {
+    fn default() -> Self {
+        Self {
+            format: FORMAT,
+            policies: Vec::new(),
+            excluded: BTreeSet::new(),
+            excluded_guests: BTreeMap::new(),
+            transfers: DEFAULT_TRANSFERS,
+            verify_seconds: None,
+        }
+    }
+}
+
 impl Policies {
     /// Those of this volume, which may have none.
     pub fn read(store: &JobStore) -> Result<Self> {
-        let none =
-            || Self { format: FORMAT, policies: Vec::new(), excluded: BTreeSet::new(), transfers: DEFAULT_TRANSFERS, verify_seconds: None };
-        let all: Self = store.read(POLICIES_FILE)?.unwrap_or_else(none);
+        let all: Self = store.read(POLICIES_FILE)?.unwrap_or_default();
         all.require_known_format(&store.path(POLICIES_FILE))?;
         Ok(all)
     }
@@ -136,6 +169,20 @@ impl Policies {
         Scope::Unmanaged
     }
 
+    /// Returns whether there was one.
+    pub(crate) fn end_exclusion(&mut self, path: &str) -> bool {
+        self.excluded_guests.remove(path);
+        self.excluded.remove(path)
+    }
+
+    /// The top directory of the test copy that holds `path`, unless a policy in that copy covers the path.
+    pub(crate) fn test_copy_of<'a>(&self, store: &JobStore, path: &'a Path) -> Option<&'a Path> {
+        let top = test_copy_holding(&store.root, path)?;
+        let has_own =
+            matches!(self.scope(&store.relative(path)), Scope::Covered(policy) if store.absolute(&policy.directory).starts_with(top));
+        (!has_own).then_some(top)
+    }
+
     /// The jobs that a VM gets.
     pub(crate) fn job_kinds(&self, vm: &str) -> Vec<JobKind> {
         let Scope::Covered(policy) = self.scope(vm) else { return Vec::new() };
@@ -158,12 +205,14 @@ impl Policy {
     /// Whether it makes at least the copies of this kind that another policy asks for.
     pub(crate) fn fulfills(&self, other: &Self, kind: JobKind) -> bool {
         let days = |backup: &BackupPolicy| backup.keep_days.unwrap_or(luna_backup::run::DEFAULT_KEEP_DAYS);
+        let covers = |own: &BackupPolicy, asked: &BackupPolicy| {
+            let keeps_periods = long_term::union(&own.keep_periods, &asked.keep_periods) == own.keep_periods;
+            let runs_command = asked.after_command.is_none() || asked.after_command == own.after_command;
+            own.repository == asked.repository && days(own) >= days(asked) && keeps_periods && runs_command
+        };
         match kind {
             JobKind::Snapshot => other.counts().is_none_or(|asked| self.counts().is_some_and(|own| own.union(asked) == own)),
-            JobKind::Backup => other
-                .backup
-                .as_ref()
-                .is_none_or(|asked| self.backup.as_ref().is_some_and(|own| own.repository == asked.repository && days(own) >= days(asked))),
+            JobKind::Backup => other.backup.as_ref().is_none_or(|asked| self.backup.as_ref().is_some_and(|own| covers(own, asked))),
             JobKind::Replication => other
                 .replication
                 .as_ref()
@@ -199,15 +248,31 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_policy_fulfills_another_only_if_it_keeps_all_that_the_other_would() {
+        let with = |change: fn(&mut BackupPolicy)| {
+            let mut backup = BackupPolicy::default();
+            change(&mut backup);
+            Policy { backup: Some(backup), ..Policy::default() }
+        };
+        let plain = with(|_| {});
+        for (other, is_fulfilled, fulfills) in [
+            (Policy::default(), true, false),
+            (with(|backup| backup.compress = true), true, true),
+            (with(|backup| backup.repository = "/other".into()), false, false),
+            (with(|backup| backup.keep_days = Some(29)), false, true),
+            (with(|backup| backup.keep_periods = [(long_term::Period::Yearly, 0)].into()), true, true),
+            (with(|backup| backup.keep_periods = [(long_term::Period::Yearly, 1)].into()), false, true),
+            (with(|backup| backup.after_command = Some("copy".into())), false, true),
+        ] {
+            assert_eq!(plain.fulfills(&other, JobKind::Backup), is_fulfilled, "{other:?}");
+            assert_eq!(other.fulfills(&plain, JobKind::Backup), fulfills, "{other:?}");
+        }
+    }
+
+    #[test]
     fn the_nearest_policy_or_exclusion_applies() {
         let policies = ["", "images", "images/test/db"].map(|directory| Policy { directory: directory.into(), ..Policy::default() });
-        let all = Policies {
-            format: FORMAT,
-            policies: policies.into(),
-            excluded: ["images/test".into()].into(),
-            transfers: 1,
-            verify_seconds: None,
-        };
+        let all = Policies { policies: policies.into(), excluded: ["images/test".into()].into(), ..Policies::default() };
         let replica = |vm| if let Scope::Covered(policy) = all.scope(vm) { policy.replica_below("b:/r", vm) } else { String::new() };
         let vms = ["images/100", "images/a/b", "images2", "images/test/web", "images/test/db", ""];
         assert_eq!(vms.map(replica), ["b:/r/100", "b:/r/a+b", "b:/r/images2", "", "b:/r/db", "b:/r/volume"]);

@@ -1,12 +1,14 @@
 //! The verdict on each VM and on each job outside a policy. `luna protect`, `luna status` and the metrics all show this.
 
-use super::due::uncovered;
 use super::policy::{Policy, Scope};
 use super::presence::Presence;
 use super::survey::Survey;
-use super::unclaimed;
+pub use super::verdict::State;
+use super::verdict::{Definition, Facts, JobFacts};
+use super::{after_backup, leftovers, unclaimed};
 use anyhow::Result;
 use luna_client::failure::one_line;
+use luna_client::images::restore_marks::TEST_COPY_MARK;
 use luna_client::images::vm::VmFiles;
 use luna_client::jobs::{Job, JobKind, JobStore, Record};
 use luna_client::local_time::now_ms;
@@ -16,49 +18,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 pub(crate) const OTHER_VOLUME: &str = "the policy was set for another volume, of which this one is a copy; set it again, or remove it";
-const MAX_UNCHECKED_MS: i64 = 86_400_000;
 const FAILED_OVER: &str = "it has failed over to the other site, or awaits 'luna replica failover', so no copies are made here";
-const NO_SERVICE: &str = "no host runs the service; run 'systemctl enable --now luna-protect' on every host";
-
-/// The verdict on a VM, in the order of a report.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum State {
-    /// One of its jobs is failing or late, or has made a copy that lacks something.
-    Unprotected,
-    /// It was protected, but has no disks any more, and nobody has confirmed that.
-    Removed,
-    /// No policy covers it.
-    Unmanaged,
-    /// It is new or has a new disk, and the service is about to copy that.
-    Pending,
-    /// It can be restored from each of its copies.
-    Protected,
-    /// It has failed over to the other site, so its images here are outdated.
-    Standby,
-    /// It is left out on purpose.
-    Excluded,
-}
-
-impl State {
-    /// The word in the output.
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::Unprotected => "unprotected",
-            Self::Removed => "removed",
-            Self::Unmanaged => "unmanaged",
-            Self::Pending => "pending",
-            Self::Protected => "protected",
-            Self::Standby => "standby",
-            Self::Excluded => "excluded",
-        }
-    }
-
-    /// Whether it degrades the health of the volume.
-    pub fn needs_attention(self) -> bool {
-        self <= Self::Removed
-    }
-}
 
 /// One job, of a policy or not.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -132,59 +92,60 @@ impl VmReport {
         }
     }
 
-    /// The policy of the VM applies to all its disks. One that lies under another policy must not lose copies by that unnoticed.
-    fn compare_policies_of_disks(&mut self, survey: &Survey<'_>, own: &Policy, files: &VmFiles) {
-        for disk in files.disks().map(|disk| survey.store.relative(&disk.path)) {
-            if let Scope::Covered(other) = survey.policies.scope(&disk)
-                && !Path::new(&self.vm).starts_with(&other.directory)
-                && let Some(kind) = JobKind::ALL.into_iter().find(|kind| !own.fulfills(other, *kind))
-            {
-                let reason = format!("the policy above its disk {disk} asks for a {} on other terms; set those for the VM", kind.product());
-                self.add_reason(State::Unprotected, reason);
+    fn judge(&mut self, files: &VmFiles, facts: &Facts) {
+        self.notes.clone_from(&files.notes);
+        for JobFacts { record, .. } in &facts.jobs {
+            self.jobs.push(judge_job(record, facts.now_ms));
+            self.notes.extend(record.newest.iter().flat_map(|newest| newest.notes.iter().cloned()));
+        }
+        for finding in facts.findings() {
+            match finding.state() {
+                State::Protected => self.notes.push(finding.to_string()),
+                state => self.add_reason(state, finding.to_string()),
             }
         }
-    }
-
-    fn judge_history(&mut self, record: &Record, now_ms: i64) {
-        let damaged = record.history.damaged;
-        self.notes.extend((damaged > 0).then(|| format!("there is damage in {damaged} of its backups; see 'luna backup list'")));
-        if record.job.kind == JobKind::Backup && record.attempt_ms.is_some_and(|attempt_ms| now_ms - attempt_ms >= MAX_UNCHECKED_MS) {
-            self.add_reason(State::Pending, "nothing has checked for a day that its backups are still there".into());
-        }
-    }
-
-    fn judge(&mut self, survey: &Survey<'_>, policy: &Policy, files: &VmFiles, now_ms: i64) {
-        self.notes.clone_from(&files.notes);
-        let mut awaited = Vec::new();
-        for kind in JobKind::ALL {
-            let Some(job) = policy.job(&self.vm, kind) else { continue };
-            let record = survey.records.get(&job).cloned().unwrap_or_else(|| Record::new(job, now_ms));
-            let disks = survey.store.disks(files, kind);
-            let report = judge_job(&record, now_ms);
-            report.problems.iter().for_each(|problem| self.add_reason(State::Unprotected, problem.clone()));
-            self.jobs.push(report);
-            self.notes.extend(record.newest.iter().flat_map(|newest| newest.notes.iter().cloned()));
-            self.judge_history(&record, now_ms);
-            let has_lost_disk = record.newest.as_ref().is_some_and(|newest| newest.disks.len() > disks.len());
-            awaited.extend(
-                (has_lost_disk || survey.is_outdated(&record, files) || uncovered(&record, &disks).next().is_some())
-                    .then_some(kind.product()),
-            );
-        }
-        self.compare_policies_of_disks(survey, policy, files);
         self.notes.sort();
         self.notes.dedup();
-        files.defects.iter().for_each(|defect| self.add_reason(State::Unprotected, defect.to_string()));
-        if self.state == State::Protected && !awaited.is_empty() {
-            self.add_reason(State::Pending, format!("its files are new or have changed, so a {} is due", awaited.join(" and ")));
+    }
+}
+
+/// All that the survey knows about a VM. The facts about the hosts are left to the caller.
+fn gather(survey: &Survey<'_>, vm: &str, policy: &Policy, files: &VmFiles, now_ms: i64) -> Facts {
+    let Survey { store, policies, .. } = survey;
+    let definition = match files.definition.as_ref().and_then(|path| path.extension()) {
+        None => Definition::Unknown,
+        Some(extension) if extension == "conf" => Definition::OnAllHosts,
+        Some(_) => Definition::OnItsHost,
+    };
+    let mut facts = Facts { defects: files.defects.clone(), definition, now_ms, ..Facts::default() };
+    for job in JobKind::ALL.into_iter().filter_map(|kind| policy.job(vm, kind)) {
+        let record = survey.records.get(&job).cloned().unwrap_or_else(|| Record::new(job, now_ms));
+        facts.jobs.push(JobFacts {
+            disks: store.disks(files, record.job.kind),
+            is_outdated: survey.is_outdated(&record, files),
+            after_backup: after_backup::Task::of(store, policies, &record).map(|task| task.standing(now_ms)),
+            record,
+        });
+    }
+    // The policy of the VM applies to all its disks. One that lies under another policy must not lose copies by that unnoticed.
+    for disk in files.disks().map(|disk| store.relative(&disk.path)) {
+        if let Scope::Covered(other) = policies.scope(&disk)
+            && !Path::new(vm).starts_with(&other.directory)
+            && let Some(kind) = JobKind::ALL.into_iter().find(|kind| !policy.fulfills(other, *kind))
+        {
+            facts.underserved_disks.push((disk, kind));
         }
     }
+    facts
 }
 
 impl Report {
     /// All VMs in and below a directory, as [`JobStore::holding`] returns it.
     pub fn of_tree(store: &JobStore, directory: &Path) -> Result<Self> {
-        Self::new(&Survey::of_tree(store, directory)?, directory)
+        let survey = Survey::of_tree(store, directory)?;
+        let mut report = Self::new(&survey, directory)?;
+        report.notes.extend(leftovers::notes(&survey, directory));
+        Ok(report)
     }
 
     /// What matters for the health of the volume: the VMs under a policy, and all other jobs.
@@ -203,6 +164,7 @@ impl Report {
         };
         report.policies = policies.policies.iter().filter(applies).cloned().collect();
         let volume = if report.policies.is_empty() { String::new() } else { volume_of(&store.root)? };
+        let unattended = if report.policies.is_empty() { BTreeMap::new() } else { Presence::unattended_writers(store, now_ms)? };
         for (path, files) in &survey.vms {
             let mut vm = VmReport::new(store.relative(path), State::Protected);
             let description = survey.inventory.catalog.descriptions().get(path);
@@ -214,6 +176,13 @@ impl Report {
                 (Scope::Excluded, _) => vm.state = State::Excluded,
                 (Scope::Unmanaged, _) => vm.state = State::Unmanaged,
                 _ if policies.job_kinds(&vm.vm).is_empty() => vm.state = State::Unmanaged,
+                _ if survey.test_copies.contains_key(path) => {
+                    vm.state = State::Excluded;
+                    vm.notes.push(format!(
+                        "it is a test copy; to protect it, delete {}",
+                        survey.test_copies[path].join(TEST_COPY_MARK).display()
+                    ));
+                }
                 (_, Ok(files)) if files.is_all_excluded() => vm.state = State::Excluded,
                 (_, Err(error)) => vm.add_reason(State::Unprotected, one_line(error)),
                 _ if store.absolute(&vm.vm) != *path => vm.add_reason(State::Unprotected, "its path is not UTF-8; rename it".into()),
@@ -222,12 +191,13 @@ impl Report {
                     vm.state = State::Standby;
                     vm.reasons.push(FAILED_OVER.into());
                 }
-                (Scope::Covered(policy), Ok(files)) => vm.judge(survey, policy, files, now_ms),
+                (Scope::Covered(policy), Ok(files)) => {
+                    let unattended_host = files.disks().find_map(|disk| unattended.get(&disk.id.inode)).cloned();
+                    let is_served = !report.hosts.is_empty();
+                    vm.judge(files, &Facts { unattended_host, is_served, ..gather(survey, &vm.vm, policy, files, now_ms) });
+                }
             }
             vm.notes.extend(description.into_iter().flat_map(|guest| luna_guests::firmware_notes(store, guest)));
-            if vm.state == State::Pending && report.hosts.is_empty() {
-                vm.add_reason(State::Unprotected, NO_SERVICE.into());
-            }
             report.vms.push(vm);
         }
         for policy in report.policies.iter().filter(|policy| store.absolute(&policy.directory).starts_with(directory)) {

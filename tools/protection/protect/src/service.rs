@@ -44,6 +44,7 @@ pub fn run_once(store: &JobStore, directory: &Path, urgency: Urgency) -> Result<
         escaped(directory)
     );
     Saving::of_policies(store, &survey.inventory.catalog).finish();
+    Presence::announce_run(store, now_ms()).unwrap_or_else(|error| progress::warn(one_line(&error)));
     let survey = Survey::of_policies(store, directory)?;
     release_removed(&survey)?;
     let mut queue = Queue::new(urgency);
@@ -186,7 +187,7 @@ fn tasks(survey: &Survey<'_>, is_wanted: impl Fn(&VmFiles, &Record, bool) -> boo
     for (source, files) in survey.vms.iter().filter(|(source, _)| !survey.is_standby(source)) {
         let vm = store.relative(source);
         let (Scope::Covered(policy), Ok(files)) = (survey.policies.scope(&vm), files) else { continue };
-        if files.is_all_excluded() {
+        if files.is_all_excluded() || survey.test_copies.contains_key(source) {
             continue;
         }
         for job in JobKind::ALL.into_iter().filter_map(|kind| policy.job(&vm, kind)).filter(|_| store.absolute(&vm) == *source) {

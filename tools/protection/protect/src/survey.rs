@@ -6,6 +6,7 @@ use super::{due, regrouping};
 use anyhow::Result;
 use luna_client::concurrent;
 use luna_client::failure::one_line;
+use luna_client::images::restore_marks::test_copy_holding;
 use luna_client::images::vm::VmFiles;
 use luna_client::jobs::{Job, JobKind, JobStore, Record};
 use luna_client::vms::{Inventory, Vms};
@@ -19,6 +20,8 @@ pub(crate) struct Survey<'a> {
     pub inventory: Inventory,
     pub vms: Vms,
     pub records: BTreeMap<Job, Record>,
+    /// The top directory of the test copy that each such VM lies in. These VMs get no jobs.
+    pub test_copies: BTreeMap<PathBuf, PathBuf>,
     writers: Writers,
     /// A sentence for each record that cannot be read, and for each policy without a directory.
     pub errors: Vec<String>,
@@ -48,6 +51,7 @@ impl<'a> Survey<'a> {
             inventory: Inventory::of(store)?,
             vms: BTreeMap::new(),
             records: BTreeMap::new(),
+            test_copies: BTreeMap::new(),
             writers: Writers::default(),
             errors: Vec::new(),
         };
@@ -117,7 +121,18 @@ impl<'a> Survey<'a> {
             let relative = self.store.relative(directory);
             !self.policies.excluded.contains(&relative) && self.policies.policies.iter().all(|policy| policy.directory != relative)
         };
-        self.vms.extend(self.inventory.search(root, &enters));
+        let found = self.inventory.search(root, &enters);
+        let copies = Vec::from_iter(found.keys().filter_map(|source| Some((source.clone(), self.test_copy_of(source)?))));
+        self.test_copies.extend(copies);
+        self.vms.extend(found);
+    }
+
+    /// A guest with any disk outside a test copy is a real one.
+    fn test_copy_of(&self, source: &Path) -> Option<PathBuf> {
+        let top = self.policies.test_copy_of(self.store, source)?.to_owned();
+        let mut images = self.inventory.catalog.descriptions().get(source).into_iter().flat_map(|guest| guest.images());
+        let is_in_copy = |image: &Path| test_copy_holding(&self.store.root, &self.store.root.join(image)).is_some();
+        images.all(is_in_copy).then_some(top)
     }
 
     /// Whether the VM has failed over to the other site. Its replication then fails, so only in that case is its set read.

@@ -37,7 +37,7 @@ pub(crate) fn find(survey: &Survey<'_>, directory: &Path) -> Result<Vec<Unclaime
             && !file.starts_with(STORE_DIRECTORY)
             && !is_temporary(&path);
         let is_image = || path.symlink_metadata().is_ok_and(|about| about.ino() == open.inode) && !is_snapshot(&path).unwrap_or(true);
-        if is_overlooked && is_wanted && is_image() {
+        if is_overlooked && is_wanted && is_image() && survey.policies.test_copy_of(store, &path).is_none() {
             let advice = if is_harmless { "" } else { "; add it to the definition of its VM, rename it, or use --exclude" };
             unclaimed.push(Unclaimed {
                 vm: path.ancestors().find(|above| survey.vms.contains_key(*above)).map(Path::to_owned),

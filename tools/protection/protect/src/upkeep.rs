@@ -1,10 +1,10 @@
-//! The work that concerns a repository as a whole: keeping its inventory of this volume current, and verifying the stored backups.
+//! The work that concerns a repository as a whole: its inventory of this volume, the commands after backups, and verification.
 //!
-//! Invariant: the service leaves both to processes of their own, because the share may hang.
+//! Invariant: the service leaves these to processes of their own, because the share may hang.
 
 use super::policy::Policies;
-use super::stall;
 use super::survey::Survey;
+use super::{after_backup, stall};
 use anyhow::{Context, Result};
 use luna_backup::inventory::Inventory;
 use luna_backup::repository::{NotMounted, Repository};
@@ -34,6 +34,8 @@ pub enum Chore {
     Publish,
     /// Use today's budget for verification.
     Verify,
+    /// Run the commands of `--after-backup`.
+    AfterBackup,
 }
 
 /// The backup jobs already report a share that is not mounted.
@@ -46,19 +48,21 @@ fn warn_unless_unmounted(result: Result<()>) {
 /// Updates the inventory in this process. The backups do not depend on it, so a failure is only a warning.
 pub fn publish(store: &JobStore, repository: &Repository) {
     let published = Policies::read(store).and_then(|mut all| {
-        // The command may contain a password.
+        // The commands may contain passwords.
         all.policies.iter_mut().filter_map(|policy| policy.replication.as_mut()).for_each(|replication| replication.via = None);
+        all.policies.iter_mut().filter_map(|policy| policy.backup.as_mut()?.after_command.as_mut()).for_each(String::clear);
         Inventory::publish(store, repository, serde_json::to_value(all)?)
     });
     warn_unless_unmounted(published.with_context(|| format!("cannot update the list of VMs in {}", repository.target())));
 }
 
 /// The main function of a process.
-pub fn run(store: &JobStore, repository: &Repository, chore: Chore) -> Result<()> {
+pub fn run(store: &JobStore, directory: &Path, repository: &Repository, chore: Chore) -> Result<()> {
     rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::TERM))?;
     stall::watch(repository.target(), |error| progress::warn(format!("the upkeep of a repository has failed: {error}")))?;
     match chore {
         Chore::Publish => publish(store, repository),
+        Chore::AfterBackup => warn_unless_unmounted(after_backup::run(store, repository, directory)),
         Chore::Verify => {
             let verified = scrub::run(store, repository, Policies::read(store)?.verify_budget());
             warn_unless_unmounted(verified.with_context(|| format!("cannot verify the backups in {}", repository.target())));
@@ -67,9 +71,14 @@ pub fn run(store: &JobStore, repository: &Repository, chore: Chore) -> Result<()
     Ok(())
 }
 
-fn spawn(store: &JobStore, repository: &str, chore: Chore) -> Result<Child> {
+fn spawn(directory: &Path, repository: &str, chore: Chore) -> Result<Child> {
     let mut command = own_command(COMMAND);
-    command.arg(&store.root).arg(repository).args((chore == Chore::Verify).then_some("--verify"));
+    let flag = match chore {
+        Chore::Publish => None,
+        Chore::Verify => Some("--verify"),
+        Chore::AfterBackup => Some("--after-backup"),
+    };
+    command.arg(directory).arg(repository).args(flag);
     command.current_dir("/").stdin(Stdio::null()).stdout(Stdio::null()).spawn().context("cannot start a worker process")
 }
 
@@ -86,7 +95,7 @@ fn is_verification_due(store: &JobStore, policies: &Policies, repository: &str) 
 
 /// Returns whether the share has answered in time.
 fn publish_with_time_limit(store: &JobStore, repository: &str) -> Result<bool> {
-    let mut child = spawn(store, repository, Chore::Publish)?;
+    let mut child = spawn(&store.root, repository, Chore::Publish)?;
     let deadline = Instant::now() + MAX_PUBLISH_WAIT;
     while child.try_wait()?.is_none() {
         if Instant::now() >= deadline {
@@ -107,8 +116,14 @@ pub(crate) fn run_once(store: &JobStore, policies: &Policies, directory: &Path, 
         tree.starts_with(directory) || directory.starts_with(tree)
     });
     for repository in repositories_of(store, &applying)? {
-        if publish_with_time_limit(store, &repository)? && verifies && is_verification_due(store, policies, &repository) {
-            spawn(store, &repository, Chore::Verify)?.wait()?;
+        if !publish_with_time_limit(store, &repository)? {
+            continue;
+        }
+        if applying.policies.iter().flat_map(|policy| &policy.backup).any(|backup| backup.after_command.is_some()) {
+            spawn(directory, &repository, Chore::AfterBackup)?.wait()?;
+        }
+        if verifies && is_verification_due(store, policies, &repository) {
+            spawn(&store.root, &repository, Chore::Verify)?.wait()?;
         }
     }
     Ok(())
@@ -155,14 +170,23 @@ impl Upkeep {
             jobs: backups.map(|record| (record.job.clone(), survey.is_removed(&record.job))).collect(),
         };
         self.attempts.retain(|(_, chore), attempt| {
-            let is_outdated = attempt.begun.elapsed() >= REPEAT_INTERVAL || *chore == Chore::Publish && attempt.facts != facts;
+            let is_old = attempt.begun.elapsed() >= REPEAT_INTERVAL;
+            let is_outdated = match chore {
+                Chore::Publish => is_old || attempt.facts != facts,
+                Chore::Verify => is_old,
+                // The results on the volume set its pace.
+                Chore::AfterBackup => true,
+            };
             matches!(attempt.process.try_wait(), Ok(None)) || !is_outdated
         });
         for repository in repositories_of(store, policies)? {
             let verifies = !has_backups_to_make && !facts.jobs.is_empty() && is_verification_due(store, policies, &repository);
-            for chore in [Chore::Publish].into_iter().chain(verifies.then_some(Chore::Verify)) {
+            let follows_up = after_backup::is_due(survey, &repository);
+            for chore in
+                [Chore::Publish].into_iter().chain(follows_up.then_some(Chore::AfterBackup)).chain(verifies.then_some(Chore::Verify))
+            {
                 if let std::collections::btree_map::Entry::Vacant(free) = self.attempts.entry((repository.clone(), chore)) {
-                    free.insert(Attempt { process: spawn(store, &repository, chore)?, begun: Instant::now(), facts: facts.clone() });
+                    free.insert(Attempt { process: spawn(&store.root, &repository, chore)?, begun: Instant::now(), facts: facts.clone() });
                 }
             }
         }

@@ -269,6 +269,7 @@ impl Worker<'_> {
             paths: vec![self.source.to_owned()],
             repository: &Repository::at(policy.repository.as_ref())?,
             keep_days: policy.keep_days,
+            keep_periods: policy.keep_periods.clone(),
             chain: ChainLength::Staggered(policy.chain_days.map_or(DEFAULT_CHAIN_FILES, usize::from)),
             compresses: policy.compress,
         })

@@ -6,18 +6,22 @@ use super::register::whole_mount;
 use super::store::Store;
 use crate::rules::primary::SetState;
 use anyhow::Result;
+use luna_client::jobs::Disk;
 use std::path::Path;
 
 /// Ends the reports about departed disks, and lets their last recovery points expire. This has an effect only at the primary site; the
-/// other one learns of it with the next round.
-pub fn acknowledge_departures(replica_directory: &Path) -> Result<()> {
+/// other one learns of it with the next round. `unnoticed` are the disks that have left since the last one.
+pub fn acknowledge_departures(replica_directory: &Path, unnoticed: &[Disk]) -> Result<()> {
     if !replica_directory.try_exists()? {
         return Ok(());
     }
     let store = Store::open(replica_directory)?;
     let lock = store.lock_state()?;
-    let Some(mut state) = read_state(&store, &[])?.filter(|state| !state.departed.is_empty()) else { return Ok(()) };
+    let Some(mut state) = read_state(&store, &[])?.filter(|state| !state.departed.is_empty() || !unnoticed.is_empty()) else {
+        return Ok(());
+    };
     state.departed.clear();
+    state.disks.retain(|member| unnoticed.iter().all(|disk| disk.path != member.path));
     lock.write_state(&state)
 }
 

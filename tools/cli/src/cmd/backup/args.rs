@@ -3,6 +3,7 @@
 use crate::values;
 use anyhow::Result;
 use luna_backup::catalog::Catalog;
+use luna_backup::long_term::{Counts, Period};
 use luna_backup::mounted::Mounted;
 use luna_backup::repository::Repository;
 use luna_backup::run::DEFAULT_CHAIN_FILES;
@@ -19,6 +20,11 @@ use std::time::Duration;
 
 /// The longest retention: a century.
 pub const MAX_KEEP_DAYS: u32 = 36_500;
+
+/// The weekly, monthly and yearly counts that are given.
+pub fn period_counts(counts: [Option<u16>; 3]) -> Counts {
+    Period::ALL.into_iter().zip(counts).filter_map(|(period, count)| Some((period, count?))).collect()
+}
 
 /// Arguments of `luna backup`.
 #[derive(Debug, clap::Args)]
@@ -200,6 +206,15 @@ pub struct PruneArgs {
     /// Keep the backups of this many days from now on
     #[arg(long, value_name = "DAYS", value_parser = |text: &str| values::days::<u32>(text, MAX_KEEP_DAYS))]
     pub keep: Option<u32>,
+    /// Keep this many weekly backups beyond those days from now on
+    #[arg(long, value_name = "COUNT")]
+    pub keep_weekly: Option<u16>,
+    /// Keep this many monthly backups beyond those days from now on
+    #[arg(long, value_name = "COUNT")]
+    pub keep_monthly: Option<u16>,
+    /// Keep this many yearly backups beyond those days from now on
+    #[arg(long, value_name = "COUNT")]
+    pub keep_yearly: Option<u16>,
     /// Also delete expired backups that hold the last copy of a disk that has left its VM
     #[arg(long)]
     pub removed_disks: bool,

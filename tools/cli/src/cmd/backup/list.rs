@@ -4,6 +4,7 @@ use crate::output::print_json;
 use crate::output::table::{self, fitted, right};
 use anyhow::{Result, ensure};
 use luna_backup::catalog::Catalog;
+use luna_backup::holds::long_term_marks;
 use luna_backup::inventory::Presence;
 use luna_backup::manifest::Manifest;
 use luna_backup::mounted::Mounted;
@@ -13,6 +14,8 @@ use luna_client::escape::escaped;
 use luna_client::failure::one_line;
 use luna_client::local_time::from_unix_ms;
 use luna_client::size::human;
+use luna_client::vms::description::DESCRIPTION_SUFFIX;
+use luna_client::vms::selection::shown_source;
 use serde::Serialize;
 use std::collections::BTreeMap;
 
@@ -37,6 +40,7 @@ struct Row<'a> {
     verified_ms: Option<i64>,
     full: bool,
     held: bool,
+    retained_as: Vec<&'static str>,
     #[serde(skip)]
     is_being_restored: bool,
     written_bytes: u64,
@@ -68,6 +72,7 @@ impl<'a> Row<'a> {
             time_ms: backup.time_ms,
             full: backup.is_full(),
             held: luna_backup::holds::is_held(set, backup),
+            retained_as: long_term_marks(set).iter().filter(|(name, _)| *name == backup.name).map(|(_, period)| period.name()).collect(),
             is_being_restored: luna_backup::holds::is_held_by_restore(set, backup),
             written_bytes: backup.added_bytes(),
             files: files.collect(),
@@ -76,24 +81,51 @@ impl<'a> Row<'a> {
         }
     }
 
-    fn cells(&self) -> [String; 7] {
+    /// The name of a libvirt domain, or that of a Proxmox VE guest, which follows its ID.
+    fn guest(&self) -> &str {
+        let is_proxmox =
+            self.files.iter().any(|file| file.path.strip_suffix(DESCRIPTION_SUFFIX).is_some_and(|saved| saved.ends_with(".conf")));
+        let name = if is_proxmox { self.names.last() } else { self.names.first() };
+        name.map_or("-", String::as_str)
+    }
+
+    fn cells(&self) -> [String; 8] {
         let state = match &self.error {
             Some(error) => format!("damaged: {error}"),
             None if self.missing.is_empty() => "ok".to_owned(),
             None => escaped(format!("incomplete: {}", self.missing.join("; "))),
         };
+        let state = if self.retained_as.is_empty() { state } else { format!("{state} ({})", self.retained_as.join(", ")) };
         let holder = if self.is_being_restored { " by a restore" } else { "" };
         let state = if self.held { format!("{state} (held{holder})") } else { state };
         let state = if matches!(self.presence, Presence::Removed | Presence::Forgotten) { format!("{state} (VM deleted)") } else { state };
         let kind = if self.full { "full" } else { "incremental" };
         let taken = from_unix_ms(self.time_ms).unwrap_or_default();
-        [escaped(self.vm), escaped(self.backup), taken, kind.to_owned(), self.files.len().to_string(), human(self.written_bytes), state]
+        [
+            escaped(shown_source(self.vm)),
+            escaped(self.guest()),
+            escaped(self.backup),
+            taken,
+            kind.to_owned(),
+            self.files.len().to_string(),
+            human(self.written_bytes),
+            state,
+        ]
     }
 }
 
 /// Prints one table, or if the backups come from several volumes or archive directories, one with a heading for each.
 fn print_tables(catalog: &Catalog, rows: &[Row<'_>]) {
-    let columns = [fitted("VM"), fitted("BACKUP"), fitted("TAKEN"), fitted("TYPE"), right("FILES", 5), right("SIZE", 10), fitted("STATE")];
+    let columns = [
+        fitted("VM"),
+        fitted("GUEST"),
+        fitted("BACKUP"),
+        fitted("TAKEN"),
+        fitted("TYPE"),
+        right("FILES", 5),
+        right("SIZE", 10),
+        fitted("STATE"),
+    ];
     let mut groups = BTreeMap::<_, Vec<_>>::new();
     for row in rows {
         let archive = (row.set.placement != Placement::Original).then(|| catalog.repository.entry_of(row.set));

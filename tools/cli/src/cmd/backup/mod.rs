@@ -10,11 +10,13 @@ mod restore;
 
 use anyhow::{Context, Result, ensure};
 use args::{Action, BackupArgs, HoldArgs, PruneArgs, RunArgs, Selection};
+use luna_backup::catalog::Catalog;
 use luna_backup::chain_length::ChainLength;
 use luna_backup::holds;
+use luna_backup::long_term::Counts;
 use luna_backup::prune::{PruneOptions, Pruned};
 use luna_backup::repository::Repository;
-use luna_backup::restore::choice::choose;
+use luna_backup::restore::choice::Choice;
 use luna_backup::run::Backup;
 use luna_backup::selector::{Purpose, Selector};
 use luna_backup::set::BackupSet;
@@ -22,7 +24,7 @@ use luna_client::escape::escaped;
 use luna_client::lun_check::require_lun_of;
 use luna_client::progress;
 use luna_client::size::human;
-use luna_client::vms::selection::require_unambiguous_path;
+use luna_client::vms::selection::{require_unambiguous_path, shown_source};
 use outcome::{Outcome, report};
 use serde::Serialize;
 
@@ -41,9 +43,8 @@ pub fn run(args: &BackupArgs) -> Result<()> {
     }
 }
 
-fn sets(selection: &Selection, purpose: Purpose) -> Result<Vec<BackupSet>> {
-    let catalog = selection.catalog()?;
-    Selector { guests: &selection.present_guests(&catalog), ..selection.selector(&catalog) }.select(purpose)
+fn sets(selection: &Selection, catalog: &Catalog, purpose: Purpose) -> Result<Vec<BackupSet>> {
+    Selector { guests: &selection.present_guests(catalog), ..selection.selector(catalog) }.select(purpose)
 }
 
 fn inspect(selection: &Selection, depth: list::Depth) -> Result<()> {
@@ -83,7 +84,15 @@ fn back_up(args: &RunArgs) -> Result<()> {
     repository.init_if_new(&store)?;
     let results = vms.into_iter().map(|paths| {
         let chain = ChainLength::Exactly(if args.full { 1 } else { args.chain.into() });
-        let backup = Backup { store: &store, paths, repository: &repository, keep_days: args.keep, chain, compresses: args.compress };
+        let backup = Backup {
+            store: &store,
+            paths,
+            repository: &repository,
+            keep_days: args.keep,
+            keep_periods: Counts::new(),
+            chain,
+            compresses: args.compress,
+        };
         let filling = |record: &_| luna_protect::filling::before_copy(&store, record, &backup.paths);
         let result = backup.run_recorded(args.expect_every.map(|interval| interval.as_secs()), filling).map(|finished| {
             finished.warnings.iter().for_each(progress::warn);
@@ -121,14 +130,15 @@ impl Outcome for PruneOutcome {
 fn prune(args: &PruneArgs) -> Result<()> {
     let options = PruneOptions {
         keep_days: args.keep,
+        keep_periods: args::period_counts([args.keep_weekly, args.keep_monthly, args.keep_yearly]),
         drops_departed_disks: args.removed_disks,
         drops_removed_vms: args.removed_vms,
         is_dry_run: args.dry_run,
     };
     let catalog = args.selection.catalog()?;
-    let sets = Selector { guests: &args.selection.present_guests(&catalog), ..args.selection.selector(&catalog) }.select(Purpose::Prune)?;
+    let sets = sets(&args.selection, &catalog, Purpose::Prune)?;
     let prune_one =
-        |set: &BackupSet| luna_backup::prune::prune(&catalog, set, options).map(|pruned| PruneOutcome { dry_run: args.dry_run, pruned });
+        |set: &BackupSet| luna_backup::prune::prune(&catalog, set, &options).map(|pruned| PruneOutcome { dry_run: args.dry_run, pruned });
     report(sets.iter().map(|set| (set.source.clone(), prune_one(set))), args.selection.json)
 }
 
@@ -149,31 +159,53 @@ impl Outcome for HoldOutcome {
 }
 
 fn hold(args: &HoldArgs) -> Result<()> {
-    let hold_one = |set: &BackupSet| {
-        let backup = choose(set, args.at.as_deref())?;
-        holds::hold(set, backup).map(|()| HoldOutcome { held: true, backups: vec![backup.name.clone()] })
+    let catalog = args.selection.catalog()?;
+    let hold_one = |vm: &BackupSet| {
+        let Choice { set, backup } = Choice::find(&catalog, vm, args.at.as_deref())?;
+        holds::hold(vm, &set, &backup).map(|()| HoldOutcome { held: true, backups: vec![backup.name] })
     };
-    let sets = sets(&args.selection, Purpose::Hold)?;
+    let sets = sets(&args.selection, &catalog, Purpose::Hold)?;
     ensure!(!sets.is_empty(), "{} has no backups yet", escaped(&args.selection.repository));
-    let results =
-        sets.iter().map(|set| (set.source.clone(), hold_one(set).with_context(|| format!("cannot hold a backup of {}", set.source))));
-    report(results, args.selection.json)
+    let current = sets.iter().filter(|set| !catalog.is_superseded(set, &sets));
+    let context = |set: &BackupSet| format!("cannot hold a backup of {}", shown_source(&set.source));
+    report(current.map(|set| (set.source.clone(), hold_one(set).with_context(|| context(set)))), args.selection.json)
 }
 
 fn release(args: &HoldArgs, includes_restores: bool) -> Result<()> {
+    let catalog = args.selection.catalog()?;
     let release_one = |set: &BackupSet| {
-        let chosen = args.at.as_deref().map(|at| choose(set, Some(at))).transpose()?;
+        let choice = args.at.as_deref().map(|at| Choice::find(&catalog, set, Some(at))).transpose()?;
+        let chosen = choice.as_ref().map(|choice| &choice.backup);
         let mut backups = Vec::new();
+        for earlier in catalog.earlier_history(set) {
+            for backup in earlier.backups.iter().filter(|backup| chosen.is_none_or(|chosen| chosen.name == backup.name)) {
+                if holds::release_earlier(set, &earlier, backup)? {
+                    backups.push(backup.name.clone());
+                } else if backup.source == set.source && holds::is_held(&earlier, backup) {
+                    progress::notice(format!(
+                        "{} of an earlier volume stays held; to release it, add --volume {}",
+                        backup.name, backup.volume
+                    ));
+                }
+            }
+        }
         for backup in set.backups.iter().filter(|backup| holds::is_held(set, backup)) {
             if chosen.map_or(includes_restores || !holds::is_held_by_restore(set, backup), |chosen| chosen.name == backup.name) {
                 holds::release(set, backup)?;
                 backups.push(backup.name.clone());
             } else {
-                progress::notice(format!("{0} of {1} stays held; to release it, use --at {0} or --restores", backup.name, set.source));
+                progress::notice(format!(
+                    "{0} of {1} stays held; to release it, use --at {0} or --restores",
+                    backup.name,
+                    shown_source(&set.source)
+                ));
             }
         }
         Ok(HoldOutcome { held: false, backups })
     };
-    let sets = sets(&args.selection, Purpose::Hold)?;
-    report(sets.iter().map(|set| (set.source.clone(), release_one(set))), args.selection.json)
+    let sets = sets(&args.selection, &catalog, Purpose::Hold)?;
+    report(
+        sets.iter().filter(|set| !catalog.is_superseded(set, &sets)).map(|set| (set.source.clone(), release_one(set))),
+        args.selection.json,
+    )
 }

@@ -4,6 +4,7 @@ use crate::output::print_json;
 use anyhow::{Result, ensure};
 use luna_client::escape::escaped;
 use luna_client::failure::one_line;
+use luna_client::vms::selection::shown_source;
 use serde::Serialize;
 
 /// The outcome for one VM.
@@ -28,12 +29,13 @@ struct VmJson<T> {
 pub(super) fn report<T: Outcome>(results: impl Iterator<Item = (String, Result<T>)>, is_json: bool) -> Result<()> {
     let mut all = Vec::new();
     for (vm, result) in results {
+        let shown = shown_source(&vm);
         let error = match &result {
             Ok(outcome) if outcome.missing().is_empty() => None,
-            Ok(outcome) => Some(escaped(format!("the backup of {vm} is incomplete: {}", outcome.missing().join("; ")))),
+            Ok(outcome) => Some(escaped(format!("the backup of {shown} is incomplete: {}", outcome.missing().join("; ")))),
             Err(error) => Some(one_line(error)),
         };
-        result.iter().filter(|_| !is_json).for_each(|outcome| println!("{}: {}", escaped(&vm), outcome.text()));
+        result.iter().filter(|_| !is_json).for_each(|outcome| println!("{}: {}", escaped(shown), outcome.text()));
         error.iter().for_each(|error| eprintln!("luna: {error}"));
         all.push(VmJson { vm, outcome: result.ok(), error });
     }

@@ -1,6 +1,6 @@
 //! The command line of `luna protect`.
 
-use crate::cmd::backup::args::MAX_KEEP_DAYS;
+use crate::cmd::backup::args::{MAX_KEEP_DAYS, period_counts};
 use crate::cmd::replication::send::parse_interval;
 use crate::values;
 use anyhow::{Context, Result, ensure};
@@ -82,12 +82,27 @@ pub struct PolicyArgs {
     /// Keep the backups of this many days; only 'luna backup prune' can lower it [at first: 28]
     #[arg(long, value_name = "DAYS", value_parser = |text: &str| values::days::<u32>(text, MAX_KEEP_DAYS))]
     backup_keep: Option<u32>,
+    /// Also keep this many weekly backups beyond those days [at first: 0]
+    #[arg(long, value_name = "COUNT")]
+    backup_keep_weekly: Option<u16>,
+    /// Also keep this many monthly backups beyond those days [at first: 0]
+    #[arg(long, value_name = "COUNT")]
+    backup_keep_monthly: Option<u16>,
+    /// Also keep this many yearly backups beyond those days [at first: 0]
+    #[arg(long, value_name = "COUNT")]
+    backup_keep_yearly: Option<u16>,
     /// Make a full backup of each VM every so many days, on a day of its own [at first: 7]
     #[arg(long, value_name = "DAYS", value_parser = |text: &str| values::days::<u16>(text, 180))]
     backup_chain: Option<u16>,
     /// Verify the stored backups of this volume for this long each day, or 'off' [at first: 2h]
     #[arg(long, value_name = "TIME", value_parser = |text: &str| if switch::is_off(text) { Ok(Duration::ZERO) } else { parse_interval(text) })]
     backup_verify: Option<Duration>,
+    /// A shell command that root runs after each backup of a VM, with the directory of its backups in $LUNA_BACKUP_DIR, or 'off'
+    #[arg(long, value_name = "COMMAND", value_parser = parse_command)]
+    after_backup: Option<Switch<String>>,
+    /// Kill that command, and report it as failed, after this time [at first: 6h]
+    #[arg(long, value_name = "TIME", value_parser = parse_interval)]
+    after_backup_timeout: Option<Duration>,
     /// Compress the backups
     #[arg(long)]
     compress: bool,
@@ -132,13 +147,16 @@ pub struct JobArgs {
 /// Arguments of the process that looks after a repository.
 #[derive(Debug, clap::Args)]
 pub struct UpkeepArgs {
-    /// The mount point of the volume
+    /// The mount point of the volume, or a directory on it
     pub dir: PathBuf,
     /// The repository
     pub repository: PathBuf,
     /// Verify backups, instead of updating the inventory
     #[arg(long)]
     pub verify: bool,
+    /// Run the commands that follow the backups instead
+    #[arg(long, conflicts_with = "verify")]
+    pub after_backup: bool,
 }
 
 fn parse_switch<T: FromStr<Err: Into<anyhow::Error>>>(text: &str) -> Result<Switch<T>> {
@@ -184,6 +202,9 @@ impl PolicyArgs {
             backup_minute: self.backup_at,
             backup_keep_days: self.backup_keep,
             backup_chain_days: self.backup_chain,
+            backup_keep_periods: period_counts([self.backup_keep_weekly, self.backup_keep_monthly, self.backup_keep_yearly]),
+            after_backup: self.after_backup.clone(),
+            after_backup_timeout: self.after_backup_timeout,
             verify_budget: self.backup_verify,
             compress: (self.compress || self.no_compress).then_some(self.compress),
             replication: (!self.replicate.is_empty()).then_some(if is_off { Switch::Off } else { Switch::On(targets) }),

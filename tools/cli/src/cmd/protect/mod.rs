@@ -87,6 +87,11 @@ pub fn run_job(args: &JobArgs) -> Result<()> {
 
 /// Runs the process that looks after a repository.
 pub fn run_upkeep(args: &UpkeepArgs) -> Result<()> {
-    let (store, _) = JobStore::holding(&args.dir)?;
-    upkeep::run(&store, &Repository::at(&args.repository)?, if args.verify { Chore::Verify } else { Chore::Publish })
+    let (store, directory) = JobStore::holding(&args.dir)?;
+    let chore = match (args.verify, args.after_backup) {
+        (true, _) => Chore::Verify,
+        (false, true) => Chore::AfterBackup,
+        (false, false) => Chore::Publish,
+    };
+    upkeep::run(&store, &directory, &Repository::at(&args.repository)?, chore)
 }

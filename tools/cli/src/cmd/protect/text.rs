@@ -5,6 +5,7 @@ use luna_client::duration::{approximate, in_whole_units};
 use luna_client::escape::escaped;
 use luna_client::jobs::{JobKind, JobStore};
 use luna_client::paste;
+use luna_client::vms::selection::shown_source;
 use luna_protect::policy::Policy;
 use luna_protect::report::{JobReport, Report, VmReport};
 
@@ -45,8 +46,11 @@ fn options(policy: &Policy) -> Vec<String> {
         let minute = backup.start_minute;
         options.push(format!("--backup {} --backup-at {:02}:{:02}", paste::word(&backup.repository), minute / 60, minute % 60));
         options.extend(backup.keep_days.map(|days| format!("--backup-keep {days}")));
+        options.extend(backup.keep_periods.iter().map(|(period, count)| format!("--backup-keep-{} {count}", period.name())));
         options.extend(backup.chain_days.map(|days| format!("--backup-chain {days}")));
         options.extend(backup.compress.then(|| "--compress".to_owned()));
+        options.extend(backup.after_command.as_ref().map(|command| format!("--after-backup {}", paste::word(command))));
+        options.extend(backup.after_timeout_seconds.map(|seconds| format!("--after-backup-timeout {}", in_whole_units(seconds))));
     }
     if let Some(replication) = &policy.replication {
         options.extend(replication.targets.iter().map(|target| format!("--replicate {}", paste::word(target))));
@@ -63,7 +67,7 @@ fn age(job: &JobReport) -> String {
 }
 
 fn name(relative: &str) -> String {
-    escaped(if relative.is_empty() { "." } else { relative })
+    escaped(shown_source(relative))
 }
 
 /// The name of a libvirt domain, or that of a Proxmox VE guest, which follows its ID.

@@ -1,0 +1,86 @@
+//! Backups that outlast their daily retention: monthly ones, and the copies that a command makes after each backup.
+
+use super::lab::{Lab, scribble};
+use super::platform::Platform;
+use anyhow::{Context, ensure};
+use luna_tests::{Result, wait_until};
+use std::fs::{self, File, Permissions};
+use std::os::unix::fs::PermissionsExt;
+use std::time::Duration;
+
+fn expect_backups(lab: &Lab, expected: &[u32]) -> Result {
+    let backups = lab.json("backup list SHARE")?;
+    let numbers: Vec<u32> = backups.as_array().into_iter().flatten().filter_map(|row| row["backup"].as_str()?[..5].parse().ok()).collect();
+    ensure!(numbers == expected, "found the backups {numbers:?} instead of {expected:?}");
+    Ok(())
+}
+
+#[test]
+fn monthly_backups_stay_until_prune_lowers_their_count() -> Result {
+    let Some(previous) = crate::upgrade::previous_release() else { return Ok(()) };
+    let lab = Lab::new("long-term-monthly", 1)?;
+    let disk = lab.new_vm(100)?;
+    lab.ok("protect VOLUME/images --backup SHARE --backup-keep 1 --backup-chain 1")?;
+    lab.ok("protect VOLUME/images/100 --compress")?;
+    lab.ok("protect VOLUME/images --backup-keep-monthly 3")?;
+    let mut contents = Vec::new();
+    for month in 0..5 {
+        lab.day.set(31 * month);
+        scribble(&disk, 0, 4096, month.cast_unsigned())?;
+        contents.push(fs::read(&disk)?);
+        lab.ok("protect VOLUME --run")?;
+    }
+    lab.ok("backup release SHARE --restores")?;
+    Platform::new(&lab, "earlier")?.run_by(&[&previous.to_string_lossy()], "backup prune SHARE")?.ok("the previous release")?;
+    lab.ok("backup prune SHARE --keep-monthly 0 --dry-run")?;
+    expect_backups(&lab, &[2, 3, 4, 5])?;
+    lab.ok("backup restore SHARE 100 --at 2 --into VOLUME/test")?;
+    ensure!(fs::read(lab.path("test/images/100/disk.raw"))? == contents[1]);
+
+    ensure!(lab.ok("protect VOLUME/images --backup-keep-monthly 2 --now")?.out.contains("--keep-monthly 2"));
+    expect_backups(&lab, &[2, 3, 4, 5, 6])?;
+    lab.ok("backup prune SHARE --keep-monthly 2")?;
+    expect_backups(&lab, &[3, 4, 5, 6])?;
+    lab.ok("protect VOLUME --run")?;
+
+    let oldest = lab.json("backup list SHARE")?[0].take();
+    ensure!(oldest["retained_as"][0] == "monthly" && oldest["held"] == false, "{oldest}");
+    fs::remove_file(oldest["files"][0]["export"].as_str().context("no export")?.replace(".0.disk.raw.qcow2", ".json"))?;
+    lab.fails("protect VOLUME --run", "has lost 1 of its backups")?;
+
+    fs::remove_dir_all(lab.path("images/100"))?;
+    lab.ok("protect VOLUME --forget")?;
+    lab.day.set(200);
+    lab.ok("backup prune SHARE --removed-vms")?;
+    expect_backups(&lab, &[4, 5, 6])?;
+    ensure!(lab.json("backup prune SHARE --removed-vms --keep-monthly 0")?[0]["deleted"][2].is_string());
+    lab.finish()
+}
+
+#[test]
+fn a_command_that_fails_or_hangs_is_reported_and_repeated_without_a_new_backup() -> Result {
+    let lab = Lab::new("long-term-command", 1)?;
+    lab.new_vm(100)?;
+    let script = lab.cluster.dir.join("after");
+    let log = script.with_extension("log");
+    let set_script = |text: &str| fs::write(&script, format!("#!/bin/sh\n{text}\n"));
+    set_script("echo 'no route to the vault' >&2; exit 7")?;
+    fs::set_permissions(&script, Permissions::from_mode(0o755))?;
+    lab.fails(&format!("protect VOLUME/images --backup SHARE --after-backup {} --run", script.display()), "needs attention")?;
+    lab.fails("protect VOLUME", "no route to the vault (exit status: 7)")?;
+    ensure!(lab.json("status VOLUME")?["health"] == "DEGRADED");
+
+    set_script("flock \"$0\" sleep 600 & wait")?;
+    lab.fails("protect VOLUME/images --after-backup-timeout 2s --run", "killed after 2s")?;
+    wait_until("its children have exited", Duration::from_secs(30), || File::open(&script).is_ok_and(|file| file.try_lock().is_ok()))?;
+
+    set_script("echo \"$LUNA_VM\" >>\"$0.log\"; ls \"$LUNA_BACKUP_DIR\"/00001-*.json \"$LUNA_REPOSITORY\"/luna-volume.*")?;
+    lab.without_share(|| lab.fails("protect VOLUME/images --after-backup-timeout 1h --run", "not mounted"))?;
+    ensure!(!log.exists(), "the command has run without the share");
+    for (option, runs) in [("--run", 1), ("--run", 1), ("--now", 2), ("--after-backup off --now", 2)] {
+        lab.ok(&format!("protect VOLUME/images {option}"))?;
+        ensure!(fs::read_to_string(&log)? == "images/100\n".repeat(runs), "{option}");
+    }
+    expect_backups(&lab, &[1, 2, 3])?;
+    lab.finish()
+}
