@@ -11,6 +11,7 @@ mod firmware;
 mod freezing;
 mod guest;
 mod host;
+mod identities;
 mod libvirt;
 mod naming;
 mod placement;
