@@ -4,10 +4,11 @@ use super::lab::{Lab, scribble};
 use super::layouts::ALL_JOBS;
 use super::platform::{Platform, create_images, disk, expect_backup};
 use anyhow::ensure;
-use luna_tests::{Result, wait_until};
+use luna_tests::Result;
 use std::fs::{self, File};
+use std::io::Read;
 use std::os::unix::fs::chown;
-use std::time::Duration;
+use std::process::Command;
 
 #[test]
 fn an_exclusion_ends_when_another_guest_gets_the_id() -> Result {
@@ -59,10 +60,20 @@ fn a_domain_is_unprotected_on_a_host_that_runs_no_jobs() -> Result {
     host.define("db", "", &[disk("vda", "raw", "VOLUME/images/100/disk.raw")])?;
     host.protect("VOLUME/images --backup SHARE --run", &["images/100 protected"])?;
     let writer = File::options().write(true).open(lab.cluster.path(1, "images/100/disk.raw"))?;
-    wait_until("the host is named", Duration::from_secs(30), || lab.fails("protect VOLUME", "where no service saves").is_ok())?;
-    lab.host.set(1);
-    lab.ok("protect VOLUME --run")?;
+    lab.fails("protect VOLUME --run", "where no service saves")?;
     drop(writer);
+    let mut reader = File::open(lab.cluster.path(1, "images/100/disk.raw"))?;
+    reader.read_exact(&mut [0; 512])?;
+    lab.ok("protect VOLUME --run")?;
+    // A paused guest has its disk open only for reading.
+    let mut guest =
+        Command::new("qemu-system-x86_64").args(["-name", "db", "-S", "-nodefaults", "-display", "none"]).stdin(reader).spawn()?;
+    let verdict = lab.fails("protect VOLUME --run", "where no service saves");
+    lab.host.set(1);
+    let attended = lab.ok("protect VOLUME --run");
+    guest.kill()?;
+    guest.wait()?;
+    verdict.and(attended)?;
     lab.finish()
 }
 

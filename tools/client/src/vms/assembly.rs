@@ -150,9 +150,7 @@ impl<'a> Assembly<'a> {
                     self.vm.without_backup.extend(self.vm.files[count_before..].iter().map(|file| file.path.clone()));
                 }
             }
-            _ if disk.skips_backup => {
-                self.vm.notes.push(format!("the disk {label} is not on this volume, and its definition leaves it out of backups"))
-            }
+            _ if disk.skips_backup => self.vm.notes.push(format!("the disk {label} has backup=0, and is not on this volume")),
             Some(image) => self.vm.defects.push(Cause::DiskAbsent(named).affecting([image])),
             None if disk.is_protected_elsewhere => {
                 self.vm.notes.push(format!("the disk {label} is on another Luna volume, which copies it at another instant"));

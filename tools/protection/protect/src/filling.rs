@@ -18,7 +18,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 /// The daemons report their open disks every two seconds.
-const REPORT_DELAY: Duration = Duration::from_secs(3);
+pub(crate) const REPORT_DELAY: Duration = Duration::from_secs(3);
 /// The job does not wait for another report of a writer that is older than this, which is most likely a guest.
 const MIN_GUEST_AGE_MS: u64 = 60_000;
 /// An older writer is not recorded, so that shutting down a long-running guest causes no further copies.

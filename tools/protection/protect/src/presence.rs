@@ -2,7 +2,9 @@
 
 use anyhow::{Context, Result};
 use luna_client::daemon;
+use luna_client::images::vm::VmFiles;
 use luna_client::jobs::JobStore;
+use luna_client::snapshots::users::openers;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -34,20 +36,6 @@ impl Presence {
         store.write(&format!("{}{RUN_SUFFIX}", own.slot), &Self { slot: own.slot, host: own.name.clone(), time_ms })
     }
 
-    /// The images that are written on hosts that save no definitions, by their inodes, each with the name of such a host.
-    pub(crate) fn unattended_writers(store: &JobStore, now_ms: i64) -> Result<BTreeMap<u64, String>> {
-        let mut notes = Self::all(store, now_ms)?;
-        notes.extend(Self::read(store, RUN_SUFFIX, MAX_RUN_AGE_MS, now_ms)?);
-        let status = daemon::status(&store.root)?;
-        let unattended = status.members.iter().filter(|member| notes.iter().all(|note| note.host != member.name));
-        let hosts: BTreeMap<u16, &String> = unattended.map(|member| (member.slot, &member.name)).collect();
-        if hosts.is_empty() {
-            return Ok(BTreeMap::new());
-        }
-        let written = daemon::disks(&store.root)?.disks.into_iter().filter(|disk| disk.writers > 0);
-        Ok(written.filter_map(|disk| Some((disk.inode, (*hosts.get(&disk.slot)?).clone()))).collect())
-    }
-
     /// The services that have been seen recently.
     pub(crate) fn all(store: &JobStore, now_ms: i64) -> Result<Vec<Self>> {
         Self::read(store, SUFFIX, MAX_AGE_MS, now_ms)
@@ -56,5 +44,48 @@ impl Presence {
     fn read(store: &JobStore, suffix: &str, max_age_ms: u64, now_ms: i64) -> Result<Vec<Self>> {
         let notes = store.names(suffix)?.into_iter().filter_map(|name| store.read::<Self>(&name).ok()?);
         Ok(notes.filter(|note| note.time_ms.abs_diff(now_ms) <= max_age_ms).collect())
+    }
+}
+
+/// The hosts that save no definitions, and the images that they have open.
+#[derive(Default)]
+pub(crate) struct Unattended {
+    /// By their slots.
+    pub hosts: BTreeMap<u16, String>,
+    /// The host that writes each inode, or `None` if these hosts only read it.
+    open: BTreeMap<u64, Option<String>>,
+}
+
+impl Unattended {
+    pub(crate) fn find(store: &JobStore, now_ms: i64) -> Result<Self> {
+        let mut notes = Presence::all(store, now_ms)?;
+        notes.extend(Presence::read(store, RUN_SUFFIX, MAX_RUN_AGE_MS, now_ms)?);
+        let status = daemon::status(&store.root)?;
+        let members = status.members.iter().filter(|member| notes.iter().all(|note| note.host != member.name));
+        let mut found = Self { hosts: members.map(|member| (member.slot, member.name.clone())).collect(), ..Self::default() };
+        if found.hosts.is_empty() {
+            return Ok(found);
+        }
+        for disk in daemon::disks(&store.root)?.disks {
+            let Some(host) = found.hosts.get(&disk.slot) else { continue };
+            let writer = found.open.entry(disk.inode).or_default();
+            if disk.writers > 0 {
+                *writer = Some(host.clone());
+            }
+        }
+        Ok(found)
+    }
+
+    /// The one that runs this VM, if any.
+    pub(crate) fn host_of(&self, store: &JobStore, vm: &VmFiles) -> Option<String> {
+        let mut open = vm.disks().map(|disk| disk.id.inode).filter(|inode| self.open.contains_key(inode));
+        let writer = vm.disks().find_map(|disk| self.open.get(&disk.id.inode)?.clone());
+        if writer.is_some() || vm.definition.is_none() {
+            return writer;
+        }
+        // QEMU may only read the disks of a paused guest, but so does a program that copies them.
+        let users = openers(&store.root, open.next()?).ok()?.hosts.into_iter();
+        let running = users.filter(|user| user.processes.iter().any(|process| process.vm.is_some()));
+        running.map(|user| user.host).find(|host| self.hosts.values().any(|unattended| unattended == host))
     }
 }

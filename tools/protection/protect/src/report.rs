@@ -1,7 +1,7 @@
 //! The verdict on each VM and on each job outside a policy. `luna protect`, `luna status` and the metrics all show this.
 
 use super::policy::{Policy, Scope};
-use super::presence::Presence;
+use super::presence::{Presence, Unattended};
 use super::survey::Survey;
 pub use super::verdict::State;
 use super::verdict::{Definition, Facts, JobFacts};
@@ -164,7 +164,7 @@ impl Report {
         };
         report.policies = policies.policies.iter().filter(applies).cloned().collect();
         let volume = if report.policies.is_empty() { String::new() } else { volume_of(&store.root)? };
-        let unattended = if report.policies.is_empty() { BTreeMap::new() } else { Presence::unattended_writers(store, now_ms)? };
+        let unattended = if report.policies.is_empty() { Unattended::default() } else { Unattended::find(store, now_ms)? };
         for (path, files) in &survey.vms {
             let mut vm = VmReport::new(store.relative(path), State::Protected);
             let description = survey.inventory.catalog.descriptions().get(path);
@@ -192,7 +192,7 @@ impl Report {
                     vm.reasons.push(FAILED_OVER.into());
                 }
                 (Scope::Covered(policy), Ok(files)) => {
-                    let unattended_host = files.disks().find_map(|disk| unattended.get(&disk.id.inode)).cloned();
+                    let unattended_host = unattended.host_of(store, files);
                     let is_served = !report.hosts.is_empty();
                     vm.judge(files, &Facts { unattended_host, is_served, ..gather(survey, &vm.vm, policy, files, now_ms) });
                 }

@@ -7,9 +7,10 @@
 
 use super::definitions::{Saving, SavingPace};
 use super::due;
+use super::filling::REPORT_DELAY;
 use super::pace::Pace;
 use super::policy::Scope;
-use super::presence::{Presence, RENEWAL_MS};
+use super::presence::{Presence, RENEWAL_MS, Unattended};
 use super::queue::{Queue, Task};
 use super::regrouping::forget_regrouped;
 use super::survey::Survey;
@@ -37,6 +38,7 @@ const WORKER_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Runs the jobs in and below a directory on this host, and waits for them. Returns for how many VMs a job has failed.
 pub fn run_once(store: &JobStore, directory: &Path, urgency: Urgency) -> Result<usize> {
+    let start = Instant::now();
     let survey = Survey::of_policies(store, directory)?;
     ensure!(
         !survey.policies.policies.is_empty(),
@@ -62,6 +64,11 @@ pub fn run_once(store: &JobStore, directory: &Path, urgency: Urgency) -> Result<
     // Whoever waits for the copies of one VM does not want to wait for the verification of all others.
     let covers_policy = survey.policies.policies.iter().any(|policy| store.absolute(&policy.directory).starts_with(directory));
     upkeep::run_once(store, &survey.policies, directory, covers_policy && urgency == Urgency::IfDue)?;
+    let has_guests = survey.vms.values().flatten().any(|vm| vm.definition.is_some());
+    if has_guests && !Unattended::find(store, now_ms())?.hosts.is_empty() {
+        // The verdict on this run must know of a guest that has just moved to such a host.
+        std::thread::sleep(REPORT_DELAY.saturating_sub(start.elapsed()));
+    }
     if queue.failures.is_empty() {
         return Ok(0);
     }

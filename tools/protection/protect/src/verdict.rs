@@ -79,7 +79,7 @@ pub(crate) struct Facts {
     /// Its disks that lie under a policy that asks for more copies of this kind.
     pub underserved_disks: Vec<(String, JobKind)>,
     pub definition: Definition,
-    /// A host that writes one of its disks, and saves no definitions.
+    /// A host that runs it, and saves no definitions.
     pub unattended_host: Option<String>,
     /// Whether any host runs the service.
     pub is_served: bool,
