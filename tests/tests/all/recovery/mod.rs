@@ -3,4 +3,6 @@
 mod controls;
 mod encryption;
 mod listing;
+mod losses;
+mod manual;
 mod site;

@@ -21,6 +21,10 @@ pub(super) fn with_sites(host_counts: &[usize], test: impl FnOnce(&Machines) -> 
         return Ok(());
     };
     let machines = Machines::start_sites(host_counts, &layer)?;
+    for host in &machines.all {
+        // As under systemd. Otherwise a running QEMU, which has a mount namespace of its own, would not see a new mount.
+        host.sh("mount --make-rshared /")?.ok("sharing the mounts")?;
+    }
     machines.start_libvirt()?;
     judge::install(&machines)?;
     let mut first_host = 0;
