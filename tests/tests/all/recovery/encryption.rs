@@ -19,7 +19,7 @@ fn an_encrypted_disk_is_restored_but_needs_its_secret() -> Result {
         }
         let encrypted = web.verdict()?.continues(&before)?;
         sh(web.host, "rm /srv/vms/web/data.raw; luna protect /srv/vms --backup /mnt/backup --run")?;
-        let readable = sh(web.host, &format!("grep -rlF -e {SECRET} -f /root/web.key /srv/vms /mnt/backup"))?;
+        let readable = sh(web.host, &format!("grep -rlF -e {SECRET} -f web.key /srv/vms /mnt/backup"))?;
         ensure!(readable.contains("system.raw") && !readable.contains("data-luks"), "these files have a secret:\n{readable}");
 
         sh(web.host, "virsh destroy web; virsh undefine web --nvram; rm -r /srv/vms/web")?;
