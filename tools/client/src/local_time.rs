@@ -92,7 +92,12 @@ fn parse_day(text: &str, today: Date) -> Option<Date> {
 pub fn parse_time_of_day(text: &str) -> Option<Time> {
     let text = text.trim().to_ascii_lowercase();
     let twelve_hour = text.strip_suffix("am").or(text.strip_suffix("pm"));
-    let numbers: Vec<i8> = twelve_hour.unwrap_or(&text).trim_end().split(':').map(|part| part.parse().ok()).collect::<Option<_>>()?;
+    let numbers: Vec<i8> = twelve_hour
+        .unwrap_or(&text)
+        .trim_end()
+        .split(':')
+        .map(|part| part.parse().ok().filter(|_| !part.starts_with('+')))
+        .collect::<Option<_>>()?;
     let hour = match (twelve_hour, &numbers[..]) {
         (_, [_, _, _, _, ..]) => return None,
         (Some(_), [hour @ 1..=12, ..]) => hour % 12 + if text.ends_with("pm") { 12 } else { 0 },
@@ -134,7 +139,7 @@ mod tests {
             assert_eq!(parsed(text).as_deref(), Some("2026-03-04T22:59:59Z"), "{text}");
             assert_eq!(bounded(text, DayBound::Start).as_deref(), Some("2026-03-03T23:00:00Z"), "{text}");
         }
-        for text in ["", "7", "00001", "04/03/2026", "2026-02-30", "13pm", "25:00", "2 ago", "9:30 +99:00"] {
+        for text in ["", "7", "00001", "04/03/2026", "2026-02-30", "13pm", "25:00", "2 ago", "9:30 +99:00", "+01:00"] {
             assert_eq!(parsed(text), None, "{text}");
         }
     }

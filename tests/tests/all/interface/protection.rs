@@ -3,6 +3,7 @@
 use super::list::Part;
 use super::observer::Observer;
 use crate::protect::lab::Lab;
+use crate::protect::platform::{Platform, disk};
 use luna_tests::Result;
 use serde_json::Value;
 
@@ -48,6 +49,15 @@ fn protection_is_as_listed() -> Result {
     }
     let status = lab.json("status VOLUME")?;
     observer.record_keys("protection in status", &[Value::from_iter([("protection", status["protection"].clone())])]);
+    let host = Platform::new(&lab, "host")?;
+    lab.new_vm(105)?;
+    host.define("web", "", &[disk("vda", "raw", "VOLUME/images/105/disk.raw")])?;
+    host.run("protect VOLUME/images/105 --snapshots daily=1 --run")?.ok("the policy")?;
+    std::fs::write(lab.path("images/105/disk.raw"), "damage")?;
+    for command in ["vm rollback", "vm register"] {
+        std::fs::remove_file(host.root.join("etc/libvirt/qemu/web.xml"))?;
+        observer.record_keys(command, &[serde_json::from_str(&host.run(&format!("{command} VOLUME web --json"))?.ok(command)?.out)?]);
+    }
     lab.finish()?;
     observer.check(Part::Protection)
 }

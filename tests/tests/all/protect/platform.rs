@@ -17,18 +17,19 @@ for name; do :; done
 case "$*" in
 list*--all*) { ls etc/libvirt/qemu; ls live; } | sort -u | sed 's/.xml$//' ;;
 list*) ls live | sed 's/.xml$//' ;;
+define*) cp "$2" "etc/libvirt/qemu/$(sed -n 's|.*<name>\(.*\)</name>.*|\1|p' "$2").xml" ;;
 dumpxml*) cat "live/$name.xml" ;;
 *) echo "$1" >>agent.log; head -c 3M /dev/zero | tr '\0' x >&2; exit 1 ;;
 esac
 "#;
 
-pub(super) struct Platform<'a> {
+pub(crate) struct Platform<'a> {
     lab: &'a Lab,
     pub root: PathBuf,
 }
 
 /// The XML of a disk.
-pub(super) fn disk(label: &str, format: &str, path: &str) -> String {
+pub(crate) fn disk(label: &str, format: &str, path: &str) -> String {
     format!("<disk type='file' device='disk'><driver type='{format}'/><source file='{path}'/><target dev='{label}'/></disk>")
 }
 
@@ -37,7 +38,7 @@ fn create_parent(path: &Path) -> Result {
 }
 
 /// Creates small raw images on the volume.
-pub(super) fn create_images(lab: &Lab, paths: &[&str]) -> Result {
+pub(crate) fn create_images(lab: &Lab, paths: &[&str]) -> Result {
     for path in paths.iter().map(|path| lab.path(path)) {
         create_parent(&path)?;
         scribble(&path, 0, 4096, fastrand::u64(..))?;
@@ -46,7 +47,7 @@ pub(super) fn create_images(lab: &Lab, paths: &[&str]) -> Result {
 }
 
 /// Compares the report with lines such as `pool/web protected`.
-pub(super) fn expect_vms(report: &Value, expected: &[&str]) -> Result {
+pub(crate) fn expect_vms(report: &Value, expected: &[&str]) -> Result {
     let line = |vm: &Value| Some(format!("{} {}", vm["vm"].as_str()?, vm["state"].as_str()?));
     let found: Vec<String> = report["vms"].as_array().into_iter().flatten().filter_map(line).collect();
     ensure!(found == expected && report["other_jobs"][0].is_null(), "expected {expected:?}, found {found:?}: {report}");
@@ -54,7 +55,7 @@ pub(super) fn expect_vms(report: &Value, expected: &[&str]) -> Result {
 }
 
 /// Compares the files in the newest backup of a VM, apart from its description, with a list that is separated by spaces.
-pub(super) fn expect_backup(lab: &Lab, vm: &str, expected: &str) -> Result {
+pub(crate) fn expect_backup(lab: &Lab, vm: &str, expected: &str) -> Result {
     let backups = lab.json("backup list SHARE")?;
     let newest = backups.as_array().into_iter().flatten().rfind(|backup| backup["vm"] == vm).with_context(|| format!("{vm}: {backups}"))?;
     let paths = newest["files"].as_array().into_iter().flatten().filter_map(|file| file["path"].as_str());
@@ -67,9 +68,9 @@ pub(super) fn expect_backup(lab: &Lab, vm: &str, expected: &str) -> Result {
 }
 
 impl<'a> Platform<'a> {
-    pub(super) fn new(lab: &'a Lab, name: &str) -> Result<Self> {
+    pub(crate) fn new(lab: &'a Lab, name: &str) -> Result<Self> {
         let platform = Self { lab, root: lab.cluster.dir.join(name) };
-        for directory in ["etc/libvirt/qemu", "live", "hanging"] {
+        for directory in ["etc/libvirt/qemu", "var/lib/libvirt", "live", "hanging"] {
             fs::create_dir_all(platform.root.join(directory))?;
         }
         platform.write("etc/pve/storage.cfg", "luna: vms\n\tpath VOLUME\n\nluna: slow\n\tpath REMOTE\n\nlvm: lvm\n\tvgname a\n")?;
@@ -79,11 +80,11 @@ impl<'a> Platform<'a> {
     }
 
     /// Like [`Lab::expand`], but `HOST` is the root of this host.
-    pub(super) fn expand(&self, text: &str) -> String {
+    pub(crate) fn expand(&self, text: &str) -> String {
         self.lab.expand(text).replace("HOST", &self.root.to_string_lossy())
     }
 
-    pub(super) fn write(&self, path: &str, content: &str) -> Result {
+    pub(crate) fn write(&self, path: &str, content: &str) -> Result {
         create_parent(&self.root.join(path))?;
         Ok(fs::write(self.root.join(path), self.expand(content))?)
     }
@@ -94,32 +95,32 @@ impl<'a> Platform<'a> {
         self.write(&format!("{directory}/{name}.xml"), &xml)
     }
 
-    pub(super) fn define(&self, name: &str, os: &str, devices: &[String]) -> Result {
+    pub(crate) fn define(&self, name: &str, os: &str, devices: &[String]) -> Result {
         self.write_domain("etc/libvirt/qemu", name, os, devices)
     }
 
     /// Without a definition, the domain is transient.
-    pub(super) fn start(&self, name: &str, devices: &[String]) -> Result {
+    pub(crate) fn start(&self, name: &str, devices: &[String]) -> Result {
         self.write_domain("live", name, "", devices)
     }
 
-    pub(super) fn stop(&self, name: &str) -> Result {
+    pub(crate) fn stop(&self, name: &str) -> Result {
         Ok(fs::remove_file(self.root.join(format!("live/{name}.xml")))?)
     }
 
-    pub(super) fn run(&self, line: &str) -> Result<Output> {
+    pub(crate) fn run(&self, line: &str) -> Result<Output> {
         self.run_by(&[&luna_bin().to_string_lossy()], line)
     }
 
     /// `luna` is another binary, or a command line that ends with one.
-    pub(super) fn run_by(&self, luna: &[&str], line: &str) -> Result<Output> {
+    pub(crate) fn run_by(&self, luna: &[&str], line: &str) -> Result<Output> {
         let mut command = Command::new("unshare");
         command.args(["--mount", "--propagation", "private", SCRIPT]).arg(&self.root).args(luna);
         self.lab.cluster.command(command.args(line.split(' ').map(|word| self.expand(word))))
     }
 
     /// Runs `luna protect`, and checks its report with [`expect_vms`].
-    pub(super) fn protect(&self, arguments: &str, expected: &[&str]) -> Result<Value> {
+    pub(crate) fn protect(&self, arguments: &str, expected: &[&str]) -> Result<Value> {
         let output = self.run(&format!("protect {arguments} --json"))?;
         let report = serde_json::from_str(&output.out).with_context(|| format!("{arguments}: {output:?}"))?;
         expect_vms(&report, expected).with_context(|| format!("{arguments}: {:.2000}", output.err))?;

@@ -7,6 +7,7 @@ shift
 mount -n -t overlay -o "lowerdir=$root/etc:/etc" none /etc
 mount -n --bind "$root/etc/pve" /etc/pve
 mount -n --bind "$root/etc/libvirt" /etc/libvirt
+mount -n --bind "$root/var/lib" /var/lib
 exec 9<>/dev/fuse
 mount -n -i -t fuse.share -o fd=9,rootmode=40000,user_id=0,group_id=0 share "$root/hanging"
 PATH=$root:$PATH exec timeout --signal KILL 100 "$@"

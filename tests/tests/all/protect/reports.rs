@@ -116,7 +116,6 @@ fn a_test_copy_is_left_alone_by_the_policies_above_it() -> Result {
     create_images(&lab, &["images/test/a/a.raw", "images/test/b/b.raw", "images/real/os.raw"])?;
     let mark = lab.path("images/test/.luna-test-copy");
     File::create(&mark)?;
-    host.define("a", "", &[disk("vda", "raw", "VOLUME/images/test/a/a.raw")])?;
     host.define("real", "", &[disk("vda", "raw", "VOLUME/images/test/b/b.raw"), disk("vdb", "raw", "VOLUME/images/real/os.raw")])?;
     let report = host.protect("VOLUME/images --backup SHARE --run", &["images/real protected", "images/test/a excluded"])?;
     ensure!(report["vms"][1]["notes"].to_string().contains(".luna-test-copy"), "{report}");
@@ -124,6 +123,9 @@ fn a_test_copy_is_left_alone_by_the_policies_above_it() -> Result {
     chown(&mark, Some(1000), None)?;
     lab.expect_states(&["test/a unprotected", "real protected"])?;
     chown(&mark, Some(0), None)?;
-    host.protect("VOLUME/images/test --backup SHARE --run", &["images/test/a protected"])?;
+    create_images(&lab, &["images/test/kept/os.raw"])?;
+    host.define("kept", "", &[disk("vda", "raw", "VOLUME/images/test/kept/os.raw")])?;
+    host.protect("VOLUME/images --run", &["images/real protected", "images/test/kept protected", "images/test/a excluded"])?;
+    host.protect("VOLUME/images/test --backup SHARE --run", &["images/test/a protected", "images/test/kept protected"])?;
     lab.finish()
 }

@@ -62,6 +62,7 @@ fn a_planned_failover_moves_all_vms_or_none_and_brings_them_back() -> Result {
     let lab = Lab::new("guests-handover", 1)?.with_second_site()?;
     let host = Platform::new(&lab, "host")?;
     let other_host = Platform::new(&lab, "other")?;
+    other_host.write("etc/pve/storage.cfg", "luna: vms\n\tpath REMOTE\n")?;
     fs::create_dir(other_host.root.join("etc/pve/qemu-server"))?;
     let image = lab.new_vm(100)?;
     lab.new_vm(900)?;

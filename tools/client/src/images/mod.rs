@@ -14,6 +14,7 @@ pub mod links;
 mod policy;
 mod references;
 pub mod restore_marks;
+pub mod test_copies;
 pub mod vm;
 
 pub use backing::{backing_file, rebased_header};

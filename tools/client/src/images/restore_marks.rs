@@ -5,13 +5,10 @@
 use super::policy::Listing;
 use crate::escape::escaped;
 use anyhow::{Result, bail};
-use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 /// The name of each mark begins with this.
 pub const RESTORE_MARK: &str = ".luna-restore";
-/// An empty file of root in the top directory of a test copy. The policies above that directory leave the tree alone.
-pub const TEST_COPY_MARK: &str = ".luna-test-copy";
 const MAX_MARK_BYTES: u64 = 1 << 20;
 
 /// The content of a mark.
@@ -49,11 +46,4 @@ pub fn require_finished(listing: &Listing, concerns: impl Fn(&Path) -> bool) -> 
         }
     }
     Ok(())
-}
-
-/// The top directory of the test copy that holds `path`, on the volume that is mounted on `root`. Only root can end the protection of a VM.
-pub fn test_copy_holding<'a>(root: &Path, path: &'a Path) -> Option<&'a Path> {
-    // Another user could link a file of root under this name.
-    let is_mark = |about: std::fs::Metadata| about.is_file() && about.uid() == 0 && about.len() == 0 && about.nlink() == 1;
-    path.ancestors().take_while(|above| *above != root).find(|above| above.join(TEST_COPY_MARK).symlink_metadata().is_ok_and(is_mark))
 }

@@ -182,9 +182,9 @@ fn save(store: &JobStore, found: &[Description], guests: &Guests) -> Result<Vec<
 fn save_once(store: &JobStore, found: &[Description], guests: &Guests) -> Result<Vec<Error>> {
     let policies = Policies::read(store)?;
     let interest = |path: &Path| match (policies.scope(&path.to_string_lossy()), guests) {
-        (Scope::Covered(_), _) if policies.test_copy_of(store, &store.root.join(path)).is_none() => Interest::Wanted,
+        (Scope::Covered(_), _) => Interest::Wanted,
         (_, Guests::Below(trees)) if trees.iter().any(|tree| store.root.join(path).starts_with(tree)) => Interest::Wanted,
-        (Scope::Unmanaged | Scope::Covered(_), Guests::UnderPolicies) => Interest::Unwanted,
+        (Scope::Unmanaged, Guests::UnderPolicies) => Interest::Unwanted,
         _ => Interest::Kept,
     };
     let mounts = mounts::all_members()?;

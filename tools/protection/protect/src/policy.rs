@@ -3,7 +3,7 @@
 use anyhow::{Result, ensure};
 use luna_backup::long_term::{self, Counts};
 use luna_client::escape::escaped;
-use luna_client::images::restore_marks::test_copy_holding;
+use luna_client::images::test_copies::test_copy_holding;
 use luna_client::images::vm::FileId;
 use luna_client::jobs::{Job, JobKind, JobStore};
 use luna_client::vms::POLICIES_FILE;

@@ -8,7 +8,7 @@ use super::verdict::{Definition, Facts, JobFacts};
 use super::{after_backup, leftovers, unclaimed};
 use anyhow::Result;
 use luna_client::failure::one_line;
-use luna_client::images::restore_marks::TEST_COPY_MARK;
+use luna_client::images::test_copies::TEST_COPY_MARK;
 use luna_client::images::vm::VmFiles;
 use luna_client::jobs::{Job, JobKind, JobStore, Record};
 use luna_client::local_time::now_ms;

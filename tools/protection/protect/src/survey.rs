@@ -6,7 +6,7 @@ use super::{due, regrouping};
 use anyhow::Result;
 use luna_client::concurrent;
 use luna_client::failure::one_line;
-use luna_client::images::restore_marks::test_copy_holding;
+use luna_client::images::test_copies;
 use luna_client::images::vm::VmFiles;
 use luna_client::jobs::{Job, JobKind, JobStore, Record};
 use luna_client::vms::{Inventory, Vms};
@@ -127,12 +127,11 @@ impl<'a> Survey<'a> {
         self.vms.extend(found);
     }
 
-    /// A guest with any disk outside a test copy is a real one.
+    /// A guest with any disk that was not made for the test is a real one.
     fn test_copy_of(&self, source: &Path) -> Option<PathBuf> {
         let top = self.policies.test_copy_of(self.store, source)?.to_owned();
-        let mut images = self.inventory.catalog.descriptions().get(source).into_iter().flat_map(|guest| guest.images());
-        let is_in_copy = |image: &Path| test_copy_holding(&self.store.root, &self.store.root.join(image)).is_some();
-        images.all(is_in_copy).then_some(top)
+        let mut disks = self.inventory.catalog.descriptions().get(source).into_iter().flat_map(|guest| &guest.disks);
+        disks.all(|disk| disk.layers.iter().any(|layer| test_copies::lists(&top, &self.store.root.join(&layer.path)))).then_some(top)
     }
 
     /// Whether the VM has failed over to the other site. Its replication then fails, so only in that case is its set read.

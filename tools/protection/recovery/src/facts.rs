@@ -55,8 +55,9 @@ pub struct Request {
 
 impl Request {
     /// Whether the guest will have the definition of the copy. `present` is that guest as it is now.
-    pub fn defines(&self, present: Option<&Guest>) -> bool {
-        self.registers && (self.replaces || present.is_none_or(|guest| !guest.is_here))
+    pub fn defines(&self, definition: &Definition, present: Option<&Guest>) -> bool {
+        let is_needed = definition.supersedes_broken_one || present.is_none_or(|guest| !guest.is_here);
+        self.registers && (self.replaces || is_needed)
     }
 
     /// A guest that has been renamed keeps its new name, unless the copy is the more recent.
@@ -242,6 +243,8 @@ pub struct Definition {
     pub lacks_firmware: bool,
     /// The platform on this host has an equivalent one.
     pub is_installed: bool,
+    /// The present one has a further disk that no longer exists, as after the loss of the volume.
+    pub supersedes_broken_one: bool,
 }
 
 /// All that decides the recovery of one VM.

@@ -148,7 +148,7 @@ impl<'a> Planner<'a> {
 
     fn decide_file(&mut self, file: &File) -> Result<Action, Cause> {
         let path = file.path.clone();
-        let disk = self.definitions.iter().flat_map(|definition| &definition.disks).find(|disk| disk.path == path);
+        let disk = self.facts.definitions.iter().flat_map(|definition| &definition.disks).find(|disk| disk.path == path);
         if self.is_left_to_service(file) || self.keeps_shared_disk(file, disk) {
             return Ok(Action::Keep);
         }
@@ -205,6 +205,7 @@ impl<'a> Planner<'a> {
             // Only this set brings the other site's writes.
             (Kind::Failover, _) => overrides.keeps_shared,
             (Kind::NewVm, _) => false,
+            (Kind::Copy, role) => role == Role::Borrowed,
             _ if !self.request.replaces => true,
             (_, Role::Borrowed) => !sharers.is_empty(),
             _ => sharers.iter().any(|guest| !guest.is_recovered_too),
@@ -279,7 +280,7 @@ impl<'a> Planner<'a> {
             self.plan.notes.push(Note::RunsElsewhere { guest, host });
             return Ok(Standing::Unknown);
         }
-        let defines = self.request.defines(subject);
+        let defines = self.request.defines(definition, subject);
         let uses_restored_disks = subject.map_or(Ok(true), |present| self.compare_disks(definition, present, defines))?;
         let keeps_fitting_definition = is_here && uses_restored_disks;
         if defines || keeps_fitting_definition {

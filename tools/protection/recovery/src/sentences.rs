@@ -34,7 +34,7 @@ impl Display for Note {
             }
             Self::NewerDisk { path, guest } => write!(f, "guest {guest} also has {}, which stays as it is", path.display()),
             Self::DiskUnused { path, guest } => {
-                write!(f, "guest {guest} no longer uses {}; it stays until you delete it", path.display())
+                write!(f, "guest {guest} no longer uses {}; Luna does not delete it", path.display())
             }
             Self::DiskNotAttached { path, guest } => {
                 write!(f, "guest {guest} does not use {}; --replace --register would give it the restored definition", path.display())

@@ -13,8 +13,9 @@ use luna_client::local_time::from_unix_ms;
 use luna_client::lun_check::require_lun_of;
 use luna_client::progress;
 use luna_client::size::human;
-use luna_client::vms::selection::is_plain_word;
+use luna_client::vms::selection::{is_plain_word, shown_source};
 use luna_guests::Host;
+use luna_guests::recovery::NewVm;
 use serde::Serialize;
 
 #[derive(Serialize)]
@@ -96,7 +97,7 @@ pub(super) fn run(args: &RestoreArgs) -> Result<()> {
         let root =
             destination.volume_root().with_context(|| format!("{} is not on a Luna volume; choose another --into", escaped(&into)))?;
         if let Some(choice) = choices.first().filter(|_| root == destination.path) {
-            destination = Destination::at(&root.join(choice.as_new_vm(name).directory))?;
+            destination = Destination::at(&root.join(NewVm::directory(name, choice.set.source.as_ref())))?;
         }
     }
     let options = Options {
@@ -119,7 +120,10 @@ pub(super) fn run(args: &RestoreArgs) -> Result<()> {
     }
     let restored = restore.choices.iter().map(|choice| (choice.set.source.clone(), restore_vm(args, &restore, choice)));
     let results = failures.into_iter().map(|(vm, error)| (vm, Err(error))).chain(restored);
-    let reported = report(results.map(|(vm, result)| (vm.clone(), result.with_context(|| format!("cannot restore {vm}")))), selection.json);
+    let reported = report(
+        results.map(|(vm, result)| (vm.clone(), result.with_context(|| format!("cannot restore {}", shown_source(&vm))))),
+        selection.json,
+    );
     if args.dry_run {
         return reported;
     }

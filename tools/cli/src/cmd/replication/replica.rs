@@ -24,7 +24,7 @@ Exit status: 0 on success, 1 on failure, 3 if an administrator must decide.
 
 Examples:
   luna replica list /srv/vms/replica
-  luna replica test /srv/vms/replica web --as web-test
+  luna replica test /srv/vms/replica web --as web-test --into /srv/vms/test
   luna replica failover /srv/vms/replica --register
   luna replica prune /srv/vms/replica --before 2026-12-01 --dry-run"
 )]
@@ -42,9 +42,9 @@ enum Action {
         #[command(flatten)]
         selection: Selection,
         /// An empty or new directory. It stands for the root of the volume, unless DIR is the replica directory of one VM
-        #[arg(long, value_name = "TEST_DIR", required_unless_present = "new_name")]
-        into: Option<PathBuf>,
-        /// Define the copy as a new VM with this name or ID and no network; --into is then its directory [default: beside the original's]
+        #[arg(long, value_name = "TEST_DIR")]
+        into: PathBuf,
+        /// Define the copy as a new VM with this name or ID and no network; --into is then its directory
         #[arg(long = "as", value_name = "NAME", value_parser = NewVm::parse_name)]
         new_name: Option<String>,
         #[command(flatten)]
@@ -169,7 +169,7 @@ pub fn run(args: &ReplicaArgs) -> Result<()> {
             let resolved = selection.resolve_at(point)?;
             ensure!(new_name.is_none() || !resolved.all, "--as creates one VM; specify its ID or name after the directory");
             let all = new_name.is_none() && (resolved.all || selection.vm.is_some());
-            RestoreArgs { into: into.clone(), new_name: new_name.clone(), all, ..resolved }
+            RestoreArgs { into: Some(into.clone()), new_name: new_name.clone(), all, ..resolved }
         }
         Action::Failover { selection, point, register } => RestoreArgs { register: *register, ..selection.resolve_at(point)? },
         Action::Handover(selection) => return hand_over(selection),

@@ -90,7 +90,7 @@ impl<'a> Restore<'a> {
     /// Reads the tables and a few blocks of each backup. It only removes the temporary files of killed commands.
     pub fn plan(catalog: &'a Catalog, mut choices: Vec<Choice>, destination: &'a Destination, options: Options) -> Result<Self> {
         let original = options.new_name.as_ref().zip(choices.first_mut()).map(|(name, choice)| {
-            let renamed = choice.renamed(&choice.as_new_vm(name));
+            let renamed = choice.renamed(name);
             std::mem::replace(choice, renamed)
         });
         let sharing = Sharing::plan(&mut choices, destination, options.replaces);

@@ -16,13 +16,9 @@ impl Choice {
         file.role == Role::Dependency && !Path::new(&file.path).starts_with(&self.set.source)
     }
 
-    /// The places of its files in a new VM.
-    pub fn as_new_vm(&self, name: &str) -> NewVm {
-        NewVm::new(name, self.set.source.as_ref(), self.backup.files.iter().map(|file| file.path.as_str()))
-    }
-
-    /// The same backup with these file names as its paths. It is for reading only.
-    pub(super) fn renamed(&self, new_vm: &NewVm) -> Self {
+    /// The same backup with the file names of a new VM as its paths. It is for reading only.
+    pub(super) fn renamed(&self, name: &str) -> Self {
+        let new_vm = NewVm::new(name, self.backup.files.iter().map(|file| file.path.as_str()));
         let rename = |file: &SavedFile| SavedFile { path: new_vm.file_names[&file.path].clone(), ..file.clone() };
         let mut backup = Manifest { files: self.backup.files.iter().map(rename).collect(), ..self.backup.clone() };
         backup.links.clear();

@@ -17,7 +17,7 @@ use anyhow::{Context, Result, ensure};
 use luna_client::escape::escaped;
 use luna_client::failure::one_line;
 use luna_client::file_flags::require_unprotected;
-use luna_client::images::links;
+use luna_client::images::{links, test_copies};
 use luna_client::progress;
 use luna_client::snapshots::attribute::{is_snapshot, make, token};
 use luna_client::snapshots::names::dir_of;
@@ -25,7 +25,7 @@ use luna_client::snapshots::rollback::{keep_content, roll_back};
 use luna_client::snapshots::users::require_unused;
 use luna_client::temporary::Unfinished;
 use luna_format::attribute::MakeAction;
-use luna_guests::recovery::{Outcome, Recovery, RestoredFile, Site, mark_test_copy};
+use luna_guests::recovery::{Outcome, Recovery, RestoredFile, Site};
 use luna_recovery::{Action, Kind, Presence};
 use serde::Serialize;
 use std::path::Path;
@@ -103,8 +103,6 @@ impl VmRestore<'_> {
         if existing.len() == file.size && qemu_img::is_equal(&self.choice.set.top_of(file), file.chain.len(), &path)? {
             return Ok(Presence::Same);
         }
-        let can_be_kept = self.destination.volume.is_some() && !is_snapshot(&path)?;
-        ensure!(can_be_kept, "{shown} exists with other content; move it away, or choose another --into");
         Ok(Presence::Different)
     }
 
@@ -115,6 +113,8 @@ impl VmRestore<'_> {
         for (file, action) in self.choice.backup.files.iter().zip(&recovery.plan.actions) {
             let path = self.destination.resolve(&file.path)?;
             if *action == Action::Replace {
+                let can_be_kept = self.destination.volume.is_some() && !is_snapshot(&path)?;
+                ensure!(can_be_kept, "{} exists with other content; move it away, or choose another --into", escaped(&path));
                 ensure!(
                     !self.is_from_other_volume || self.options.replaces_from_other_volume,
                     "{} exists with other content, and the backup comes from another volume; if it is the same VM, add --volume {}",
@@ -154,7 +154,7 @@ impl VmRestore<'_> {
         let marks = Marks { set, into: &self.destination.path };
         let was_begun = marks.unfinished().is_some();
         if self.site.request.kind == Kind::Copy && self.destination.volume.is_some() {
-            mark_test_copy(&self.destination.path)?;
+            test_copies::mark(&self.destination.path)?;
         }
         written.files.iter().try_for_each(|file| self.destination.create_directories(backup, &file.path))?;
         // The guest may be started, hibernated or changed during the hours of copying.

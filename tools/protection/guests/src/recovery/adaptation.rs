@@ -53,6 +53,12 @@ pub(super) fn adapt(
     }
     let subject = find_subject(&definition.identity, &definition.disks, guests);
     let present = subject.map(|index| &guests[index]);
+    let is_lost = |disk: &planner::Disk| {
+        let is_further = definition.disks.iter().all(|own| own.path != disk.path) && copy.files.iter().all(|file| file.path != disk.path);
+        is_further && adapter.target("", &disk.path) == Target::Missing && !disk.path.starts_with("/dev")
+    };
+    definition.supersedes_broken_one =
+        site.request.kind != Kind::Registration && present.is_some_and(|guest| guest.disks.iter().any(is_lost));
     let name = &site.request.identity(&definition, present).name;
     let relocation = Relocation { name, new_uuid: new_uuid.as_deref(), target: &|name, path| adapter.target(name, path) };
     let (id, edited) = match saved.guest.id {
@@ -72,7 +78,7 @@ pub(super) fn adapt(
     let local = subject.and_then(|index| known[index].local.as_ref());
     definition.is_installed = local.is_some_and(|local| local.is_equivalent(&guest));
     definition.removed_devices = edited.removed_devices;
-    let effective = if site.request.defines(present) { Some(&guest) } else { local };
+    let effective = if site.request.defines(&definition, present) { Some(&guest) } else { local };
     let suffixes = effective.map(|effective| adapter.add_firmware(&mut definition, effective, local)).transpose()?.unwrap_or_default();
     Ok((Adapted { saved, guest, subject, suffixes }, definition))
 }

@@ -14,7 +14,7 @@ use crate::platforms::Volume;
 use crate::store::directory::{DEFINITION_SUFFIX, Directory, key, lock};
 use crate::store::hosts::{Hosts, Members, Report};
 use crate::store::instants::{Instant, snapshot_path};
-use crate::store::versions::History;
+use crate::store::versions::{History, Origin};
 use anyhow::{Context, Result};
 use luna_client::escape::escaped;
 use luna_client::failure::one_line;
@@ -141,9 +141,7 @@ impl Recovery {
             }
         }
         for (adapted, registration) in self.definitions.iter().zip(&mut outcome.guests) {
-            self.report_host(&adapted.guest, registration.state)
-                .and_then(|()| self.copy_definition(adapted, registration))
-                .unwrap_or_else(warn);
+            self.report_host(adapted, registration.state).and_then(|()| self.copy_definition(adapted, registration)).unwrap_or_else(warn);
         }
         Ok(outcome)
     }
@@ -193,12 +191,20 @@ impl Recovery {
         }
     }
 
-    fn report_host(&self, guest: &Guest, standing: Standing) -> Result<()> {
-        let is_news = standing == Standing::Registered && matches!(guest.id, GuestId::Libvirt(_));
-        let Some(store) = self.site.store().filter(|_| is_news) else { return Ok(()) };
+    /// Records that this host has the guest and its current state, so that the next change of that counts as a routine one.
+    fn report_host(&self, adapted: &Adapted, standing: Standing) -> Result<()> {
+        let guest = &adapted.guest;
+        let is_news = !self.plan.steps.is_empty() && standing != Standing::Unknown && matches!(guest.id, GuestId::Libvirt(_));
+        let (true, Some(volume), Some(store)) = (is_news, &self.site.volume, self.site.store()) else { return Ok(()) };
         let members = Members::of(&store.root)?;
+        let on_host = Firmware::read(volume, guest, true).on_host;
+        let report = Report { has_saved_memory: self.site.host.has_managed_save(&guest.id), is_transient: false };
         let _lock = lock(&store)?;
-        Hosts::update(&store, |hosts| hosts.add(key(&guest.id, guest.uuid.as_deref()), &members, Report::default(), false))
+        let mut history = self.history(&store, adapted)?;
+        for file in on_host.into_iter().filter(|file| adapted.saved.firmware.get(&file.suffix) == Some(&file.content)) {
+            history.record(&file.suffix, &file.content, Origin { host: members.own.clone(), instance: file.instance }, true)?;
+        }
+        Hosts::update(&store, |hosts| hosts.add(key(&guest.id, guest.uuid.as_deref()), &members, report, false))
     }
 
     /// This host may fail before the service has noticed the recovery. The next one must then get the state that matches the disks.

@@ -23,7 +23,7 @@ mod stored;
 mod stored_state;
 
 pub use copy::{CopiedFile, VmCopy};
-pub use new_vm::{NewVm, mark_test_copy};
+pub use new_vm::NewVm;
 pub use outcome::{Outcome, Registration, RestoredFile};
 pub use planning::Recovery;
 pub use rollback::{RolledBack, roll_back};

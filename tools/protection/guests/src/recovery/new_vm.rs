@@ -1,13 +1,9 @@
-//! Where the files go if they do not return to their real paths.
+//! Names the files of a new VM beside its original.
 
 use crate::guest::GuestId;
-use anyhow::{Context, Result, ensure};
-use luna_client::escape::escaped;
-use luna_client::images::restore_marks::TEST_COPY_MARK;
+use anyhow::{Result, ensure};
 use luna_client::jobs::{STORE_DIRECTORY, short_hash};
 use std::collections::BTreeMap;
-use std::fs::{self, File};
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Component, Path, PathBuf};
 
 /// Leaves room within `NAME_MAX` for the names of the saved files and their snapshots.
@@ -16,8 +12,6 @@ const MAX_NAME_BYTES: usize = 128;
 /// A new VM has all its files directly in one directory, including its own copies of templates and shared disks.
 #[derive(Debug)]
 pub struct NewVm {
-    /// The default for that directory, relative to the root of the volume. It lies beside the original.
-    pub directory: PathBuf,
     /// By the original paths.
     pub file_names: BTreeMap<String, String>,
 }
@@ -35,8 +29,8 @@ impl NewVm {
         Ok(name.to_owned())
     }
 
-    /// `source` is that of the original, and `origins` are the paths of its files.
-    pub fn new<'a>(name: &str, source: &Path, origins: impl Iterator<Item = &'a str> + Clone) -> Self {
+    /// `origins` are the paths of the original's files.
+    pub fn new<'a>(name: &str, origins: impl Iterator<Item = &'a str> + Clone) -> Self {
         // Proxmox VE has the ID of its owner in the name of an image.
         let old_id =
             origins.clone().find_map(|origin| if let GuestId::Proxmox(id) = GuestId::of_file(origin.as_ref())? { Some(id) } else { None });
@@ -54,20 +48,13 @@ impl NewVm {
             }
             file_names.insert(origin.to_owned(), file_name);
         }
+        Self { file_names }
+    }
+
+    /// The default for its directory, beside the `source` of the original. Both are relative to the root of the volume.
+    pub fn directory(name: &str, source: &Path) -> PathBuf {
         // Whoever can write to a backup has chosen its source.
         let is_plain = |part: &Component<'_>| matches!(part, Component::Normal(part) if *part != STORE_DIRECTORY);
-        Self { directory: source.with_file_name(name).components().filter(is_plain).collect(), file_names }
+        source.with_file_name(name).components().filter(is_plain).collect()
     }
-}
-
-/// Keeps the policies from protecting a test copy. A directory that has other files is left alone, because those may be real VMs.
-pub fn mark_test_copy(directory: &Path) -> Result<()> {
-    let mark = || {
-        fs::create_dir_all(directory)?;
-        if directory.read_dir()?.next().is_none() {
-            File::options().write(true).create_new(true).mode(0o644).open(directory.join(TEST_COPY_MARK))?;
-        }
-        std::io::Result::Ok(())
-    };
-    mark().with_context(|| format!("cannot write to {}", escaped(directory)))
 }

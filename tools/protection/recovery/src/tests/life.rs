@@ -141,7 +141,7 @@ impl Life<'_> {
                 Cause::OtherDisks { .. } => request.registers = true,
                 Cause::SavedMemory { guest, .. } => vms.filter(|vm| vm.name == guest.name).for_each(|vm| vm.has_saved_memory = false),
                 Cause::NameTaken { name } => {
-                    vms.filter(|vm| vm.name == name && vm.uuid != uuid).for_each(|vm| vm.name = format!("old-{}", vm.uuid))
+                    vms.filter(|vm| vm.name == name && vm.uuid != uuid).for_each(|vm| vm.name = format!("old-{}", self.rng.u64(..)))
                 }
                 Cause::WrongHost { .. } => self.register(&self.site.vms.iter().find(|vm| vm.uuid == uuid).unwrap().clone(), host)?,
                 Cause::Overlay { overlay, .. } if self.site.users(&overlay).next().is_none() => self.site.delete_unused_images(),

@@ -160,6 +160,10 @@ fn definitions_and_firmware_state() {
         (&[EDITED, OTHER_UUID, NO_REGISTER], "DiskTaken"),
         (&[EDITED, OLD_VOLUME, DELETED, NO_REPLACE], "OtherDisks"),
         (&[EDITED, OLD_VOLUME, DELETED, NO_REGISTER], "Create Create DiskNotAttached DiskNotAttached"),
+        (
+            &[EDITED, OLD_VOLUME, DELETED, NO_REPLACE, |facts| facts.definitions[0].supersedes_broken_one = true],
+            "Create Create InstallFirmware Define DiskUnused DiskUnused",
+        ),
         (&[ELSEWHERE], "Replace Replace InstallFirmware Define DefinedElsewhere"),
         (&[ELSEWHERE, NO_REGISTER], "Replace Replace DefinedElsewhere"),
         (&[ELSEWHERE, |facts| facts.request.kind = Kind::Rollback], "WrongHost"),

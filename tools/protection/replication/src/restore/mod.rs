@@ -9,11 +9,10 @@ mod files;
 mod needs;
 mod options;
 
-use crate::catalog::{Catalog, Point, read_state, snapshot_name, this_site};
+use crate::catalog::{Catalog, Point, read_state, this_site};
 use crate::decision::NeedsDecision;
 use crate::list::{self, At, RecoveryPoint};
 use crate::register::{register, whole_mount};
-use crate::rules::manifest::Image;
 use crate::rules::primary::{Member, Role, SetState};
 use crate::status::Status;
 use crate::store::{Store, split_at_existing};
@@ -24,13 +23,11 @@ pub use files::{Action, RestoredImage};
 use files::{Layout, apply, compare, plan};
 use luna_client::escape::escaped;
 use luna_client::failure::one_line;
+use luna_client::images::test_copies;
 use luna_client::images::vm::FileId;
 use luna_client::jobs::JobStore;
 use luna_client::progress;
-use luna_client::snapshots::names::dir_of;
-use luna_client::vms::description::{Description, is_description};
-use luna_format::image::MIN_IMAGE_BYTES;
-use luna_guests::recovery::{NewVm, Outcome, Recovery, Site, mark_test_copy, read_head, register_restored};
+use luna_guests::recovery::{NewVm, Outcome, Recovery, Site, register_restored};
 use luna_recovery::{Kind, Request};
 use needs::{broken_references, restore_link, restore_need, writes_outside};
 pub use options::{Allowances, RestoreOptions};
@@ -81,19 +78,15 @@ pub fn restore(options: &RestoreOptions) -> Result<Restored> {
     if options.registers && !options.replace && options.at.is_none() && is_own(&options.dir, false).unwrap_or(false) {
         return register_only(options, &options.dir);
     }
-    let Some(name) = &options.new_name else {
+    let Some((name, directory)) = options.new_name.as_ref().zip(options.into.as_ref()) else {
         return restore_alone(options, options.into.as_deref().map_or(Layout::Failover, Layout::Flat));
     };
     let store = Store::open(&options.dir)?;
     let points = Catalog::default().points(&store)?;
     let point = list::choose(&store, &points, options.at.as_ref())?;
-    let description = point.manifest.images.iter().find(|image| is_description(image.path.as_ref()));
-    let read = |image: &Image| read_head(&store.path.join(snapshot_name(&image.name, point.name())), MIN_IMAGE_BYTES).ok();
-    let source = description.and_then(read).and_then(|bytes| serde_json::from_slice::<Description>(&bytes).ok()).map(|guest| guest.source);
     let origins: Vec<&str> = point.paths().chain(point.manifest.gaps.needs.iter().map(String::as_str)).collect();
-    let new_vm = NewVm::new(name, source.as_deref().unwrap_or(dir_of(origins[0].as_ref())), origins.iter().copied());
-    let directory = options.into.clone().unwrap_or(whole_mount(&store)?.join(&new_vm.directory));
-    restore_alone(&RestoreOptions { at: Some(At::Name(point.name().to_owned())), ..options.clone() }, Layout::NewVm(&directory, &new_vm))
+    let new_vm = NewVm::new(name, origins.iter().copied());
+    restore_alone(&RestoreOptions { at: Some(At::Name(point.name().to_owned())), ..options.clone() }, Layout::NewVm(directory, &new_vm))
 }
 
 fn restore_alone(options: &RestoreOptions, layout: Layout<'_>) -> Result<Restored> {
@@ -217,7 +210,8 @@ fn complete(options: &RestoreOptions, site: &Rc<Site>, layout: Layout<'_>, set: 
         if let Some(directory) = layout.test_directory().map(Path::canonicalize).transpose()? {
             defects.extend(images.iter().flat_map(|restored| writes_outside(&directory, &restored.image)));
         }
-        if matches!(layout, Layout::NewVm(..)) {
+        if let Layout::NewVm(directory, _) = layout {
+            test_copies::add_guest(directory, images.iter().map(|restored| restored.image.as_path()))?;
             // Only now can the headers of its templates be read.
             recovery = plan(site, layout, &store, &point, &mut compare(layout, &store, &point)?)?;
         }
@@ -262,7 +256,7 @@ fn restore_set(options: &RestoreOptions, site: &Rc<Site>, layout: Layout<'_>, di
     let mut images = compare(layout, &store, point)?;
     let recovery = plan(site, layout, &store, point, &mut images)?;
     if let Some(directory) = layout.test_directory().filter(|_| !options.is_dry_run) {
-        mark_test_copy(directory)?;
+        test_copies::mark(directory)?;
         apply(&mut images, point.name())?;
     }
     let Some(mut state) = state.filter(|_| !options.is_dry_run) else { return Ok(RestoredSet { point: point.clone(), images, recovery }) };

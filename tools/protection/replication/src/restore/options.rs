@@ -28,7 +28,7 @@ pub struct RestoreOptions {
 
 impl RestoreOptions {
     pub(super) fn is_test(&self) -> bool {
-        self.into.is_some() || self.new_name.is_some()
+        self.into.is_some()
     }
 }
 

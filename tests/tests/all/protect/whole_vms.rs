@@ -1,0 +1,265 @@
+//! The facts that the planner gets from real volumes, on sites that have changed since the copy.
+
+use super::lab::{Lab, compare, scribble, text};
+use super::platform::{Platform, create_images, disk};
+use anyhow::{Context, ensure};
+use luna_tests::{Output, Result, luna_bin, tool};
+use std::fs;
+
+const NVRAM: &str = "var/lib/libvirt/qemu/nvram/web_VARS.fd";
+
+fn raw(label: &str, name: &str) -> String {
+    disk(label, "raw", &format!("VOLUME/images/{name}"))
+}
+
+fn ok(host: &Platform<'_>, line: &str) -> Result<Output> {
+    host.run(line)?.ok(line)
+}
+
+fn refused(host: &Platform<'_>, line: &str, words: &str) -> Result {
+    let output = host.run(line)?;
+    ensure!(output.code == 1 && output.err.contains(words), "{line}: expected '{words}': {output:?}");
+    Ok(())
+}
+
+fn read(host: &Platform<'_>, path: &str) -> Result<String> {
+    Ok(fs::read_to_string(host.root.join(path))?)
+}
+
+/// Gives the two disks, the UEFI variables and the definition of `web` the content of a generation.
+fn set_generation(lab: &Lab, host: &Platform<'_>, generation: u64) -> Result {
+    ["os.raw", "data.raw"].iter().try_for_each(|name| scribble(&lab.path("images").join(name), 0, 4096, generation))?;
+    host.write(NVRAM, &format!("generation {generation}"))?;
+    host.define("web", &format!("<type>{generation}</type><nvram>/{NVRAM}</nvram>"), &[raw("vda", "os.raw"), raw("vdb", "data.raw")])
+}
+
+fn expect_generation(lab: &Lab, host: &Platform<'_>, generation: u64) -> Result {
+    let expected = lab.cluster.dir.join("expected.raw");
+    scribble(&expected, 0, 4096, generation)?;
+    ["os.raw", "data.raw"].iter().try_for_each(|name| compare(&lab.path("images").join(name), &expected))?;
+    let found = [read(host, NVRAM)?, read(host, "etc/libvirt/qemu/web.xml")?];
+    ensure!(
+        found[0] == format!("generation {generation}") && found[1].contains(&format!("<type>{generation}<")),
+        "not {generation}: {found:?}"
+    );
+    Ok(())
+}
+
+fn undo_snapshot(output: &Output) -> Result<&str> {
+    output.err.split([' ', ',']).find(|word| word.starts_with("before-")).with_context(|| format!("{output:?}"))
+}
+
+#[test]
+fn a_rollback_and_a_restore_take_all_of_a_vm_back_and_can_be_undone() -> Result {
+    let lab = Lab::new("vm-rollback", 1)?;
+    let host = Platform::new(&lab, "host")?;
+    set_generation(&lab, &host, 1)?;
+    ok(&host, "protect VOLUME/images --snapshots daily=7 --backup SHARE --run")?;
+    set_generation(&lab, &host, 2)?;
+    ok(&host, "snapshot VOLUME/images/os.raw VOLUME/images/data.raw --name second")?;
+    // Without its snapshot, the second generation would expire among these.
+    for generation in 3..=12 {
+        set_generation(&lab, &host, generation)?;
+        ok(&host, "protect VOLUME/images --backup-keep 30")?;
+    }
+    set_generation(&lab, &host, 13)?;
+    for (line, generation) in [("vm rollback VOLUME web --at second", 2), ("backup restore SHARE web --replace --register", 1)] {
+        ok(&host, &format!("{line} --dry-run"))?;
+        expect_generation(&lab, &host, 13)?;
+        let output = ok(&host, line)?;
+        expect_generation(&lab, &host, generation)?;
+        ok(&host, &format!("vm rollback VOLUME web --at {}", undo_snapshot(&output)?))?;
+        expect_generation(&lab, &host, 13)?;
+    }
+    [lab.path("images/os.raw"), host.root.join("etc/libvirt/qemu/web.xml"), host.root.join(NVRAM)].iter().try_for_each(fs::remove_file)?;
+    ok(&host, "vm rollback VOLUME web")?;
+    expect_generation(&lab, &host, 2)?;
+    fs::remove_file(lab.path("images/data.raw@second"))?;
+    refused(&host, "vm rollback VOLUME web --at second", "data.raw@second has been deleted")?;
+    lab.finish()
+}
+
+#[test]
+fn a_killed_rollback_is_reported_until_it_is_repeated() -> Result {
+    let lab = Lab::new("vm-rollback-kills", 1)?;
+    let host = Platform::new(&lab, "host")?;
+    set_generation(&lab, &host, 1)?;
+    ok(&host, "protect VOLUME/images --snapshots daily=7 --run")?;
+    let mut torn_count = 0;
+    for call in ["setxattr", "?rename,?renameat"] {
+        for step in 1.. {
+            set_generation(&lab, &host, 2)?;
+            let inject = format!("inject={call}:signal=KILL:when={step}");
+            let output = host.run_by(&["strace", "-o", "/dev/null", "-e", &inject, &text(luna_bin())], "vm rollback VOLUME web")?;
+            if [1, 2].iter().all(|generation| expect_generation(&lab, &host, *generation).is_err()) {
+                lab.fails("protect VOLUME", "its restore has not finished")?;
+                refused(&host, "vm register VOLUME web", "its restore has not finished")?;
+                torn_count += 1;
+            }
+            ok(&host, "vm rollback VOLUME web")?;
+            expect_generation(&lab, &host, 1)?;
+            if output.code == 0 {
+                break;
+            }
+        }
+    }
+    ensure!(torn_count >= 3, "only {torn_count} kills have come between two steps");
+    ok(&host, "protect VOLUME --now")?;
+    lab.finish()
+}
+
+#[test]
+fn another_host_knows_of_saved_memory_and_registers_only_what_root_has_saved() -> Result {
+    let lab = Lab::new("vm-register", 2)?;
+    let first = Platform::new(&lab, "first")?;
+    set_generation(&lab, &first, 1)?;
+    ok(&first, "protect VOLUME/images --snapshots daily=7 --backup SHARE --run")?;
+    set_generation(&lab, &first, 2)?;
+    first.write("var/lib/libvirt/qemu/save/web.save", "")?;
+    ok(&first, "protect VOLUME --run")?;
+    let name = lab.json("vm list VOLUME")?["vms"][0]["defined_on"][0].as_str().context("no host")?.to_owned();
+
+    lab.host.set(1);
+    let second = Platform::new(&lab, "second")?;
+    refused(&second, "backup restore SHARE web --replace", &format!("saved memory on {name}"))?;
+    refused(&second, "vm rollback VOLUME web", "run the command there")?;
+    tool("chmod", &["777", &text(lab.path("images"))])?;
+    fs::write(lab.path("images/web.xml.nvram"), "forged")?;
+    let register = format!("vm register VOLUME --from {name} --ignore-saved-memory");
+    let guest = fs::File::options().write(true).open(lab.cluster.path(0, "images/data.raw"))?;
+    refused(&second, &register, "is running")?;
+    drop(guest);
+    ok(&second, &register)?;
+    expect_generation(&lab, &second, 2)?;
+    second.write(NVRAM, "newer")?;
+    ok(&second, "vm register VOLUME web --ignore-saved-memory")?;
+    ensure!(read(&second, NVRAM)? == "newer", "a repeated registration has set the variables back");
+    lab.finish()
+}
+
+#[test]
+fn a_disk_that_was_moved_or_lent_is_restored_only_for_its_own_guest() -> Result {
+    let lab = Lab::new("vm-moved", 1)?;
+    let host = Platform::new(&lab, "host")?;
+    create_images(&lab, &["images/new.raw"])?;
+    host.define("new", "", &[raw("vda", "new.raw")])?;
+    set_generation(&lab, &host, 1)?;
+    ok(&host, "protect VOLUME/images --backup SHARE --run")?;
+    host.define("a-rescue", "", &[raw("vda", "os.raw")])?;
+    ok(&host, "protect VOLUME --now")?;
+    set_generation(&lab, &host, 2)?;
+    let restore = "backup restore SHARE web --replace --register";
+    refused(&host, restore, "also a disk of guest a-rescue")?;
+    fs::remove_file(host.root.join("etc/libvirt/qemu/a-rescue.xml"))?;
+
+    host.define("web", "", &[raw("vda", "os.raw")])?;
+    host.define("new", "", &[raw("vda", "new.raw"), raw("vdb", "data.raw")])?;
+    refused(&host, &format!("{restore} --force"), "belongs to another VM, guest new")?;
+    host.define("new", "", &[raw("vda", "new.raw")])?;
+    ok(&host, restore)?;
+    expect_generation(&lab, &host, 1)?;
+    lab.finish()
+}
+
+#[test]
+fn guests_that_share_a_disk_come_back_from_backups_and_replicas() -> Result {
+    let lab = Lab::new("vm-shared", 1)?.with_second_site()?;
+    let host = Platform::new(&lab, "host")?;
+    let images = ["images/a.raw", "images/b.raw", "images/shared.raw"];
+    create_images(&lab, &images)?;
+    let shared = raw("vdb", "shared.raw").replace("</disk>", "<shareable/></disk>");
+    ["a", "b"].iter().try_for_each(|name| host.define(name, "", &[raw("vda", &format!("{name}.raw")), shared.clone()]))?;
+    host.run("protect VOLUME/images --backup SHARE --replicate REMOTE/replica --via RECEIVER --run")?;
+    for (seed, name) in (1..).zip(["a", "b"]) {
+        scribble(&lab.path(images[2]), 0, 1 << 20, seed)?;
+        ok(&host, &format!("protect VOLUME/images/{name} --now"))?;
+    }
+    create_images(&lab, &images)?;
+    let newest = fs::read(lab.path(images[2]))?;
+    for (name, other) in [("a", "guest b"), ("b", "guest a")] {
+        ensure!(
+            ok(&host, &format!("backup restore SHARE {name} --replace"))?.err.contains(other) && fs::read(lab.path(images[2]))? == newest
+        );
+    }
+    ok(&host, "backup restore SHARE --into VOLUME/test")?;
+    fs::remove_dir_all(lab.path("images"))?;
+    ok(&host, "backup restore SHARE --into VOLUME --register")?;
+
+    let remote = Platform::new(&lab, "remote")?;
+    ok(&remote, "replica failover REMOTE/replica --register")?;
+    ensure!(read(&remote, "etc/libvirt/qemu/b.xml")?.matches(&lab.expand("REMOTE/images/")).count() == 2);
+    images.iter().try_for_each(|image| compare(&lab.path(image), lab.expand(&format!("REMOTE/{image}")).as_ref()))?;
+    lab.finish()
+}
+
+#[test]
+fn no_overlay_ends_up_on_the_base_of_another_day() -> Result {
+    let lab = Lab::new("vm-overlay", 1)?.with_second_site()?;
+    let host = Platform::new(&lab, "host")?;
+    set_generation(&lab, &host, 1)?;
+    lab.ok("snapshot VOLUME/images/os.raw --name first")?;
+    std::os::unix::fs::symlink(lab.path("images"), host.root.join("pool"))?;
+    lab.qemu_img(&host.expand("create -f qcow2 -F raw -b HOST/pool/os.raw VOLUME/images/os.upgrade"))?;
+    host.define("web", "", &[disk("vda", "qcow2", "HOST/pool/os.upgrade")])?;
+    ok(&host, "protect VOLUME/images --backup SHARE --replicate REMOTE/replica --via RECEIVER --run")?;
+    scribble(&lab.path("images/os.raw"), 0, 4096, 2)?;
+    refused(&host, "rollback VOLUME/images/os.raw first", "os.upgrade builds on")?;
+    refused(&host, "backup restore SHARE os.raw --replace", "os.upgrade builds on")?;
+
+    let remote = Platform::new(&lab, "remote")?;
+    ok(&host, "backup restore SHARE web --as trial")?;
+    refused(&host, "backup restore SHARE web --as web --into VOLUME/second", "give --as another one")?;
+    ok(&remote, "replica test REMOTE/replica web --as trial --into REMOTE/trial")?;
+    ok(&remote, "replica failover REMOTE/replica web --register")?;
+    lab.ok(&host.expand("backup mount SHARE web HOST/view"))?;
+    for directory in ["VOLUME/images/trial", "REMOTE/trial", "REMOTE/images", "HOST/view/images"] {
+        compare(host.expand(&format!("{directory}/os.upgrade")).as_ref(), &lab.path("images/os.raw@first"))?;
+    }
+    tool("umount", &[host.expand("HOST/view")])?;
+    remote.protect("REMOTE --snapshots daily=1 --run", &["images/web protected", "trial excluded"])?;
+    lab.finish()
+}
+
+#[test]
+fn a_proxmox_guest_is_set_back_only_under_its_own_identity() -> Result {
+    const PATH: &str = "etc/pve/qemu-server/100.conf";
+    const VM: &str = "net0: virtio\nscsi0: vms:100/vm-100-disk-0.raw\nsmbios1: uuid=1-1\nvmgenid: 2-2-2\n";
+    let lab = Lab::new("vm-proxmox", 1)?;
+    let host = Platform::new(&lab, "host")?;
+    let image = ["images/100/vm-100-disk-0.raw"];
+    create_images(&lab, &image)?;
+    host.write(PATH, VM)?;
+    ok(&host, "protect VOLUME/images --snapshots daily=1 --backup SHARE --run")?;
+    for line in ["backup restore SHARE 100 --replace", "vm rollback VOLUME 100"] {
+        create_images(&lab, &image)?;
+        host.write(PATH, &[VM, "lock: suspended\nvmstate: vms:100/vm-100-state-suspend.raw\n"].concat())?;
+        refused(&host, line, "--delete vmstate")?;
+        host.write(PATH, &VM.replace("1-1", "3-3"))?;
+        refused(&host, line, "another")?;
+        host.write(PATH, &[VM, "[old]\nvmstate: kept\n"].concat())?;
+        ok(&host, line)?;
+        let installed = read(&host, PATH)?;
+        ensure!(!installed.contains("2-2-2") && installed.ends_with("[old]\nvmstate: kept\n"), "{installed}");
+    }
+    refused(&host, "backup restore SHARE 100 --as web", "numeric ID")?;
+    ok(&host, "backup restore SHARE 100 --as 900")?;
+    ensure!(read(&host, "etc/pve/qemu-server/900.conf")?.starts_with("scsi0: vms:900/vm-900-disk-0.raw\n"));
+    host.protect("VOLUME --run", &["images/100 protected", "images/900 protected"])?;
+    lab.finish()
+}
+
+#[test]
+fn the_firmware_history_of_an_earlier_version_moves_into_the_store() -> Result {
+    let lab = Lab::new("vm-earlier-store", 1)?;
+    let host = Platform::new(&lab, "host")?;
+    set_generation(&lab, &host, 1)?;
+    let earlier = lab.path(format!(".luna-protect/firmware/web.{}", luna_client::jobs::short_hash(&["images/web.xml"])));
+    fs::create_dir_all(&earlier)?;
+    fs::write(earlier.join("nvram.0123456789abcdef"), "the real keys")?;
+    let index = r#"{"nvram":[{"file":"nvram.0123456789abcdef","origin":{"host":"lost","instance":"1-1"},"replacement":null}]}"#;
+    fs::write(earlier.join("index.json"), index)?;
+    let report = ok(&host, "protect VOLUME/images --snapshots daily=1 --run")?.out;
+    let moved = lab.path(".luna-protect/guests/uuid-web/nvram.0123456789abcdef");
+    ensure!(report.contains(&text(&moved)) && fs::read_to_string(moved)? == "the real keys", "{report}");
+    lab.finish()
+}
