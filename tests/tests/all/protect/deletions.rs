@@ -66,6 +66,8 @@ const DELETING_WORDS: [&str; 12] =
 const WITHOUT_CASE: &[(&str, &str)] = &[
     ("backup restore --removed-vms", "it restores"),
     ("demo --keep", "it keeps the demo running"),
+    ("backup prune --keep-weekly --keep-monthly --keep-yearly", "the previous release lacks them; see long_term.rs"),
+    ("protect --backup-keep-weekly --backup-keep-monthly --backup-keep-yearly", "they only lengthen the retention"),
     ("quota --remove", "it removes a limit"),
     ("status --forget", "it clears a note"),
     ("receive --keep", "it runs as RECEIVER_KEEPING_A_DAY"),
