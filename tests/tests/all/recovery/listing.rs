@@ -11,7 +11,8 @@ use std::time::Duration;
 /// `old` is deleted, and `web` has a detached disk. Its other neighbors look unused too, but are not.
 const HISTORY: &str = "cd /srv/vms
 mkdir undefined
-truncate -s 20M web/{detached,template}.raw web/installer.iso undefined/disk.raw
+truncate -s 20M web/{detached,template}.raw web/{installer.iso,seed.img} undefined/disk.raw
+virsh attach-disk db /srv/vms/web/seed.img hdc --type cdrom --config
 dd if=/dev/urandom of=old-1.raw bs=1M count=8 conv=notrunc,fsync status=none
 luna snapshot web/template.raw --name base
 rm web/template.raw
@@ -44,6 +45,7 @@ fn vms_are_listed_with_their_hosts_disks_and_leftovers() -> Result {
         for (command, array, key, expected) in [
             ("vm list /srv/vms", "vms", "names", json!([["db"], [], ["web"]])),
             ("vm list /srv/vms", "vms", "hosts", json!([[], [], ["hosta"]])),
+            ("vm list /srv/vms", "vms", "defined_on", json!([["hosta"], [], ["hosta"]])),
             ("vm list /srv/vms", "unused", "image", json!(["old-1.raw", "old-2.raw", "web/detached.raw"])),
             ("vm list /srv/vms", "unused", "deleted", json!([true, true, false])),
             ("vm list /srv/vms/web", "unused", "image", json!(["web/detached.raw"])),

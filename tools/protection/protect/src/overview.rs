@@ -247,7 +247,8 @@ impl<'a> Volume<'a> {
     /// The files that a definition or the header of an image names, whether or not they exist.
     fn needed_files(&self) -> Result<BTreeSet<PathBuf>> {
         let named = self.guests().flat_map(|guest| guest.layers().map(|layer| &layer.path).chain(&guest.firmware).chain(&guest.copies));
-        let mut needed: BTreeSet<PathBuf> = named.map(|path| self.store.root.join(path)).collect();
+        let media = self.guests().flat_map(|guest| &guest.media).flat_map(|medium| &medium.file);
+        let mut needed: BTreeSet<PathBuf> = named.chain(media).map(|path| self.store.root.join(path)).collect();
         for dependencies in concurrent::map(self.vms.keys(), |source| self.inventory.dependencies(source)) {
             needed.extend(dependencies?);
         }
