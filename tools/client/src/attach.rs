@@ -125,8 +125,8 @@ impl Image {
         if holders.is_empty() {
             return error;
         }
-        let message = format!("{}: the image is in use {}; stop that first", escaped(&self.mount), escaped(holders.join(", and ")));
-        Refusal { message, kind }.into()
+        let reason = format!("the image is in use {}; stop that first", escaped(holders.join(", and ")));
+        Refusal { dir: escaped(&self.mount), reason, kind }.into()
     }
 
     /// Removes the device and releases the lock. Fails while the device is open.

@@ -21,14 +21,20 @@ pub struct DaemonTooOld(pub PathBuf);
 pub fn reported_error(dir: &Path, reply: &Failure) -> anyhow::Error {
     let message = format!("{}: {}", escaped(dir), reply.error);
     let kind = reply.kind.or((reply.error == NOT_ATTACHED).then_some(FailureKind::NotAttached));
-    if reply.error.starts_with(UNKNOWN) { UnknownCommand(message).into() } else { Refusal { message, kind }.into() }
+    if reply.error.starts_with(UNKNOWN) {
+        UnknownCommand(message).into()
+    } else {
+        Refusal { dir: escaped(dir), reason: reply.error.clone(), kind }.into()
+    }
 }
 
 /// A failure that a daemon has reported.
 #[derive(Debug, thiserror::Error)]
-#[error("{message}")]
+#[error("{dir}: {reason}")]
 pub struct Refusal {
-    pub(crate) message: String,
+    pub(crate) dir: String,
+    /// Without the mount point.
+    pub reason: String,
     pub(crate) kind: Option<FailureKind>,
 }
 

@@ -112,7 +112,6 @@ fn ovirt_has_a_directory_for_each_disk_behind_a_link_on_the_host() -> Result {
     // A test copy has the description of its original, but must not claim its disks.
     lab.ok("backup restore SHARE images/a --into VOLUME/images/test")?;
     compare(&lab.path("images/test/images/a/top"), &lab.path("images/a/top"))?;
-    std::fs::write(lab.path("images/test/.luna-test-copy"), "")?;
     host.protect("VOLUME --run", &["images/a protected", "images/test/images/a excluded"])?;
 
     lab.ok("protect VOLUME/images/b --backup SHARE")?;

@@ -211,7 +211,7 @@ fn no_overlay_ends_up_on_the_base_of_another_day() -> Result {
     refused(&host, "backup restore SHARE web --as web --into VOLUME/second", "give --as another one")?;
     ok(&remote, "replica test REMOTE/replica web --as trial --into REMOTE/trial")?;
     ok(&remote, "replica failover REMOTE/replica web --register")?;
-    lab.ok(&host.expand("backup mount SHARE web HOST/view"))?;
+    tool(&text(luna_bin()), &["backup", "mount", "SHARE", "web", "HOST/view"].map(|word| host.expand(word)))?;
     for directory in ["VOLUME/images/trial", "REMOTE/trial", "REMOTE/images", "HOST/view/images"] {
         compare(host.expand(&format!("{directory}/os.upgrade")).as_ref(), &lab.path("images/os.raw@first"))?;
     }
@@ -261,5 +261,24 @@ fn the_firmware_history_of_an_earlier_version_moves_into_the_store() -> Result {
     let report = ok(&host, "protect VOLUME/images --snapshots daily=1 --run")?.out;
     let moved = lab.path(".luna-protect/guests/uuid-web/nvram.0123456789abcdef");
     ensure!(report.contains(&text(&moved)) && fs::read_to_string(moved)? == "the real keys", "{report}");
+    lab.finish()
+}
+
+#[test]
+fn a_handover_waits_for_the_last_firmware_state_of_the_host_that_ran_the_guest() -> Result {
+    let lab = Lab::new("vm-handover", 2)?.with_second_site()?;
+    let host = Platform::new(&lab, "host")?;
+    set_generation(&lab, &host, 1)?;
+    host.start("web", &[])?;
+    ok(&host, "protect VOLUME/images --replicate REMOTE/replica --via RECEIVER --run")?;
+    set_generation(&lab, &host, 2)?;
+    host.stop("web")?;
+    lab.host.set(1);
+    lab.fails("replica handover VOLUME", "has not saved its firmware state")?;
+    lab.host.set(0);
+    ok(&host, "replica handover VOLUME")?;
+    let remote = Platform::new(&lab, "remote")?;
+    ok(&remote, "replica failover REMOTE/replica --register")?;
+    ensure!(read(&remote, NVRAM)? == "generation 2");
     lab.finish()
 }

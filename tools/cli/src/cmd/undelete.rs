@@ -6,6 +6,7 @@ use crate::output::print_json;
 use crate::output::table::{self, fitted, left, right};
 use crate::output::terminal::bar_style;
 use anyhow::{Context, Result, anyhow, bail, ensure};
+use luna_client::earlier_daemons::Refusal;
 use luna_client::escape::escaped;
 use luna_client::local_time;
 use luna_client::lun_check::require_lun;
@@ -90,11 +91,10 @@ impl Location {
     }
 
     fn ask(&self, command: &Command) -> Result<()> {
-        let prefix = format!("{}: ", escaped(&self.mount.dir));
         let reply = daemon::ask_recent::<Handled>(&self.mount.dir, command, TIMEOUT);
         // The caller names the image, which says more than the mount point.
-        reply.map(drop).map_err(|error| match error.to_string().strip_prefix(&prefix) {
-            Some(reason) => anyhow!("{reason}"),
+        reply.map(drop).map_err(|error| match error.downcast_ref() {
+            Some(Refusal { reason, .. }) => anyhow!("{reason}"),
             None => error,
         })
     }

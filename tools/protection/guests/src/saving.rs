@@ -21,12 +21,15 @@ use crate::{placement, sharing};
 use anyhow::{Context, Error, Result, ensure};
 use luna_client::escape::escaped;
 use luna_client::snapshots::attribute::hosts_that_write;
+use luna_client::snapshots::users::openers;
 use luna_client::vms::description::DescribedDisk;
 use luna_client::vms::{Catalog, Description, Inventory};
 use luna_client::{concurrent, progress};
-use std::cell::OnceCell;
+use luna_control::disks::HostUse;
+use std::cell::{LazyCell, OnceCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
@@ -197,9 +200,14 @@ impl Saver<'_> {
         let is_unchanged = matches!(&content, Ok(Some(bytes)) if *bytes == guest.configuration);
         let is_free = is_unchanged || matches!(content, Ok(None)) || self.host.read_configuration(&path, &Storages::default()).is_some();
         ensure!(is_free, "{} is something else; rename it", escaped(&path));
-        let images: Vec<PathBuf> = versions().flat_map(Description::images).map(|image| self.path(image)).collect();
+        let is_in_use = LazyCell::new(|| {
+            let images: BTreeSet<&Path> = versions().flat_map(Description::images).collect();
+            let is_shared = |image: &Path| all.iter().any(|other| Some(other) != previous && other.images().any(|own| own == image));
+            let has_own = images.iter().any(|image| !is_shared(image));
+            images.iter().filter(|image| !has_own || !is_shared(image)).any(|image| self.is_written(image))
+        });
         let decides = guest.is_running || matches!(guest.id, GuestId::Proxmox(_));
-        let may_replace = |is_newer: bool| decides || is_newer && hosts_that_write(&images).is_empty();
+        let may_replace = |is_newer: bool| decides || is_newer && !*is_in_use;
         let changed = modified(&definition_file(self.host, &guest.id));
         if is_unchanged {
             // The same definition leads nowhere on a host that has the volume at another path.
@@ -214,7 +222,7 @@ impl Saver<'_> {
                 previous.is_some_and(|previous| previous.definition == description.definition.with_extension(INTERIM_EXTENSION));
             if saved_time.is_none() || may_replace(changed > saved_time || has_interim_name) {
                 replace(&path, &guest.configuration, date_of_copy(guest, changed))?;
-            } else if previous.is_some() || !hosts_that_write(&images).is_empty() {
+            } else if previous.is_some() || *is_in_use {
                 return Ok(None);
             }
         }
@@ -229,6 +237,19 @@ impl Saver<'_> {
             description.directories.clone_from(&previous.directories);
         }
         Ok(Some(description))
+    }
+
+    /// The reports of the daemons lag by seconds, in which the last state of a guest that has just stopped would not be saved.
+    fn is_written(&self, image: &Path) -> bool {
+        let path = self.path(image);
+        if hosts_that_write(std::slice::from_ref(&path)).is_empty() {
+            return false;
+        }
+        let Some(users) = path.metadata().ok().and_then(|metadata| openers(&self.volume.root, metadata.ino()).ok()) else { return true };
+        // A daemon cannot see every process. On this host, libvirt has just said that the guest is stopped.
+        let is_own = |user: &HostUse| self.members().is_ok_and(|members| members.own == user.host);
+        let may_write = |user: &HostUse| !is_own(user) || user.processes.iter().any(|process| process.writable);
+        !users.unknown_hosts.is_empty() || users.hosts.iter().any(may_write)
     }
 
     /// Returns the copies. Those that another host has made stay, and follow a definition that is renamed.
@@ -308,7 +329,7 @@ impl Saver<'_> {
 
     fn report(&self, guest: &Guest) -> Report {
         let is_transient = guest.is_running && !definition_file(self.host, &guest.id).exists();
-        Report { has_saved_memory: self.host.has_managed_save(&guest.id), is_transient }
+        Report { has_saved_memory: self.host.has_managed_save(&guest.id), is_transient, is_running: guest.is_running }
     }
 
     /// `defined` has the keys of all domains of this host, if all could be read.
@@ -320,7 +341,7 @@ impl Saver<'_> {
                 hosts.retain(&earlier.iter().map(key_of).collect());
             }
             for draft in drafts.iter().filter(|draft| matches!(draft.guest.id, GuestId::Libvirt(_))) {
-                hosts.add(key_of(&draft.description), members, self.report(&draft.guest), draft.guest.is_running);
+                hosts.add(key_of(&draft.description), members, self.report(&draft.guest));
             }
         })
     }

@@ -2,12 +2,12 @@
 //!
 //! Invariant: no VM is handed over while any of the selected ones is running or is known to lack a file.
 
-use super::definitions::Saving;
+use super::definitions::{Saving, save_one};
 use super::policy::{Policies, Policy, Scope};
 use super::report::OTHER_VOLUME;
 use super::survey::Survey;
 use super::worker::{send_options, wait_for_any};
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use luna_client::concurrent;
 use luna_client::escape::escaped;
 use luna_client::failure::one_line;
@@ -95,7 +95,17 @@ impl Replicated<'_> {
         let files = survey.inventory.vm(self.source, JobKind::Replication)?;
         ensure!(files.defects.is_empty(), "{}", sentences(&files.defects).join("; "));
         files.notes.iter().for_each(|note| progress::warn(format!("{}: {note}", self.job.source)));
-        files.disks().try_for_each(|disk| require_unused(&disk.path))
+        files.disks().try_for_each(|disk| require_unused(&disk.path))?;
+        let guest = survey.inventory.catalog.descriptions().get(self.source);
+        let Some(guest) = guest.filter(|guest| !guest.copies.is_empty()) else { return Ok(()) };
+        save_one(survey.store, self.source)?.into_iter().try_for_each(Err)?;
+        if let Some(host) = luna_guests::Hosts::read(survey.store)?.running(guest).first() {
+            bail!(
+                "{host} has not saved its firmware state since it has stopped; wait five minutes, or run 'luna protect --run' there. If that \
+                host is lost, run 'luna vm register' here"
+            );
+        }
+        Ok(())
     }
 
     fn send_last_point(&self, store: &JobStore) -> Result<Option<String>> {

@@ -259,7 +259,7 @@ impl Worker<'_> {
         }
         let created: Vec<_> = report.with(Outcome::Created).map(Path::to_owned).collect();
         if created.len() == vm.disks().count() {
-            coverage.missing.extend(definitions::record_snapshots(self.store, self.source, &created).err().as_ref().map(one_line));
+            coverage.notes.extend(definitions::record_snapshots(self.store, self.source, &created).err().as_ref().map(one_line));
         }
         report.errors.into_iter().try_for_each(Err)?;
         coverage.time_ms = report.newest.context("it has no disk image")?.as_millisecond();

@@ -184,7 +184,7 @@ pub struct RestoreArgs {
     /// The directory that stands for the root of the volume [default: its mount point, so the files return to their old paths]
     #[arg(long, value_name = "DIR")]
     pub into: Option<PathBuf>,
-    /// The name of a backup, a time such as '2026-12-27 11:30', or a day such as 2026-12-27 or yesterday [default: the newest]
+    /// The name or number of a backup, 'latest', a time such as '2026-12-27 11:30', or a day such as 2026-12-27 or yesterday [default: the newest]
     #[arg(long, value_name = "BACKUP")]
     pub at: Option<String>,
     /// Replace files that have other content, and keep that content as the snapshot FILE@before-BACKUP

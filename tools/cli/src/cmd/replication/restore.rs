@@ -260,7 +260,8 @@ impl RestoreArgs {
     fn options(&self, dir: &Path) -> RestoreOptions {
         RestoreOptions {
             dir: dir.to_owned(),
-            at: self.at.clone(),
+            // `latest` gets the same checks as no --at.
+            at: self.at.clone().filter(|at| !matches!(at, At::Time(time) if *time == jiff::Timestamp::MAX)),
             into: self.into.clone(),
             replace: self.replace,
             allows: self.checks.allowances(),

@@ -25,7 +25,7 @@ pub struct RegisterArgs {
     /// The names, IDs or paths of the VMs
     #[arg(value_name = "VM", required_unless_present = "from", conflicts_with = "from")]
     vms: Vec<PathBuf>,
-    /// Register the libvirt domains that only this other host has defined
+    /// Register the libvirt domains that were running on this other host, or that only it has defined
     #[arg(long, value_name = "HOST")]
     from: Option<String>,
     /// Show what would be done, and change nothing
@@ -70,6 +70,7 @@ fn sources_from(volume: &Volume, host: &str) -> Result<Vec<PathBuf>> {
         let mut others = hosts.defining(guest);
         match (others.remove(host), others.first()) {
             (false, _) => {}
+            (true, _) if hosts.running(guest).contains(host) => sources.push(source.clone()),
             (true, None) => sources.push(source.clone()),
             (true, Some(other)) => luna_client::progress::warn(format!(
                 "skipping {}, which {other} has defined too; if it ran last on {host}, register it by its name before you start it",
@@ -78,7 +79,7 @@ fn sources_from(volume: &Volume, host: &str) -> Result<Vec<PathBuf>> {
         }
     }
     let list = format!("luna vm list {}", paste::path(&volume.store.root));
-    ensure!(!sources.is_empty(), "no VM is defined only on {}; '{list}' shows their hosts", escaped(host));
+    ensure!(!sources.is_empty(), "no VM is left on {}; '{list}' shows their hosts", escaped(host));
     Ok(sources)
 }
 

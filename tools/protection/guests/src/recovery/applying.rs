@@ -45,7 +45,7 @@ fn rebase(image: &Path, backing_file: &Path) -> Result<()> {
 }
 
 /// A guest of this host as it is now. Its saved description may be minutes old.
-fn describe(volume: &Volume, guest: &Guest, saved: Description) -> (Description, State) {
+pub(super) fn describe(volume: &Volume, guest: &Guest, saved: Description) -> (Description, State) {
     let disks = guest.disks.iter().map(|disk| DescribedDisk {
         label: disk.label.clone(),
         name: disk.source.clone(),
@@ -194,17 +194,20 @@ impl Recovery {
     /// Records that this host has the guest and its current state, so that the next change of that counts as a routine one.
     fn report_host(&self, adapted: &Adapted, standing: Standing) -> Result<()> {
         let guest = &adapted.guest;
-        let is_news = !self.plan.steps.is_empty() && standing != Standing::Unknown && matches!(guest.id, GuestId::Libvirt(_));
+        let is_taken_over = self.site.request.replaces || !self.plan.steps.is_empty();
+        let is_here = standing == Standing::Registered || adapted.subject.is_some_and(|subject| self.facts.guests[subject].is_here);
+        let is_running = adapted.subject.is_some_and(|subject| self.facts.guests[subject].running_on.is_some());
+        let is_news = is_taken_over && is_here && !is_running && matches!(guest.id, GuestId::Libvirt(_));
         let (true, Some(volume), Some(store)) = (is_news, &self.site.volume, self.site.store()) else { return Ok(()) };
         let members = Members::of(&store.root)?;
         let on_host = Firmware::read(volume, guest, true).on_host;
-        let report = Report { has_saved_memory: self.site.host.has_managed_save(&guest.id), is_transient: false };
+        let report = Report { has_saved_memory: self.site.host.has_managed_save(&guest.id), ..Report::default() };
         let _lock = lock(&store)?;
         let mut history = self.history(&store, adapted)?;
         for file in on_host.into_iter().filter(|file| adapted.saved.firmware.get(&file.suffix) == Some(&file.content)) {
             history.record(&file.suffix, &file.content, Origin { host: members.own.clone(), instance: file.instance }, true)?;
         }
-        Hosts::update(&store, |hosts| hosts.add(key(&guest.id, guest.uuid.as_deref()), &members, report, false))
+        Hosts::update(&store, |hosts| hosts.take_over(key(&guest.id, guest.uuid.as_deref()), &members, report))
     }
 
     /// This host may fail before the service has noticed the recovery. The next one must then get the state that matches the disks.

@@ -62,7 +62,7 @@ impl Recovery {
         }
         let mut recovery = Self { plan: luna_recovery::plan(&facts)?, site: Rc::clone(site), facts, definitions, known };
         let changes_anything = !recovery.plan.steps.is_empty() || recovery.plan.actions.iter().any(|action| *action != Action::Keep);
-        if changes_anything && request.kind != Kind::Copy {
+        if (changes_anything || request.replaces) && request.kind != Kind::Copy {
             recovery.find_running_subjects()?;
             recovery.plan = luna_recovery::plan(&recovery.facts)?;
         }

@@ -3,6 +3,7 @@
 //! Invariant: the disks change one after the other, under a restore mark. Until a rollback has finished, the VM is therefore reported as
 //! unprotected, no job copies it, and a repeated command continues with the same snapshot.
 
+use super::applying::describe;
 use super::outcome::{Outcome, RestoredFile};
 use super::site::Site;
 use super::stored::{Content, StoredCopy, present_state};
@@ -24,6 +25,7 @@ use luna_client::snapshots::rollback::{self, keep_content};
 use luna_client::snapshots::source::Source;
 use luna_client::snapshots::users::require_unused;
 use luna_client::vms::Inventory;
+use luna_client::vms::description::Layer;
 use luna_client::{paste, progress};
 use luna_recovery::{Action, Presence, Role};
 use serde::Serialize;
@@ -128,8 +130,8 @@ pub fn roll_back(site: &Rc<Site>, inventory: &Inventory, source: &Path, at: Opti
         bail!("it has no snapshot of all its disks{which}; give --at one of the names that this command shows: {list}");
     };
     let recovery = rollback.copy_of(snapshot)?.plan(site)?;
-    let describe = |(path, action): (&PathBuf, &Action)| RestoredFile::planned(path.clone(), *action);
-    let mut files: Vec<RestoredFile> = snapshot.images.iter().zip(&recovery.plan.actions).map(describe).collect();
+    let planned = |(path, action): (&PathBuf, &Action)| RestoredFile::planned(path.clone(), *action);
+    let mut files: Vec<RestoredFile> = snapshot.images.iter().zip(&recovery.plan.actions).map(planned).collect();
     for file in files.iter().filter(|file| file.replaced) {
         require_unprotected(&file.path)?;
         require_unused(&file.path)?;
@@ -221,14 +223,28 @@ impl Rollback<'_> {
         let guest = if let Some(instant) = &snapshot.instant {
             let read = |(suffix, name): (&String, &String)| Ok((suffix.clone(), directory.read_version(suffix, name)?));
             copy.add_guest(root, &instant.description, instant.versions.iter().map(read).collect::<Result<_>>()?, catalog)?;
-            &instant.description
+            instant.description.clone()
         } else {
             progress::warn(format!(
                 "the snapshot {} has only the disks, so the definition and the firmware state stay as they are",
                 snapshot.name
             ));
-            copy.add_guest(root, present, present_state(self.site, &self.store, present)?, catalog)?;
-            present
+            let known = self.site.find(present)?;
+            let local = known.as_ref().filter(|known| known.is_current_here).and_then(|known| known.local.as_ref());
+            let (guest, state) = match self.site.volume.as_ref().zip(local) {
+                Some((volume, local)) => describe(volume, local, present.clone()),
+                None => (present.clone(), present_state(self.site, &self.store, present)?),
+            };
+            let has = |layer: &Layer| snapshot.images.contains(&root.join(&layer.path));
+            for (top, lower) in guest.disks.iter().filter_map(|disk| disk.layers.split_first()) {
+                ensure!(
+                    has(top) || !lower.iter().any(has),
+                    "its overlay {} is newer than the snapshot; commit that first",
+                    escaped(&top.path)
+                );
+            }
+            copy.add_guest(root, &guest, state, catalog)?;
+            guest
         };
         for disk in guest.disks.iter().filter(|disk| disk.layers.first().is_none_or(|top| !snapshot.images.contains(&root.join(&top.path))))
         {

@@ -102,6 +102,10 @@ impl Site {
         Ok(guests)
     }
 
+    pub(super) fn find(&self, guest: &Description) -> Result<Option<Rc<KnownGuest>>> {
+        Ok(self.guests()?.into_iter().find(|known| known.description.as_ref().map(key_of) == Some(key_of(guest))))
+    }
+
     fn read_guests(&self, volume: &Volume, store: &JobStore, is_first: bool) -> Result<Vec<KnownGuest>> {
         let mut errors = Vec::new();
         let local = platforms::guests(&self.host, View::Defined, None, &mut errors);

@@ -6,7 +6,7 @@ use super::planning::Recovery;
 use super::site::Site;
 use super::stored_state::{State, stored_state};
 use crate::firmware::Firmware;
-use crate::store::directory::{DEFINITION_SUFFIX, Directory, key_of, lock};
+use crate::store::directory::{DEFINITION_SUFFIX, Directory, lock};
 use crate::store::hosts::Members;
 use crate::store::instants::Instant;
 use crate::store::versions::{History, Origin};
@@ -80,7 +80,11 @@ pub fn record_snapshot(store: &JobStore, guest: &Description, name: &str, images
         let instant = Instant::new(&store.root, name, guest, images)?;
         let _lock = lock(store)?;
         let history = History::read(Directory::of(store, guest))?;
-        history.add_instant(&store.root, instant, &stored_state(store, &history, guest)?)
+        match stored_state(store, &history, guest) {
+            // Only an earlier release has saved this guest so far.
+            Err(_) if history.current(DEFINITION_SUFFIX)?.is_none() => Ok(()),
+            state => history.add_instant(&store.root, instant, &state?),
+        }
     };
     record().with_context(|| format!("the snapshot {} lacks the definition and the firmware state", escaped(name)))
 }
@@ -89,9 +93,8 @@ pub fn record_snapshot(store: &JobStore, guest: &Description, name: &str, images
 pub(super) fn present_state(site: &Site, store: &JobStore, guest: &Description) -> Result<State> {
     let history = History::read(Directory::of(store, guest))?;
     let mut state = stored_state(store, &history, guest)?;
-    let known = site.guests()?;
-    let same = known.iter().find(|known| known.description.as_ref().map(key_of) == Some(key_of(guest)));
-    let (Some(volume), Some(local)) = (&site.volume, same.and_then(|known| known.local.as_ref())) else { return Ok(state) };
+    let same = site.find(guest)?;
+    let (Some(volume), Some(local)) = (&site.volume, same.as_ref().and_then(|known| known.local.as_ref())) else { return Ok(state) };
     let host = Members::of(&volume.root)?.own;
     let is_from_here = |suffix: &str, instance: &str, state: &State| {
         let is_current = history.current(suffix).ok().flatten().is_some_and(|(content, _)| state.get(suffix) == Some(&content));

@@ -29,6 +29,7 @@ impl Members {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Report {
+    pub(crate) is_running: bool,
     pub(crate) has_saved_memory: bool,
     /// Its manager defines it only while it runs, so it still counts when it has vanished.
     pub(crate) is_transient: bool,
@@ -61,17 +62,30 @@ impl Hosts {
         self.of(&key_of(guest)).into_iter().flatten().filter(|(_, report)| !report.is_transient).map(|(host, _)| host.clone()).collect()
     }
 
+    /// Those of them on which it was running then. They may have newer firmware state than they have saved.
+    pub fn running(&self, guest: &Description) -> BTreeSet<String> {
+        let reports = self.of(&key_of(guest)).into_iter().flatten();
+        reports.filter(|(_, report)| report.is_running && !report.is_transient).map(|(host, _)| host.clone()).collect()
+    }
+
     pub(crate) fn is_undefined(&self, key: &str) -> bool {
         self.of(key).is_some_and(BTreeMap::is_empty)
     }
 
     /// Once a domain runs here, the hosts that have left the cluster no longer count. They report again if they return.
-    pub(crate) fn add(&mut self, key: String, members: &Members, report: Report, is_running: bool) {
+    pub(crate) fn add(&mut self, key: String, members: &Members, report: Report) {
         let reports = self.0.entry(key).or_default();
-        if is_running {
+        if report.is_running {
             reports.retain(|host, other| members.all.contains(host) && !other.is_transient);
+            reports.values_mut().for_each(|other| other.is_running = false);
         }
         reports.insert(members.own.clone(), report);
+    }
+
+    /// For a recovery, which has made sure that the domain runs nowhere.
+    pub(crate) fn take_over(&mut self, key: String, members: &Members, report: Report) {
+        self.0.entry(key.clone()).or_default().values_mut().for_each(|other| other.is_running = false);
+        self.add(key, members, report);
     }
 
     /// Removes the reports of a host for the persistent domains that it no longer has.

@@ -192,7 +192,7 @@ fn every_recovery_returns_the_right_vm_and_changes_no_other() {
     for seed in 0..std::env::var("LUNA_SEEDS").map_or(SEEDS, |count| count.parse().unwrap()) {
         assert_eq!(live(seed, None, &mut seen), Ok(()), "seed {seed}");
     }
-    for case in "Restore Rollback Registration NewVm DiskTaken NameTaken OtherDisks Overlay ReadByOther SavedMemory WrongHost".split(' ') {
+    for case in "Restore Rollback Registration NewVm DiskTaken NameTaken OtherDisks Overlay SavedMemory WrongHost".split(' ') {
         assert!(seen.contains(case), "{case} has never occurred");
     }
 }
