@@ -282,3 +282,87 @@ fn a_handover_waits_for_the_last_firmware_state_of_the_host_that_ran_the_guest()
     ensure!(read(&remote, NVRAM)? == "generation 2");
     lab.finish()
 }
+
+#[test]
+fn a_failover_takes_the_newer_set_of_a_guest_that_has_moved() -> Result {
+    let lab = Lab::new("vm-two-sets", 1)?.with_second_site()?;
+    let host = Platform::new(&lab, "host")?;
+    create_images(&lab, &["images/slow/os.raw"])?;
+    host.define("web", "", &[raw("vda", "slow/os.raw")])?;
+    ok(&host, "protect VOLUME/images --replicate REMOTE/replica --via RECEIVER --run")?;
+    fs::rename(lab.path("images/slow"), lab.path("images/fast"))?;
+    host.define("web", "", &[raw("vda", "fast/os.raw")])?;
+    host.run("protect VOLUME --run")?;
+    let remote = Platform::new(&lab, "remote")?;
+    for line in ["replica failover REMOTE/replica --register", "replica failover REMOTE/replica --register --replace"] {
+        ensure!(ok(&remote, line)?.err.contains("has a newer copy") && read(&remote, "etc/libvirt/qemu/web.xml")?.contains("fast/os.raw"));
+    }
+    lab.finish()
+}
+
+#[test]
+fn the_outdated_firmware_state_of_a_host_displaces_neither_a_restored_nor_a_kept_one() -> Result {
+    let lab = Lab::new("vm-two-hosts", 2)?;
+    let first = Platform::new(&lab, "first")?;
+    set_generation(&lab, &first, 1)?;
+    ok(&first, "protect VOLUME/images --snapshots daily=7 --backup SHARE --run")?;
+    first.write(NVRAM, "not saved yet")?;
+    lab.host.set(1);
+    let second = Platform::new(&lab, "second")?;
+    ok(&second, "backup restore SHARE web --replace --register")?;
+    lab.host.set(0);
+    ok(&first, "protect VOLUME --run")?;
+    ok(&first, "vm register VOLUME web")?;
+    expect_generation(&lab, &first, 1)?;
+
+    lab.host.set(1);
+    second.write(NVRAM, "newest")?;
+    ok(&second, "protect VOLUME --run")?;
+    lab.host.set(0);
+    first.write("etc/libvirt/qemu/web.xml", &read(&first, "etc/libvirt/qemu/web.xml")?)?;
+    create_images(&lab, &["images/os.raw"])?;
+    let output = ok(&first, "vm rollback VOLUME web")?;
+    ok(&first, &format!("vm rollback VOLUME web --at {}", undo_snapshot(&output)?))?;
+    ensure!(read(&first, NVRAM)? == "newest");
+    lab.finish()
+}
+
+#[test]
+fn a_restore_is_unfinished_until_the_platform_has_taken_the_definition() -> Result {
+    let lab = Lab::new("vm-failed-step", 1)?;
+    let host = Platform::new(&lab, "host")?;
+    set_generation(&lab, &host, 1)?;
+    ok(&host, "protect VOLUME/images --backup SHARE --run")?;
+    set_generation(&lab, &host, 2)?;
+    let virsh = read(&host, "virsh")?;
+    host.write("virsh", &virsh.replace("define*) cp", "define*) false"))?;
+    let restore = "backup restore SHARE web --replace --register";
+    refused(&host, restore, "not ready to start")?;
+    lab.fails("protect VOLUME", "its restore has not finished")?;
+    host.write("virsh", &virsh)?;
+    ok(&host, restore)?;
+    expect_generation(&lab, &host, 1)?;
+    ok(&host, "protect VOLUME --now")?;
+    lab.finish()
+}
+
+#[test]
+fn an_overlay_that_the_service_has_not_seen_is_neither_dropped_nor_called_unused() -> Result {
+    let lab = Lab::new("vm-new-overlay", 1)?.with_second_site()?;
+    let host = Platform::new(&lab, "host")?;
+    set_generation(&lab, &host, 1)?;
+    ok(&host, "protect VOLUME/images --backup SHARE --run")?;
+    lab.qemu_img("create -f qcow2 -F raw -b VOLUME/images/os.raw VOLUME/images/top.qcow2")?;
+    let other = Platform::new(&lab, "other")?;
+    refused(&other, "vm register VOLUME web", "is in an overlay")?;
+    ensure!(lab.json("vm list VOLUME")?["unused"][0].is_null());
+
+    host.define("web", "", &[disk("vda", "qcow2", "VOLUME/images/top.qcow2")])?;
+    host.run("protect VOLUME --now")?;
+    // The second run finds the header that the first has changed.
+    (0..2).try_for_each(|_| ok(&other, "backup restore SHARE web --into REMOTE --register").map(drop))?;
+    lab.ok("snapshot VOLUME/images/top.qcow2 --name first")?;
+    create_images(&lab, &["images/os.raw"])?;
+    refused(&host, "rollback VOLUME/images/top.qcow2 first", "has been modified since")?;
+    lab.finish()
+}

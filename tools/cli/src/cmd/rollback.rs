@@ -14,7 +14,7 @@ use luna_client::snapshots::source::{Source, look_up};
 use luna_client::snapshots::users;
 use luna_format::attribute::MakeAction;
 use luna_guests::recovery::Recovery;
-use luna_recovery::{Kind, Presence, Request};
+use luna_recovery::{Kind, Request};
 use rustix::io::Errno;
 use std::path::{Path, PathBuf};
 
@@ -78,7 +78,7 @@ pub fn run(args: &RollbackArgs) -> Result<()> {
     source.token()?;
     source.require_mount_of(disk).with_context(context)?;
     let request = Request { kind: Kind::ImageRollback, replaces: true, registers: false, overrides: args.overrides.into() };
-    let recovery = Recovery::of_image(disk, Presence::Different, request).with_context(context)?;
+    let recovery = Recovery::of_image(disk, Some(snapshot), request).with_context(context)?;
     // Tokens expire quickly.
     let token = source.token()?;
     let done = if args.dry_run { dry_run(disk, snapshot, &token, args.json) } else { roll_back(disk, snapshot, &token) };

@@ -16,7 +16,7 @@ use luna_client::{daemon, duration, mounts};
 use luna_control::Command;
 use luna_control::retained::{Handled, Retained, RetainedImage};
 use luna_guests::recovery::Recovery;
-use luna_recovery::{Kind, Presence, Request};
+use luna_recovery::{Kind, Request};
 use serde::Serialize;
 use std::ffi::OsStr;
 use std::os::unix::{ffi::OsStrExt, fs::MetadataExt};
@@ -266,7 +266,7 @@ fn restore(location: &Location, image: &RetainedImage, older_count: usize, args:
         location.ask(&Command::Undelete { ino: image.inode, generation: image.generation, to }).with_context(context)?;
     }
     // The image may be about to expire, and its return harms no guest. So the planner comes second, and only advises.
-    match Recovery::of_image(path, Presence::Absent, Request { kind: Kind::Undelete, ..Request::default() }) {
+    match Recovery::of_image(path, None, Request { kind: Kind::Undelete, ..Request::default() }) {
         Ok(recovery) => drop(recovery.as_ref().map(Recovery::preview)),
         Err(error) => luna_client::progress::warn(luna_client::failure::one_line(&error)),
     }

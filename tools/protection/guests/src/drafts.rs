@@ -51,7 +51,7 @@ impl Drafter<'_> {
         let has_uuid = |old: &Description| old.uuid.is_some() && old.uuid == guest.uuid;
         let is_namesake = |old: &Description| {
             old.definition.ends_with(&file_name)
-                && (old.images().any(|image| guest.images().any(|own| own == image))
+                && (old.layers().any(|layer| guest.images().any(|own| own == layer.path))
                     || !old.images().any(|image| self.volume.root.join(image).symlink_metadata().is_ok())
                     || old.uuid == guest.uuid && self.may_live_in(guest, old.home()))
         };

@@ -130,6 +130,12 @@ pub fn hand_over(store: &JobStore, directory: &Path, word: Option<&Path>) -> Res
     let obstacles: Vec<_> = concurrent::map(vms.iter().filter(|vm| !survey.is_standby(vm.source)), check).into_iter().flatten().collect();
     obstacles.iter().for_each(|obstacle| progress::warn(one_line(obstacle)));
     ensure!(obstacles.is_empty(), "nothing was handed over, because {} of {} VMs are not ready; see above", obstacles.len(), vms.len());
+    let hosts = luna_guests::Hosts::read(store)?;
+    for guest in vms.iter().filter_map(|vm| survey.inventory.catalog.descriptions().get(vm.source)) {
+        if hosts.have_saved_memory(guest) {
+            progress::warn(format!("the saved memory of guest {} stays here, so it will boot as after a power failure", guest.name()));
+        }
+    }
     let progress = Progress::begin("handing over", vms.len() as u64);
     Ok(concurrent::map(&vms, |vm| {
         let sent = if survey.is_standby(vm.source) { Ok(None) } else { vm.send_last_point(store) };

@@ -8,7 +8,7 @@ use anyhow::{Context, Result};
 use luna_client::disks::{SpaceReader, freed_together};
 use luna_client::escape::escaped;
 use luna_client::failure::one_line;
-use luna_client::images::{Entry, Kind, MIN_IMAGE_BYTES, Policy, is_medium};
+use luna_client::images::{Entry, Kind, MIN_IMAGE_BYTES, Policy, backing_file, is_medium};
 use luna_client::jobs::JobStore;
 use luna_client::snapshots::names::{dir_of, image_of, possible_images};
 use luna_client::snapshots::users;
@@ -249,6 +249,9 @@ impl<'a> Volume<'a> {
         let named = self.guests().flat_map(|guest| guest.layers().map(|layer| &layer.path).chain(&guest.firmware).chain(&guest.copies));
         let media = self.guests().flat_map(|guest| &guest.media).flat_map(|medium| &medium.file);
         let mut needed: BTreeSet<PathBuf> = named.chain(media).map(|path| self.store.root.join(path)).collect();
+        // The saved descriptions can be five minutes old.
+        let local = luna_guests::Host::default().identify_guests(&self.store.root)?;
+        needed.extend(local.iter().flat_map(Description::images).map(|image| self.store.root.join(image)));
         for dependencies in concurrent::map(self.vms.keys(), |source| self.inventory.dependencies(source)) {
             needed.extend(dependencies?);
         }
@@ -257,8 +260,8 @@ impl<'a> Volume<'a> {
 
     fn unused(&self, directory: &Path) -> Result<Vec<Unused>> {
         let needed = self.needed_files()?;
-        let images = self.guests().flat_map(Description::images);
-        let guest_directories: BTreeSet<PathBuf> = images.map(|image| dir_of(&self.store.root.join(image)).to_owned()).collect();
+        let disks: BTreeSet<PathBuf> = self.guests().flat_map(Description::images).map(|image| self.store.root.join(image)).collect();
+        let guest_directories: BTreeSet<&Path> = disks.iter().map(|disk| dir_of(disk)).collect();
         let entries: Vec<Entry> = Policy::Schedule.walk(directory).collect::<Result<_>>()?;
         let existing: BTreeSet<&Path> = entries.iter().map(|entry| entry.path.as_path()).collect();
         let mut families = BTreeMap::<PathBuf, Vec<&Entry>>::new();
@@ -270,7 +273,7 @@ impl<'a> Volume<'a> {
         families.retain(|image, files| {
             let is_needed = needed.contains(image) || files.iter().any(|file| needed.contains(&file.path));
             let is_vm_without_definition = existing.contains(image.as_path()) && !guest_directories.contains(dir_of(image));
-            !is_needed && !is_vm_without_definition && !is_medium(image)
+            !is_needed && !is_vm_without_definition && !is_medium(image) && !may_continue_disk(image, &disks)
         });
         let spaces = SpaceReader::quick();
         let examined = concurrent::map(&families, |(image, files)| self.examine_family(&spaces, image, files));
@@ -295,6 +298,13 @@ impl<'a> Volume<'a> {
         let reclaimable = freed_together(spaces, &paths, &[], None);
         Ok(Some(Unused { image: self.store.relative(image), deleted: snapshots.len() == files.len(), snapshots, reclaimable }))
     }
+}
+
+/// Another host may have given its guest this overlay since it has last saved the definition.
+fn may_continue_disk(image: &Path, disks: &BTreeSet<PathBuf>) -> bool {
+    let modified = |path: &Path| path.metadata().and_then(|metadata| metadata.modified()).ok();
+    let base = image.is_file().then(|| backing_file(image).ok()??.canonicalize().ok()).flatten();
+    base.is_some_and(|base| disks.contains(&base) && modified(image) >= modified(&base))
 }
 
 /// Hidden files and recovery points are deleted by the jobs that have created them.

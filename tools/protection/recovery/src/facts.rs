@@ -76,6 +76,8 @@ pub enum Presence {
     Same,
     /// Other content.
     Different,
+    /// The copy only names the file, which therefore stays as it is.
+    Uncopied,
 }
 
 /// What a file was to its VM when it was copied.
@@ -110,6 +112,8 @@ pub struct File {
     pub presence: Presence,
     /// What builds on that.
     pub overlays: Vec<Overlay>,
+    /// Its backing file, if the copy lacks that, and it has been modified since.
+    pub modified_base: Option<PathBuf>,
 }
 
 /// A name in the header of a restored image that would not lead to a restored file.
@@ -183,6 +187,8 @@ pub struct Guest {
     pub other_hosts: Vec<String>,
     /// The host on which it runs.
     pub running_on: Option<String>,
+    /// The task for which Proxmox VE has locked it.
+    pub lock: Option<String>,
     /// What its next start would resume.
     pub saved_memory: Option<SavedMemory>,
     /// What it writes to.

@@ -108,6 +108,12 @@ pub enum Cause {
     Overlay { path: PathBuf, overlay: PathBuf },
     /// Another guest has this file as a backing file or as a read-only disk.
     ReadByOther { path: PathBuf, guest: String },
+    /// The definition would make the guest write to a disk that is not set back, and that has an overlay with newer data.
+    OverlayDropped { path: PathBuf, guest: String },
+    /// An overlay would return to a backing file that has been modified since.
+    BaseModified { path: PathBuf, base: PathBuf },
+    /// Proxmox VE is working on the guest.
+    Locked { guest: String, task: String },
     /// The guest would keep a definition that does not lead to this restored disk.
     OtherDisks { path: PathBuf, guest: String },
     /// The guest would resume memory that does not match its disks.

@@ -1,6 +1,6 @@
 //! The rules of a recovery. The *subject* of a definition is the guest that it belongs to, as that guest is now.
 
-use crate::facts::{Definition, Disk, Facts, File, Guest, Identity, Kind, Platform, Presence, Request, Role};
+use crate::facts::{Definition, Disk, Facts, File, Guest, Identity, Kind, Platform, Presence, Request, Role, SavedMemory};
 use crate::outcome::{Action, Cause, Note, Plan, Refusal, Standing, Step};
 use std::path::Path;
 
@@ -157,7 +157,7 @@ impl<'a> Planner<'a> {
         let is_template = file.role == Role::Borrowed && disk.is_none() && !is_written_now;
         let action = match file.presence {
             Presence::Absent => Action::Create,
-            Presence::Same => Action::Keep,
+            Presence::Same | Presence::Uncopied => Action::Keep,
             Presence::Different if is_template => return Err(Cause::TemplateDiffers { path }),
             Presence::Different => Action::Replace,
         };
@@ -170,6 +170,9 @@ impl<'a> Planner<'a> {
         }
         if is_replaced || gets_new_writer {
             self.require_no_reader(file)?;
+        }
+        if let Some(base) = file.modified_base.clone().filter(|_| is_replaced) {
+            self.refuse_unless(self.request.overrides.ignores_overlays, Cause::BaseModified { path, base })?;
         }
         Ok(action)
     }
@@ -276,7 +279,8 @@ impl<'a> Planner<'a> {
         if self.request.kind == Kind::Rollback && !is_here && !hosts.is_empty() {
             return Err(Cause::WrongHost { guest, hosts });
         }
-        if let Some(host) = subject.and_then(|present| present.running_on.clone()).filter(|_| !is_here && !sets_back) {
+        let may_run_elsewhere = !is_here && (!sets_back || self.request.kind == Kind::Registration);
+        if let Some(host) = subject.and_then(|present| present.running_on.clone()).filter(|_| may_run_elsewhere) {
             self.plan.notes.push(Note::RunsElsewhere { guest, host });
             return Ok(Standing::Unknown);
         }
@@ -298,6 +302,7 @@ impl<'a> Planner<'a> {
         if !defines {
             return Ok(if is_here || self.has_rival(index) { Standing::Different } else { Standing::Unknown });
         }
+        self.check_uncopied_disks(index)?;
         if !definition.removed_devices.is_empty() {
             self.plan.notes.push(Note::DevicesRemoved { guest: guest.clone(), devices: definition.removed_devices.clone() });
         }
@@ -305,6 +310,33 @@ impl<'a> Planner<'a> {
             self.plan.steps.push(Step::Define { definition: index, name: guest });
         }
         Ok(Standing::Registered)
+    }
+
+    /// A definition also gives its guest the disks that are not set back, such as excluded ones.
+    fn check_uncopied_disks(&mut self, index: usize) -> Result<(), Cause> {
+        let definition = &self.definitions[index];
+        let subject = self.subject(index).filter(|guest| guest.is_defined());
+        for disk in definition.disks.iter().filter(|disk| !definition.missing_disks.contains(&disk.path)) {
+            let path = disk.path.clone();
+            let unlisted = File { path: path.clone(), presence: Presence::Uncopied, ..File::default() };
+            let listed = self.facts.files.iter().find(|file| file.path == path);
+            let file = listed.unwrap_or(&unlisted);
+            let is_written_now = subject.is_some_and(|guest| guest.writes(&path));
+            let has_newer_overlay = match self.request.kind {
+                // The lost host may have added one after it has last saved the definition.
+                Kind::Registration => file.overlays.iter().any(|overlay| !overlay.is_outdated),
+                _ => !is_written_now && subject.is_some_and(|guest| guest.backing_files.contains(&path)),
+            };
+            if file.presence == Presence::Uncopied && has_newer_overlay {
+                let guest = self.identity(index).name.clone();
+                self.refuse_unless(self.request.overrides.ignores_overlays, Cause::OverlayDropped { path, guest })?;
+            }
+            if listed.is_none() && !is_written_now && !self.is_shared(file, disk) {
+                self.require_no_other_writer(file, Some(disk), false)?;
+                self.require_no_reader(file)?;
+            }
+        }
+        Ok(())
     }
 
     fn require_own_disk(&self, definition: &Definition) -> Result<(), Cause> {
@@ -323,7 +355,9 @@ impl<'a> Planner<'a> {
         let is_in_copy = |disk: &Disk| definition.disks.iter().any(|own| own.path == disk.path);
         let newer = present.disks.iter().filter(|disk| !is_in_copy(disk)).map(|disk| disk.path.clone());
         if defines {
-            self.plan.notes.extend(newer.map(|path| Note::DiskUnused { path, guest: guest.clone() }));
+            // A file of the copy may be a backing file again.
+            let unused = newer.filter(|path| self.facts.files.iter().all(|file| file.path != *path));
+            self.plan.notes.extend(unused.map(|path| Note::DiskUnused { path, guest: guest.clone() }));
             return Ok(true);
         }
         // The disks stay as they are, so the present definition is the one that fits them.
@@ -359,7 +393,7 @@ impl<'a> Planner<'a> {
         for firmware in &definition.firmware {
             let is_due = match firmware.presence {
                 Presence::Absent => may_replace || self.request.registers,
-                Presence::Same => false,
+                Presence::Same | Presence::Uncopied => false,
                 Presence::Different => may_replace && self.applies(Rule::Firmware),
             };
             if !is_due {
@@ -395,7 +429,10 @@ impl<'a> Planner<'a> {
             Step::Rebase { image, .. } => guest.uses(image),
             Step::RenewGenerationId { .. } => false,
         });
-        if changed.is_empty() && !is_reconfigured {
+        // It may have run on the other host since this one has saved its memory.
+        let returns = is_subject && self.request.kind == Kind::Registration && self.request.replaces && !guest.other_hosts.is_empty();
+        let has_outdated_memory = returns && guest.saved_memory == Some(SavedMemory::Here);
+        if changed.is_empty() && !is_reconfigured && !has_outdated_memory {
             return Ok(());
         }
         if !guest.is_defined() {
@@ -412,6 +449,9 @@ impl<'a> Planner<'a> {
         }
         if let Some(host) = guest.running_on.clone().filter(|_| is_subject) {
             return Err(Cause::Running { guest: name, host });
+        }
+        if let Some(task) = guest.lock.clone().filter(|_| is_subject) {
+            return Err(Cause::Locked { guest: name, task });
         }
         if let Some(place) = guest.saved_memory.clone().filter(|_| self.applies(Rule::SavedMemory)) {
             self.refuse_unless(self.request.overrides.ignores_saved_memory, Cause::SavedMemory { guest: guest.identity.clone(), place })?;

@@ -88,6 +88,13 @@ impl Cause {
                 )
             }
             Self::ReadByOther { path, guest } => format!("a disk of guest {guest} builds on {}, and would change with it", path.display()),
+            Self::OverlayDropped { path, guest } => {
+                format!("the saved definition of guest {guest} names {}, but the newer data of that disk is in an overlay", path.display())
+            }
+            Self::BaseModified { path, base } => {
+                format!("{} builds on {}, which has been modified since this copy was made", path.display(), base.display())
+            }
+            Self::Locked { guest, task } => format!("Proxmox VE has locked guest {guest} ({task})"),
             Self::OtherDisks { path, guest } => format!("guest {guest} now has an overlay or another disk in place of {}", path.display()),
             Self::SavedMemory { guest, place } => {
                 let host = if let SavedMemory::On(host) = place { format!(" on {host}") } else { String::new() };
@@ -116,7 +123,7 @@ impl Refusal {
         match (&self.cause, self.kind) {
             (Cause::Exists { .. }, Kind::Failover) => "use --replace, which keeps that content as a snapshot".into(),
             (Cause::Exists { .. }, _) => "add --replace, which keeps that content as a snapshot, or choose another --into".into(),
-            (Cause::TemplateDiffers { .. }, _) => format!("first restore that file by itself with --replace{or_new_vm}"),
+            (Cause::TemplateDiffers { .. }, _) => format!("first restore that file by itself with --replace --ignore-overlays{or_new_vm}"),
             (Cause::DiskTaken { .. }, Kind::Copy | Kind::NewVm) => "choose another --into, or add --overwrite-shared".into(),
             (Cause::DiskTaken { .. }, Kind::Registration) => "detach it from that guest, or let both use it with --keep-shared".into(),
             (Cause::DiskTaken { is_still_used: true, .. } | Cause::OnlySharedDisks { .. }, _) => {
@@ -129,6 +136,13 @@ impl Refusal {
             (Cause::Overlay { .. } | Cause::ReadByOther { .. }, _) => {
                 "recover the VM of that overlay as a whole, make it independent with 'qemu-img rebase', or add --ignore-overlays".into()
             }
+            (Cause::OverlayDropped { .. }, _) => {
+                format!("commit that overlay first, or add --ignore-overlays and put it into the definition before the start{or_new_vm}")
+            }
+            (Cause::BaseModified { .. }, _) => {
+                "recover the whole VM, or add --ignore-overlays if that file has its old content again".into()
+            }
+            (Cause::Locked { .. }, _) => "wait for that task, or unlock the guest".into(),
             (Cause::OtherDisks { .. }, _) => format!("give it the restored definition with --replace --register{or_new_vm}"),
             (Cause::SavedMemory { guest, place }, _) => {
                 let name = paste::word(&guest.name);
@@ -143,7 +157,7 @@ impl Refusal {
             (Cause::Running { .. }, _) => format!("stop it first{or_new_vm}"),
             (Cause::WrongHost { .. }, _) => "run the command there, or first bring it here with 'luna vm register'".into(),
             (Cause::NameTaken { .. }, Kind::NewVm) => "give --as another one".into(),
-            (Cause::NameTaken { .. }, _) => format!("rename or undefine that guest{or_new_vm}"),
+            (Cause::NameTaken { .. }, _) => format!("undefine that guest, or rename it if it has files of its own{or_new_vm}"),
             (Cause::FirmwareTaken { .. }, _) => format!("give that guest a file of its own with 'virsh edit'{or_new_vm}"),
             (Cause::UnusualFirmwarePath { .. }, _) => "omit --register, read the restored definition, and run 'luna vm register'".into(),
             (Cause::StrayReference(_), _) => {

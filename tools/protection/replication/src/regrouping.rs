@@ -1,8 +1,8 @@
-//! The sets that are left over when the files of a directory have been divided among its VMs.
+//! The sets that are left over when the files of a directory have been divided among its VMs, or when a guest has moved.
 //!
 //! Invariant: the replica site keeps their recovery points.
 
-use super::catalog::{Catalog, newest_point, read_state};
+use super::catalog::{Catalog, Point, newest_point, read_state, snapshot_name};
 use super::neighbors::{self, Neighbor};
 use super::register::unregister;
 use super::store::{SEND_LOCK, Store};
@@ -10,8 +10,12 @@ use crate::rules::manifest::Manifest;
 use crate::rules::primary::Role;
 use anyhow::{Context, Result};
 use luna_client::images::is_medium;
+use luna_client::vms::Description;
 use luna_client::vms::description::is_description;
+use luna_guests::recovery::read_head;
 use std::path::{Path, PathBuf};
+
+const MAX_DESCRIPTION_BYTES: u64 = 1 << 20;
 
 /// Stops monitoring a set at its primary site, and frees the snapshots that it keeps for the next round. Another round would resume it.
 pub fn retire(replica_directory: &Path) -> Result<()> {
@@ -57,4 +61,27 @@ pub(crate) fn regrouped_among<'a>(directories: impl Iterator<Item = &'a PathBuf>
         has_moved_all_disks(newest, |path| successors.clone().any(|(_, later)| later.image_at(path).is_some()))
     };
     sets.iter().filter(|(directory, newest)| has_successors(directory, newest)).map(|(directory, _)| (*directory).clone()).collect()
+}
+
+fn only_guest(directory: &Path, point: &Point) -> Option<Description> {
+    let descriptions: Vec<_> = point.manifest.images.iter().filter(|image| is_description(image.path.as_ref())).collect();
+    let [image] = descriptions[..] else { return None };
+    serde_json::from_slice(&read_head(&directory.join(snapshot_name(&image.name, point.name())), MAX_DESCRIPTION_BYTES).ok()?).ok()
+}
+
+/// The sets of the domains that have moved to another directory, each with a set that has a later recovery point of its domain.
+pub(crate) fn superseded_among(sets: &[(PathBuf, Point)]) -> Vec<(PathBuf, PathBuf)> {
+    let described = sets.iter().filter_map(|(directory, point)| Some((directory, &point.manifest, only_guest(directory, point)?)));
+    let mut domains: Vec<_> = described.filter(|(_, _, guest)| guest.uuid.is_some()).collect();
+    domains.sort_by_key(|(_, manifest, guest)| (guest.uuid.clone(), manifest.time_ms));
+    let mut superseded = Vec::new();
+    for copies in domains.chunk_by(|(_, _, one), (_, _, other)| one.uuid == other.uuid) {
+        let [earlier @ .., (successor, later, guest)] = copies else { continue };
+        // A domain with disks on two volumes has a set for each.
+        let is_whole = guest.disks.iter().all(|disk| !disk.layers.is_empty());
+        let is_moved = |manifest: &Manifest| is_whole || manifest.primary.volume == later.primary.volume;
+        let moved = earlier.iter().filter(|(_, manifest, _)| continues(later, manifest) && is_moved(manifest));
+        superseded.extend(moved.map(|(directory, ..)| ((*directory).clone(), (*successor).clone())));
+    }
+    superseded
 }

@@ -7,7 +7,7 @@ use luna_client::escape::escaped;
 use luna_client::paste;
 use luna_guests::Hosts;
 use luna_guests::recovery::{Outcome, register};
-use luna_recovery::{Kind, Overrides};
+use luna_recovery::{Kind, Overrides, Standing};
 use serde::Serialize;
 use std::path::PathBuf;
 
@@ -37,7 +37,7 @@ pub struct RegisterArgs {
     /// Go on even if other guests use one of the disks
     #[arg(long)]
     keep_shared: bool,
-    /// Go on even if other guests build on one of the disks, which corrupts theirs when the VM starts
+    /// Go on even if an overlay builds on one of the disks, which corrupts it when the VM starts
     #[arg(long)]
     ignore_overlays: bool,
     /// Print JSON
@@ -102,7 +102,9 @@ pub fn run(args: &RegisterArgs) -> Result<()> {
         let guest =
             catalog.descriptions().get(source).context("no definition has been saved for it; define a guest for its disks yourself")?;
         volume.inventory.require_restored(guest)?;
-        register(&site, catalog, guest, args.dry_run).map(|outcome| Registered { dry_run: args.dry_run, outcome })
+        let outcome = register(&site, catalog, guest, args.dry_run)?;
+        ensure!(outcome.guests.iter().all(|guest| guest.state != Standing::Unknown), "it is running; stop it first, or migrate it");
+        Ok(Registered { dry_run: args.dry_run, outcome })
     };
     let with_name = |source: &PathBuf| {
         let vm = volume.store.relative(source);

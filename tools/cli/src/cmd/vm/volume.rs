@@ -61,6 +61,8 @@ impl Volume {
     }
 
     pub(super) fn site(&self, kind: Kind, overrides: Overrides) -> Result<Rc<Site>> {
-        Ok(Site::new(Some(&self.store.root), &self.store.root, Request { kind, replaces: true, registers: true, overrides })?.into())
+        let mut site = Site::new(Some(&self.store.root), &self.store.root, Request { kind, replaces: true, registers: true, overrides })?;
+        site.trusts_copy = true;
+        Ok(site.into())
     }
 }

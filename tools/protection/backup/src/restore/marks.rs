@@ -1,6 +1,6 @@
 //! Shows other jobs that a VM is being restored, and lets a repeated restore continue with the same backup.
 //!
-//! Invariant: each directory has its mark before the first file of the VM is written, and keeps it until the last one is durable.
+//! Invariant: each directory has its mark before the first file of the VM is written, and keeps it until the guest is ready to start.
 
 use super::content::hidden_beside;
 use crate::set::BackupSet;

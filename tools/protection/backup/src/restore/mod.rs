@@ -196,12 +196,7 @@ impl<'a> Restore<'a> {
 
     /// Restores one of the choices. Its hold ends, unless the VM is left incomplete.
     pub fn run(&self, choice: &Choice) -> Result<RestoredVm> {
-        let restored = self.of_vm(choice).run(|files| {
-            if let Some(store) = self.destination.in_place().filter(|_| files.iter().any(|file| file.created)) {
-                // Only root can record this.
-                let _ = finished::add(store, choice);
-            }
-        });
+        let restored = self.of_vm(choice).run();
         let into = &self.destination.path;
         holds::end_restores(&choice.set, into, Marks { set: &choice.set, into }.unfinished().as_deref());
         restored

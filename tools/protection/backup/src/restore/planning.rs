@@ -4,11 +4,15 @@ use super::choice::Choice;
 use crate::manifest::{Manifest, SavedFile};
 use anyhow::Result;
 use luna_client::images::vm::Role;
+use luna_client::images::{HEAD_BYTES, backing_file, rebased_header};
 use luna_export::Reader;
 use luna_guests::recovery::{CopiedFile, NewVm, Recovery, Site, VmCopy};
 use luna_recovery::{self as planner, Presence};
+use std::fs::File;
+use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::rc::Rc;
+use std::time::{Duration, UNIX_EPOCH};
 
 impl Choice {
     /// Whether a file was a template, or the disk of another VM.
@@ -28,6 +32,30 @@ impl Choice {
         Self { set, backup }
     }
 
+    /// Whether the file below `into`, which has the right size, differs only by the backing file that a restore has given it.
+    pub(super) fn is_only_rebased(&self, file: &SavedFile, into: &Path) -> Result<bool> {
+        let path = into.join(&file.path);
+        let is_restored = |base: &Path| self.backup.files.iter().any(|other| into.join(&other.path) == base);
+        let Some(base) = backing_file(&path).ok().flatten().filter(|base| is_restored(base)) else { return Ok(false) };
+        let existing = File::open(&path)?;
+        let reader = Reader::open(&self.set.top_of(file))?;
+        for start in (0..file.size).step_by(HEAD_BYTES as usize) {
+            let mut expected = reader.read(start..file.size.min(start + HEAD_BYTES))?;
+            if start == 0 {
+                let Some(header) = rebased_header(&expected, &base).filter(|header| !expected.starts_with(header)) else {
+                    return Ok(false);
+                };
+                expected.iter_mut().zip(header).for_each(|(old, new)| *old = new);
+            }
+            let mut found = vec![0; expected.len()];
+            existing.read_exact_at(&mut found, start)?;
+            if found != expected {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
     /// The files go below `into`, where `presences` says what is in their places. `original` is this backup before it was renamed.
     pub(crate) fn plan(&self, original: &Self, site: &Rc<Site>, into: &Path, presences: &[Presence]) -> Result<Recovery> {
         let describe = |(index, file): (usize, &SavedFile)| CopiedFile {
@@ -41,6 +69,7 @@ impl Choice {
             Reader::open(&self.set.top_of(file))?.read(0..file.size.min(limit))
         };
         let files = original.backup.files.iter().enumerate().map(describe).collect();
-        Recovery::plan(site, &VmCopy { files, links: self.backup.links.keys().map(|link| into.join(link)).collect(), read: &read })
+        let time = UNIX_EPOCH.checked_add(Duration::from_millis(self.backup.time_ms.unsigned_abs()));
+        Recovery::plan(site, &VmCopy { files, time, links: self.backup.links.keys().map(|link| into.join(link)).collect(), read: &read })
     }
 }

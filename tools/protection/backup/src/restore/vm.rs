@@ -6,10 +6,10 @@
 //! - The checksums are verified first. A new file gets its name when it is complete and durable, and existing ones change only when all are.
 
 use super::choice::Choice;
-use super::content;
 use super::destination::Destination;
 use super::marks::Marks;
 use super::sharing::Sharing;
+use super::{content, finished};
 use crate::manifest::{Manifest, SavedFile};
 use crate::share_files::sync_directory;
 use crate::{qemu_img, verify};
@@ -28,6 +28,7 @@ use luna_format::attribute::MakeAction;
 use luna_guests::recovery::{Outcome, Recovery, RestoredFile, Site};
 use luna_recovery::{Action, Kind, Presence};
 use serde::Serialize;
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::rc::Rc;
 
@@ -100,10 +101,10 @@ impl VmRestore<'_> {
         let Ok(existing) = path.symlink_metadata() else { return Ok(Presence::Absent) };
         ensure!(!existing.is_symlink(), "{shown} is a symbolic link; choose another directory with --into");
         ensure!(existing.is_file(), "{shown} exists, but is not a regular file; move it away");
-        if existing.len() == file.size && qemu_img::is_equal(&self.choice.set.top_of(file), file.chain.len(), &path)? {
-            return Ok(Presence::Same);
-        }
-        Ok(Presence::Different)
+        let is_same = existing.len() == file.size
+            && (qemu_img::is_equal(&self.choice.set.top_of(file), file.chain.len(), &path)?
+                || self.choice.is_only_rebased(file, &self.destination.path)?);
+        Ok(if is_same { Presence::Same } else { Presence::Different })
     }
 
     /// Finds every obstacle that can be known before the first change.
@@ -141,8 +142,7 @@ impl VmRestore<'_> {
         Ok(self.report(files, recovery.preview()))
     }
 
-    /// `on_written` is called when the files are durable.
-    pub(super) fn run(&self, on_written: impl FnOnce(&[RestoredFile])) -> Result<RestoredVm> {
+    pub(super) fn run(&self) -> Result<RestoredVm> {
         let Choice { set, backup } = self.choice;
         let presences = self.compare()?;
         let (mut recovery, mut restored) = self.plan(&presences)?;
@@ -157,30 +157,41 @@ impl VmRestore<'_> {
             test_copies::mark(&self.destination.path)?;
         }
         written.files.iter().try_for_each(|file| self.destination.create_directories(backup, &file.path))?;
+        // New disks under the old definition or firmware state are no state of the guest either.
+        let reconfigured = backup.files.iter().filter(|file| {
+            !recovery.plan.steps.is_empty() && !self.choice.is_borrowed(file) && recovery.is_disk(&self.destination.path.join(&file.path))
+        });
+        let marked: Vec<&str> = written.files.iter().chain(reconfigured.take(1)).map(|file| file.path.as_str()).collect();
         // The guest may be started, hibernated or changed during the hours of copying.
         let confirm = || {
             let (confirmed, _) = self.plan(&presences)?;
             ensure!(confirmed.plan.actions == recovery.plan.actions, "its guests have changed in the meantime; run the command again");
             recovery = confirmed;
-            recovery.keep_present_state(&backup.name)
+            // An interrupted restore may have left a mixture, which is no state of the guest.
+            let is_kept = |file: &SavedFile| self.destination.path.join(format!("{}@before-{}", file.path, backup.name)).exists();
+            if was_begun && backup.files.iter().any(is_kept) { Ok(backup.name.clone()) } else { recovery.keep_present_state(&backup.name) }
         };
-        let result =
-            marks.set(&backup.name, written.files.iter().map(|file| file.path.as_str())).and_then(|()| self.write(&mut restored, confirm));
+        let result = marks.set(&backup.name, marked.into_iter()).and_then(|()| self.write(&mut restored, confirm));
         // A failure that has changed nothing must not stop the jobs of the disks that are already there.
         let has_changed = |target: &RestoredFile| target.kept_as.is_some() || target.created && target.path.try_exists().unwrap_or(true);
         if result.is_err() && (was_begun || restored.iter().any(has_changed)) {
             return result.map(|()| RestoredVm::default()).context("it is incomplete until you run the command again");
         }
-        let is_complete = result.is_ok();
+        if result.is_err() {
+            return result.and(marks.clear(&BTreeSet::new())).map(|()| RestoredVm::default());
+        }
+        let outcome = recovery.finish().context("its files are back, but it is not ready to start until you run the command again")?;
         // A test copy must remain easy to delete.
-        if is_complete && self.destination.in_place().is_some() {
+        if self.destination.in_place().is_some() {
             for (file, target) in backup.files.iter().zip(&restored).filter(|(_, target)| target.created || was_begun) {
                 file.settings.apply_flags(&target.path).unwrap_or_else(|error| progress::warn(one_line(&error)));
             }
         }
-        result.and(marks.clear(&restored.iter().filter(|_| is_complete).map(|target| target.path.as_path()).collect()))?;
-        on_written(&restored);
-        let outcome = recovery.finish().context("its files are back, but it is not ready to start")?;
+        marks.clear(&restored.iter().map(|target| target.path.as_path()).collect())?;
+        if let Some(store) = self.destination.in_place().filter(|_| was_begun || restored.iter().any(|file| file.created)) {
+            // Only root can record this.
+            let _ = finished::add(store, self.choice);
+        }
         Ok(self.report(restored, outcome))
     }
 

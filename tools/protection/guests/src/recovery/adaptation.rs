@@ -143,9 +143,7 @@ impl Adapter<'_> {
             if self.copy.files.iter().any(|file| file.path.starts_with(&place)) {
                 continue;
             }
-            // Only `luna vm` replaces anything from the store.
-            let is_from_store = self.site.request.replaces && matches!(self.site.request.kind, Kind::Registration | Kind::Rollback);
-            let is_trusted = is_from_store || local.is_some_and(|local| local.states.contains(state));
+            let is_trusted = self.site.trusts_copy || local.is_some_and(|local| local.states.contains(state));
             let count_before = suffixes.len();
             for (suffix, content) in &self.saved.firmware {
                 let Some(named) = original_of(state, suffix) else { continue };

@@ -6,11 +6,11 @@ use super::installing::write_firmware;
 use super::outcome::{Outcome, Registration};
 use super::planning::Recovery;
 use super::relocation::random_uuid;
-use super::stored_state::{State, stored_state};
+use super::stored::describe;
+use super::stored_state::stored_state;
 use crate::firmware::Firmware;
-use crate::guest::{Guest, GuestId};
+use crate::guest::GuestId;
 use crate::host::{read_file, replace};
-use crate::platforms::Volume;
 use crate::store::directory::{DEFINITION_SUFFIX, Directory, key, lock};
 use crate::store::hosts::{Hosts, Members, Report};
 use crate::store::instants::{Instant, snapshot_path};
@@ -24,9 +24,8 @@ use luna_client::progress;
 use luna_client::snapshots::attribute::is_snapshot;
 use luna_client::snapshots::rollback::keep_content;
 use luna_client::snapshots::users::require_unused;
-use luna_client::vms::Description;
-use luna_client::vms::description::DescribedDisk;
 use luna_recovery::{Action, Kind, Role, Standing, Step};
+use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, UTIME_NOW, utimensat};
 use std::fs::File;
 use std::io::Read;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
@@ -44,19 +43,9 @@ fn rebase(image: &Path, backing_file: &Path) -> Result<()> {
     Ok(file.sync_all()?)
 }
 
-/// A guest of this host as it is now. Its saved description may be minutes old.
-pub(super) fn describe(volume: &Volume, guest: &Guest, saved: Description) -> (Description, State) {
-    let disks = guest.disks.iter().map(|disk| DescribedDisk {
-        label: disk.label.clone(),
-        name: disk.source.clone(),
-        layers: volume.layers(disk),
-        format: disk.format,
-        ..DescribedDisk::default()
-    });
-    let description = Description { definition: saved.home().join(guest.id.file_name()), disks: disks.collect(), ..saved };
-    let mut state: State = Firmware::read(volume, guest, true).on_host.into_iter().map(|file| (file.suffix, file.content)).collect();
-    state.insert(DEFINITION_SUFFIX.to_owned(), guest.configuration.clone());
-    (description, state)
+fn touch(path: &Path) -> Result<()> {
+    let now = Timespec { tv_sec: 0, tv_nsec: UTIME_NOW };
+    Ok(utimensat(CWD, path, &Timestamps { last_access: now, last_modification: now }, AtFlags::SYMLINK_NOFOLLOW)?)
 }
 
 impl Recovery {
@@ -77,8 +66,9 @@ impl Recovery {
             let layers = guest.disks.iter().map(|disk| &disk.path).chain(guest.backing_files.iter().filter(is_restored));
             let is_image = |path: &&PathBuf| volume.locate(path).is_some() && matches!(is_snapshot(path), Ok(false));
             let images: Vec<PathBuf> = layers.filter(is_own).filter(is_image).cloned().collect();
-            let is_redefined = guest.is_here && self.plan.standings.contains(&Standing::Registered);
-            let is_set_back = is_redefined || images.iter().any(|image| is_replaced(image));
+            let replaces_state = |step: &Step| matches!(step, Step::Define { .. } | Step::InstallFirmware { .. });
+            let is_reconfigured = guest.is_here && self.plan.steps.iter().any(replaces_state);
+            let is_set_back = is_reconfigured || images.iter().any(|image| is_replaced(image));
             subjects.extend((is_set_back && !images.is_empty()).then_some((&self.known[subject], images)));
         }
         let is_free = |occasion: &String| {
@@ -90,7 +80,7 @@ impl Recovery {
         for (guest, images) in subjects {
             images.iter().try_for_each(|image| keep_content(image, &occasion).map(drop))?;
             let Some(saved) = guest.description.clone() else { continue };
-            let local = guest.local.as_ref().filter(|_| guest.is_current_here).map(|local| describe(volume, local, saved.clone()));
+            let local = describe(&self.site, guest);
             let _lock = lock(&store)?;
             let history = History::read(Directory::of(&store, &saved))?;
             let Ok((description, state)) = local.map_or_else(|| stored_state(&store, &history, &saved).map(|state| (saved, state)), Ok)
@@ -142,6 +132,9 @@ impl Recovery {
         }
         for (adapted, registration) in self.definitions.iter().zip(&mut outcome.guests) {
             self.report_host(adapted, registration.state).and_then(|()| self.copy_definition(adapted, registration)).unwrap_or_else(warn);
+            if registration.state != Standing::Unknown {
+                self.site.host.refresh_pools(&adapted.guest).unwrap_or_else(|error| progress::warn(one_line(&error)));
+            }
         }
         Ok(outcome)
     }
@@ -228,12 +221,15 @@ impl Recovery {
         let description = adapted.subject.and_then(|subject| self.known[subject].description.as_ref());
         for (suffix, content) in &adapted.saved.firmware {
             history.keep(suffix, content)?;
-            // Otherwise, the service would take the copy beside the disks for the newer one.
-            if let Some(copy) = description.map(|description| store.root.join(description.definition.with_added_extension(suffix)))
-                && let Some(old) = read_file(&copy)?.filter(|old| old != content)
-            {
-                history.archive(suffix, &old, content)?;
-                replace(&copy, content, None)?;
+            // Otherwise, the service would take the copy beside the disks, or the unsaved state of another host, for the newer one.
+            let Some(copy) = description.map(|guest| store.root.join(guest.definition.with_added_extension(suffix))) else { continue };
+            match read_file(&copy)? {
+                None => {}
+                Some(old) if old == *content => touch(&copy)?,
+                Some(old) => {
+                    history.archive(suffix, &old, content)?;
+                    replace(&copy, content, None)?;
+                }
             }
         }
         if standing == Standing::Different { Ok(()) } else { history.keep(DEFINITION_SUFFIX, &guest.configuration) }

@@ -5,12 +5,13 @@ use crate::host::{Host, MAX_FILE_BYTES};
 use crate::platforms::Volume;
 use anyhow::Result;
 use luna_client::images::vm::resolve_reference;
-use luna_client::images::{Format, HEAD_BYTES, rebased_header, references_in};
+use luna_client::images::{Format, HEAD_BYTES, backing_file, rebased_header, references_in};
 use luna_client::vms::Description;
 use luna_client::vms::description::DESCRIPTION_SUFFIX;
 use luna_recovery::{Presence, Reference, Role};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
+use std::time::SystemTime;
 
 /// One file of a copy.
 #[derive(Clone, Debug)]
@@ -31,6 +32,8 @@ pub struct VmCopy<'a> {
     pub files: Vec<CopiedFile>,
     /// Where its symbolic links go.
     pub links: Vec<PathBuf>,
+    /// When it was made, if it may lack the backing files of its images.
+    pub time: Option<SystemTime>,
     /// Reads at most so many bytes from the start of the file with this index. On the volume, the service may have replaced it already.
     pub read: &'a dyn Fn(usize, u64) -> Result<Vec<u8>>,
 }
@@ -106,6 +109,10 @@ impl VmCopy<'_> {
                 let next_layer = chains().find_map(|layers| layers.iter().skip_while(|layer| layer.path != file.origin).nth(1));
                 let by_description = next_layer.filter(|_| !reference.is_written).and_then(|layer| self.with_origin(&layer.path));
                 let meant = by_name.filter(|other| other.path != file.path).or(by_description).map(|meant| meant.path.clone());
+                let is_kept = file.presence == Presence::Same && !reference.is_written;
+                if is_kept && meant.is_some() && backing_file(&file.path).is_ok_and(|present| present == meant) {
+                    continue;
+                }
                 let is_rewritable = !reference.is_written && meant.as_ref().is_some_and(|meant| rebased_header(&head, meant).is_some());
                 strays.push(Reference {
                     image: file.path.clone(),

@@ -73,6 +73,19 @@ impl Host {
         File::create_new(&path).and_then(|mut file| file.write_all(content)).with_context(|| format!("cannot create {}", escaped(&path)))
     }
 
+    /// A domain does not start with a volume that its storage pool has not listed yet.
+    pub(super) fn refresh_pools(&self, guest: &Guest) -> Result<()> {
+        let Some(domain) = str::from_utf8(&guest.configuration).ok().and_then(|text| roxmltree::Document::parse(text).ok()) else {
+            return Ok(());
+        };
+        let virsh = |arguments: &[&str]| virsh_result(self.run_virsh(arguments, DEFINE_TIMEOUT)?);
+        for (pool, volume) in domain.descendants().filter_map(|source| source.attribute("pool").zip(source.attribute("volume"))) {
+            let refreshed = virsh(&["vol-path", "--pool", pool, "--vol", volume]).or_else(|_| virsh(&["pool-refresh", "--pool", pool]));
+            refreshed.with_context(|| format!("cannot refresh the storage pool {}, which {} needs", escaped(pool), guest.id))?;
+        }
+        Ok(())
+    }
+
     /// Replaces the definition of a guest. One of Proxmox VE stays on its node.
     pub(super) fn redefine(&self, present: &Guest, content: &[u8]) -> Result<()> {
         if matches!(present.id, GuestId::Libvirt(_)) {

@@ -3,14 +3,16 @@
 use super::adaptation::{Adapted, adapt};
 use super::copy::{CopiedFile, SavedGuest, VmCopy};
 use super::site::{KnownGuest, Site};
+use crate::host::{changed, modified};
 use anyhow::Result;
+use luna_client::images::backing_file;
 use luna_client::jobs::JobStore;
 use luna_client::snapshots::names::dir_of;
 use luna_client::snapshots::users::{other_hosts, wait_until_unused};
 use luna_client::vms::Description;
 use luna_recovery::{Action, Facts, File, Kind, Plan, Presence, Request, Role};
 use std::collections::BTreeSet;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
 /// The planned recovery of one VM.
@@ -29,6 +31,15 @@ fn role_of(file: &CopiedFile, guests: &[SavedGuest]) -> Role {
     if saved_files.any(|saved| saved == file.origin) { Role::Saved } else { file.role }
 }
 
+/// A raw disk can begin with any header, so only a backing file that its guest has counts.
+fn modified_base(site: &Site, copy: &VmCopy<'_>, image: &Path, known: &[Rc<KnownGuest>]) -> Option<PathBuf> {
+    let time = copy.time?;
+    let guest = known.iter().map(|guest| &guest.facts).find(|guest| guest.uses(image) && !guest.backing_files.is_empty())?;
+    let base = site.resolve(&backing_file(image).ok()??);
+    let is_copied = copy.files.iter().any(|file| file.path == base && file.presence != Presence::Uncopied);
+    (guest.backing_files.contains(&base) && !is_copied && modified(&base)? > time).then_some(base)
+}
+
 impl Recovery {
     /// Fails with a [`luna_recovery::Refusal`] if the recovery would go wrong.
     pub fn plan(site: &Rc<Site>, copy: &VmCopy<'_>) -> Result<Self> {
@@ -39,10 +50,12 @@ impl Recovery {
         let paths: BTreeSet<&Path> = copy.files.iter().map(|file| file.path.as_path()).collect();
         let describe = |file: &CopiedFile| {
             let role = role_of(file, &saved);
-            let may_change = request.replaces && file.presence == Presence::Different && role != Role::Saved;
+            let is_registered = request.kind == Kind::Registration && role == Role::Own;
+            let may_change = request.replaces && (file.presence == Presence::Different || is_registered) && role != Role::Saved;
             let mut overlays = if may_change { site.overlays_of(&file.path, &known) } else { Vec::new() };
             overlays.retain(|overlay| !paths.contains(overlay.path.as_path()));
-            File { path: file.path.clone(), role, presence: file.presence, overlays }
+            let modified_base = if may_change { modified_base(site, copy, &file.path, &known) } else { None };
+            File { path: file.path.clone(), role, presence: file.presence, overlays, modified_base }
         };
         // A template that stays as it is can have thousands of clones.
         let at_stake = copy.files.iter().filter(|file| file.role == Role::Own || file.presence == Presence::Different);
@@ -69,12 +82,14 @@ impl Recovery {
         Ok(recovery)
     }
 
-    /// For a single image. `None` if this host has mounted only a part of its volume.
-    pub fn of_image(image: &Path, presence: Presence, request: Request) -> Result<Option<Self>> {
+    /// For a single image, which returns to a snapshot, or was deleted. `None` if this host has mounted only a part of its volume.
+    pub fn of_image(image: &Path, snapshot: Option<&Path>, request: Request) -> Result<Option<Self>> {
         let Ok((store, path)) = JobStore::holding(image) else { return Ok(None) };
         let site = Rc::new(Site::new(Some(&store.root), dir_of(&path), request)?);
+        let presence = if snapshot.is_some() { Presence::Different } else { Presence::Absent };
         let file = CopiedFile { origin: store.relative(&path).into(), path, role: Role::Own, presence };
-        Self::plan(&site, &VmCopy { files: vec![file], links: Vec::new(), read: &|_, _| Ok(Vec::new()) }).map(Some)
+        Self::plan(&site, &VmCopy { files: vec![file], links: Vec::new(), time: snapshot.and_then(changed), read: &|_, _| Ok(Vec::new()) })
+            .map(Some)
     }
 
     /// Whether a definition in the copy has this file as a writable disk.

@@ -3,11 +3,10 @@
 //! Invariant: the disks change one after the other, under a restore mark. Until a rollback has finished, the VM is therefore reported as
 //! unprotected, no job copies it, and a repeated command continues with the same snapshot.
 
-use super::applying::describe;
 use super::outcome::{Outcome, RestoredFile};
 use super::site::Site;
-use super::stored::{Content, StoredCopy, present_state};
-use crate::host::{entries, modified, replace};
+use super::stored::{Content, StoredCopy, describe, present_state};
+use crate::host::{changed, entries, modified, replace};
 use crate::store::directory::Directory;
 use crate::store::instants::{self, Instant, snapshot_path};
 use anyhow::{Context, Result, bail, ensure};
@@ -230,9 +229,9 @@ impl Rollback<'_> {
                 snapshot.name
             ));
             let known = self.site.find(present)?;
-            let local = known.as_ref().filter(|known| known.is_current_here).and_then(|known| known.local.as_ref());
-            let (guest, state) = match self.site.volume.as_ref().zip(local) {
-                Some((volume, local)) => describe(volume, local, present.clone()),
+            copy.time = snapshot.images.first().and_then(|image| changed(&snapshot_path(image, &snapshot.name)));
+            let (guest, state) = match known.and_then(|known| describe(self.site, &known)) {
+                Some(described) => described,
                 None => (present.clone(), present_state(self.site, &self.store, present)?),
             };
             let has = |layer: &Layer| snapshot.images.contains(&root.join(&layer.path));

@@ -51,12 +51,15 @@ pub struct Site {
     pub request: Request,
     /// The name of the guest that [`Kind::NewVm`] creates.
     pub new_name: Option<String>,
+    /// The copy is what root has saved on this volume, so it may choose where the firmware state goes.
+    pub trusts_copy: bool,
     /// Where the own files of all VMs go, if the command recovers several.
     pub all_files: BTreeSet<PathBuf>,
     pub(super) host: Host,
     pub(super) volume: Option<Volume>,
     directory: PathBuf,
     census: RefCell<Option<Census>>,
+    catalog: OnceCell<Catalog>,
     /// By their backing files.
     overlays: OnceCell<BTreeMap<PathBuf, Vec<PathBuf>>>,
 }
@@ -72,11 +75,13 @@ impl Site {
         Ok(Self {
             request,
             new_name: None,
+            trusts_copy: false,
             all_files: BTreeSet::new(),
             host: Host::default(),
             volume: root.map(Volume::new).transpose()?,
             directory: directory.to_owned(),
             census: RefCell::new(None),
+            catalog: OnceCell::new(),
             overlays: OnceCell::new(),
         })
     }
@@ -84,6 +89,11 @@ impl Site {
     /// Only root can read it.
     pub(super) fn store(&self) -> Option<JobStore> {
         self.volume.as_ref().filter(|_| rustix::process::geteuid().is_root()).map(|volume| JobStore { root: volume.root.clone() })
+    }
+
+    /// It is read once for all VMs.
+    pub(super) fn catalog(&self, store: &JobStore) -> Result<&Catalog> {
+        self.catalog.get().map_or_else(|| Catalog::read(store).map(|catalog| self.catalog.get_or_init(|| catalog)), Ok)
     }
 
     pub(super) fn resolve(&self, path: &Path) -> PathBuf {
@@ -134,7 +144,10 @@ impl Site {
             let mut facts = planner::Guest { identity: identity(&id, description.uuid.as_deref()), ..planner::Guest::default() };
             add_reports(&mut facts, &hosts, &key, Some(own_host.as_str()).filter(|_| is_complete));
             let is_unreported = if matches!(id, GuestId::Proxmox(_)) { !knows_proxmox } else { hosts.of(&key).is_none() };
-            facts.other_hosts.extend(is_unreported.then(|| "a host that has not reported it".to_owned()));
+            let saved = volume.root.join(description.path());
+            if is_unreported && saved.exists() {
+                facts.other_hosts.push(format!("a host that has not reported it (if there is none, delete {})", saved.display()));
+            }
             if !is_complete && self.host.has_managed_save(&id) {
                 facts.saved_memory = Some(SavedMemory::Here);
             }
@@ -145,12 +158,13 @@ impl Site {
 
     fn local_facts(&self, guest: &Guest, own_host: &str) -> planner::Guest {
         let is_hibernated = matches!(guest.id, GuestId::Proxmox(_)) && configuration::setting(&guest.configuration, "vmstate").is_some();
+        let lock = configuration::setting(&guest.configuration, "lock").filter(|_| matches!(guest.id, GuestId::Proxmox(_)));
         // Proxmox VE then deals with the saved memory and the generation ID itself.
-        let is_rolled_back =
-            self.request.kind == Kind::ImageRollback && configuration::setting(&guest.configuration, "lock") == Some("rollback");
+        let is_rolled_back = self.request.kind == Kind::ImageRollback && lock == Some("rollback");
         planner::Guest {
             identity: guest.identity(),
             is_here: true,
+            lock: lock.filter(|task| *task != "suspended").map(String::from),
             running_on: guest.is_running.then(|| own_host.to_owned()),
             saved_memory: (is_hibernated || self.host.has_managed_save(&guest.id)).then_some(SavedMemory::Here).filter(|_| !is_rolled_back),
             firmware: guest.states.iter().map(|state| self.resolve(state_path(state))).collect(),
@@ -196,7 +210,8 @@ impl Site {
     /// The facts about a guest. If it has to do with the `files` of a copy, its headers are read again.
     pub(super) fn facts_of(&self, guest: &KnownGuest, files: &BTreeSet<&Path>) -> planner::Guest {
         let mut facts = guest.facts.clone();
-        let mut hallmarks = facts.saved_files.iter().chain(facts.disks.first().map(|disk| &disk.path));
+        // Without its saved definition, a guest that has other disks now cannot be recovered.
+        let mut hallmarks = facts.saved_files.iter().filter(|_| self.request.registers).chain(facts.disks.first().map(|disk| &disk.path));
         facts.is_recovered_too |= hallmarks.any(|path| self.all_files.contains(path) && !files.contains(path.as_path()));
         let Some(volume) = self.volume.as_ref().filter(|_| files.iter().any(|path| facts.uses(path))) else { return facts };
         if guest.local.is_none() && facts.identity.uuid.is_none() {

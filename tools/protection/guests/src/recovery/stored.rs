@@ -3,9 +3,10 @@
 use super::copy::{CopiedFile, VmCopy};
 use super::outcome::Outcome;
 use super::planning::Recovery;
-use super::site::Site;
+use super::site::{KnownGuest, Site};
 use super::stored_state::{State, stored_state};
 use crate::firmware::Firmware;
+use crate::host::modified;
 use crate::store::directory::{DEFINITION_SUFFIX, Directory, lock};
 use crate::store::hosts::Members;
 use crate::store::instants::Instant;
@@ -13,13 +14,14 @@ use crate::store::versions::{History, Origin};
 use anyhow::{Context, Result};
 use luna_client::escape::escaped;
 use luna_client::jobs::JobStore;
-use luna_client::vms::description::{DESCRIPTION_SUFFIX, is_description};
+use luna_client::vms::description::{DESCRIPTION_SUFFIX, DescribedDisk, is_description};
 use luna_client::vms::{Catalog, Description};
 use luna_recovery::{Presence, Role};
 use std::fs::File;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
+use std::time::SystemTime;
 
 /// Where the content of a file is.
 pub(super) enum Content {
@@ -38,6 +40,7 @@ pub fn read_head(path: &Path, limit: u64) -> Result<Vec<u8>> {
 #[derive(Default)]
 pub(super) struct StoredCopy {
     pub(super) files: Vec<CopiedFile>,
+    pub(super) time: Option<SystemTime>,
     contents: Vec<Content>,
 }
 
@@ -55,7 +58,7 @@ impl StoredCopy {
         for origin in guest.layers().map(|layer| &layer.path).chain(&guest.firmware).filter(|origin| root.join(origin).is_file()) {
             let path = root.join(origin);
             let role = if catalog.owner_of(&path) == Some(&source) { Role::Own } else { Role::Borrowed };
-            self.add(root, origin, role, Presence::Same, Content::File(path));
+            self.add(root, origin, role, Presence::Uncopied, Content::File(path));
         }
         state.insert(DESCRIPTION_SUFFIX[1..].to_owned(), serde_json::to_vec(guest)?);
         for (suffix, content) in state {
@@ -70,7 +73,7 @@ impl StoredCopy {
             Content::File(path) => read_head(path, limit),
             Content::Bytes(bytes) => Ok(bytes.clone()),
         };
-        Recovery::plan(site, &VmCopy { files: self.files.clone(), links: Vec::new(), read: &read })
+        Recovery::plan(site, &VmCopy { files: self.files.clone(), links: Vec::new(), time: self.time, read: &read })
     }
 }
 
@@ -89,6 +92,32 @@ pub fn record_snapshot(store: &JobStore, guest: &Description, name: &str, images
     record().with_context(|| format!("the snapshot {} lacks the definition and the firmware state", escaped(name)))
 }
 
+/// What the service would save now, if this host has the current definition of a guest. Its saved description may be minutes old.
+pub(super) fn describe(site: &Site, known: &KnownGuest) -> Option<(Description, State)> {
+    let (volume, store) = site.volume.as_ref().zip(site.store())?;
+    let guest = known.local.as_ref().filter(|_| known.is_current_here)?;
+    let saved = known.description.clone()?;
+    let mut state = State::new();
+    if !known.facts.other_hosts.is_empty() {
+        state = History::read(Directory::of(&store, &saved)).and_then(|history| stored_state(&store, &history, &saved)).unwrap_or_default();
+    }
+    for file in Firmware::read(volume, guest, true).on_host {
+        let saved_time = modified(&store.root.join(saved.definition.with_added_extension(&file.suffix)));
+        if file.changed > saved_time || !state.contains_key(&file.suffix) {
+            state.insert(file.suffix, file.content);
+        }
+    }
+    state.insert(DEFINITION_SUFFIX.to_owned(), guest.configuration.clone());
+    let disks = guest.disks.iter().map(|disk| DescribedDisk {
+        label: disk.label.clone(),
+        name: disk.source.clone(),
+        layers: volume.layers(disk),
+        format: disk.format,
+        ..DescribedDisk::default()
+    });
+    Some((Description { definition: saved.home().join(guest.id.file_name()), disks: disks.collect(), ..saved }, state))
+}
+
 /// The newest state of a guest. What was saved from this very host can only be older than what the host has now.
 pub(super) fn present_state(site: &Site, store: &JobStore, guest: &Description) -> Result<State> {
     let history = History::read(Directory::of(store, guest))?;
@@ -98,7 +127,7 @@ pub(super) fn present_state(site: &Site, store: &JobStore, guest: &Description) 
     let host = Members::of(&volume.root)?.own;
     let is_from_here = |suffix: &str, instance: &str, state: &State| {
         let is_current = history.current(suffix).ok().flatten().is_some_and(|(content, _)| state.get(suffix) == Some(&content));
-        is_current && history.origin(suffix) == Some(&Origin { host: host.clone(), instance: instance.to_owned() })
+        local.is_running || is_current && history.origin(suffix) == Some(&Origin { host: host.clone(), instance: instance.to_owned() })
     };
     let has_saved_name = guest.definition.ends_with(local.id.file_name());
     // All nodes of Proxmox VE have the same configuration.
@@ -128,7 +157,7 @@ pub fn register_restored(site: &Rc<Site>, origins: &[&str], is_dry_run: bool) ->
     let descriptions = origins.iter().filter(|origin| is_description(origin.as_ref()));
     let guests: Vec<Description> = descriptions.filter_map(|origin| Description::read(&store.root, &store.absolute(origin))).collect();
     if let [guest] = &guests[..] {
-        return register(site, &Catalog::read(&store)?, guest, is_dry_run);
+        return register(site, site.catalog(&store)?, guest, is_dry_run);
     }
     let mut copy = StoredCopy::default();
     for origin in origins.iter().filter(|origin| store.absolute(origin).is_file()) {

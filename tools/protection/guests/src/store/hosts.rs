@@ -68,6 +68,11 @@ impl Hosts {
         reports.filter(|(_, report)| report.is_running && !report.is_transient).map(|(host, _)| host.clone()).collect()
     }
 
+    /// Whether one of them has a managed save of it.
+    pub fn have_saved_memory(&self, guest: &Description) -> bool {
+        self.of(&key_of(guest)).into_iter().flatten().any(|(_, report)| report.has_saved_memory)
+    }
+
     pub(crate) fn is_undefined(&self, key: &str) -> bool {
         self.of(key).is_some_and(BTreeMap::is_empty)
     }

@@ -53,6 +53,11 @@ const PLAIN: &str = "Replace Replace InstallFirmware";
 const NO_REPLACE: Change = |facts| facts.request.replaces = false;
 const NO_REGISTER: Change = |facts| facts.request.registers = false;
 const FAILOVER: Change = |facts| facts.request.kind = Kind::Failover;
+const EXCLUDED: Change = |facts| _ = facts.files.remove(0);
+const REGISTRATION: Change = |facts| {
+    facts.request.kind = Kind::Registration;
+    facts.files.iter_mut().for_each(|file| file.presence = Presence::Uncopied);
+};
 const DELETED: Change = |facts| facts.files.iter_mut().for_each(|file| file.presence = Presence::Absent);
 const UNCHANGED: Change = |facts| facts.files.iter_mut().for_each(|file| file.presence = Presence::Same);
 const EDITED: Change = |facts| facts.definitions[0].is_installed = false;
@@ -88,6 +93,7 @@ fn disks_that_other_guests_use() {
         (&[SECOND_WRITER, SHAREABLE, FAILOVER], NAMED),
         (&[SECOND_WRITER, BORROWED, WITH_DB], KEPT),
         (&[SECOND_WRITER, BORROWED, |facts| _ = facts.definitions[0].disks.remove(0)], "OnlySharedDisks"),
+        (&[EXCLUDED, EDITED, |facts| facts.guests = vec![guest("db", &["os"])]], "DiskTaken"),
         (&[BORROWED], PLAIN),
         (&[ONE_IMAGE], "Replace DiskChanges"),
     ]);
@@ -103,7 +109,7 @@ fn overlays_and_templates() {
     };
     const CLONE: Change = |facts| facts.guests.push(Guest { backing_files: ["os".into()].into(), ..guest("clone", &["clone"]) });
     const TEMPLATE: Change =
-        |facts| facts.files.push(File { path: "base".into(), role: Role::Borrowed, presence: Presence::Different, overlays: Vec::new() });
+        |facts| facts.files.push(File { path: "base".into(), role: Role::Borrowed, presence: Presence::Different, ..File::default() });
     const STRAY: Change =
         |facts| facts.references.push(Reference { meant: Some("base".into()), is_rewritable: true, ..Reference::default() });
     check(&[
@@ -112,6 +118,11 @@ fn overlays_and_templates() {
         (&[ON_TOP, UNCHANGED, NO_REGISTER], "OtherDisks"),
         (&[OVERLAY, ON_TOP, ONE_IMAGE], "Overlay"),
         (&[OVERLAY, ON_TOP, ONE_IMAGE, |facts| facts.request.overrides.ignores_overlays = true], "Replace Overridden DiskChanges"),
+        (&[ON_TOP, EXCLUDED], "OverlayDropped"),
+        (&[ON_TOP, |facts| facts.files[0].presence = Presence::Uncopied], "OverlayDropped"),
+        (&[OVERLAY, ELSEWHERE, REGISTRATION], "OverlayDropped"),
+        (&[ONE_IMAGE, |facts| facts.files[0].modified_base = Some("base".into())], "BaseModified"),
+        (&[EDITED, |facts| facts.definitions[0].disks.truncate(1)], "Replace Replace InstallFirmware Define"),
         (&[OVERLAY], PLAIN),
         (&[OVERLAY, ELSEWHERE], "Overlay"),
         (&[ON_TOP, UNCHANGED, CLONE], "ReadByOther"),
@@ -140,6 +151,17 @@ fn saved_memory_and_running_guests() {
         (&[HIBERNATED, |facts| facts.request.overrides.ignores_saved_memory = true], "Replace Replace InstallFirmware Overridden"),
         (&[HIBERNATED, RUNNING, ONE_IMAGE, DELETED, UNDELETE], "Create"),
         (&[ONE_IMAGE, DELETED, UNDELETE, |facts| facts.guests[0].is_here = false], "Create Undefined"),
+        (
+            &[
+                HIBERNATED,
+                REGISTRATION,
+                |facts| facts.definitions[0].firmware.clear(),
+                |facts| facts.guests[0].other_hosts.push("h2".into()),
+            ],
+            "SavedMemory",
+        ),
+        (&[|facts| facts.guests[0].lock = Some("backup".into())], "Locked"),
+        (&[RUNNING, ELSEWHERE, REGISTRATION], "Keep Keep RunsElsewhere"),
         (&[RUNNING], "Running"),
         (&[RUNNING, ELSEWHERE, UNCHANGED], "Running"),
         (&[RUNNING, ELSEWHERE, UNCHANGED, NO_REPLACE], "Keep Keep RunsElsewhere"),

@@ -203,7 +203,13 @@ impl Site {
                 path: own.clone(),
                 is_outdated: present.is_some_and(|base| base.content > other.content),
             };
-            File { path: path.clone(), role: *role, presence: presence(present, image), overlays: above.map(overlay).collect() }
+            File {
+                path: path.clone(),
+                role: *role,
+                presence: presence(present, image),
+                overlays: above.map(overlay).collect(),
+                modified_base: None,
+            }
         };
         let stray = |(path, (image, _)): (&PathBuf, &(Image, Role))| {
             let name = image.backing_file.clone().filter(|name| !backup.files.contains_key(name))?;

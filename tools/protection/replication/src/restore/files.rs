@@ -115,7 +115,7 @@ pub(super) fn plan(site: &Rc<Site>, layout: Layout<'_>, store: &Store, point: &P
         None => Ok(Vec::new()),
     };
     let links = gaps.links.keys().filter(|_| layout.has_links()).filter_map(|link| layout.place_of(store, link).ok()).collect();
-    let recovery = Recovery::plan(site, &VmCopy { files: files.clone(), links, read: &read })?;
+    let recovery = Recovery::plan(site, &VmCopy { files: files.clone(), links, time: None, read: &read })?;
     for (restored, action) in images.iter_mut().zip(&recovery.plan.actions) {
         match action {
             planner::Action::Create => {}

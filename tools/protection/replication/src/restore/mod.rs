@@ -76,7 +76,7 @@ fn open_site(options: &RestoreOptions, layout: Layout<'_>, claimed: &[String]) -
 /// Creates the images of a recovery point as clones. Unless they are test copies, this site becomes the primary one.
 pub fn restore(options: &RestoreOptions) -> Result<Restored> {
     if options.registers && !options.replace && options.at.is_none() && is_own(&options.dir, false).unwrap_or(false) {
-        return register_only(options, &options.dir);
+        return register_only(options, &open_registry(options, &options.dir)?, &options.dir);
     }
     let Some((name, directory)) = options.new_name.as_ref().zip(options.into.as_ref()) else {
         return restore_alone(options, options.into.as_deref().map_or(Layout::Failover, Layout::Flat));
@@ -95,18 +95,18 @@ fn restore_alone(options: &RestoreOptions, layout: Layout<'_>) -> Result<Restore
     complete(options, &site, layout, &options.dir, restore_set(options, &site, layout, &options.dir)?)
 }
 
+fn open_registry(options: &RestoreOptions, set: &Path) -> Result<Rc<Site>> {
+    let root = whole_mount(&Store::open(set)?)?;
+    let request = Request { kind: Kind::Registration, replaces: options.replace, registers: true, overrides: options.overrides };
+    Ok(Site::new(Some(&root), &root, request)?.into())
+}
+
 /// Defines the guests of a set that has already failed over. Its images may have newer data by now, so they are left alone.
-fn register_only(options: &RestoreOptions, set: &Path) -> Result<Restored> {
+fn register_only(options: &RestoreOptions, registry: &Rc<Site>, set: &Path) -> Result<Restored> {
     let store = Store::open(set)?;
     let points = Catalog::default().points(&store)?;
     let point = list::choose(&store, &points, None)?;
-    let root = whole_mount(&store)?;
-    let site = Site::new(
-        Some(&root),
-        &root,
-        Request { kind: Kind::Registration, replaces: false, registers: true, overrides: options.overrides },
-    )?;
-    let outcome = register_restored(&site.into(), &Vec::from_iter(point.paths()), options.is_dry_run)?;
+    let outcome = register_restored(registry, &Vec::from_iter(point.paths()), options.is_dry_run)?;
     Ok(Restored { point: RecoveryPoint::of(point), images: Vec::new(), defects: outcome.defects.clone(), departed: Vec::new(), outcome })
 }
 
@@ -128,8 +128,18 @@ pub fn restore_all(options: &RestoreOptions) -> Result<Vec<(PathBuf, Result<Rest
     for set in sets.extract_if(.., |set| regrouped.contains(set)) {
         progress::notice(format!("skipping {}, because its disks now belong to other VMs", escaped(set)));
     }
-    let taken_over = own.extract_if(.., |set| options.registers && is_own(set, true).is_ok_and(|has_sent| !has_sent));
-    let mut all: Vec<_> = taken_over.map(|set| (set.clone(), register_only(options, &set))).collect();
+    let chosen = sets.iter().chain(&own).filter_map(|set| Some((set.clone(), chosen_point(options, set).ok()?)));
+    for (set, successor) in regrouping::superseded_among(&Vec::from_iter(chosen)) {
+        progress::warn(format!("skipping {}, because {} has a newer copy of its guest", escaped(&set), escaped(successor)));
+        sets.retain(|other| *other != set);
+        own.retain(|other| *other != set);
+    }
+    let taken_over: Vec<_> = own.extract_if(.., |set| options.registers && is_own(set, true).is_ok_and(|has_sent| !has_sent)).collect();
+    let mut all = Vec::new();
+    if let Some(first) = taken_over.first() {
+        let registry = open_registry(options, first)?;
+        all.extend(taken_over.iter().map(|set| (set.clone(), register_only(options, &registry, set))));
+    }
     let all_own = || {
         format!(
             "this is already the primary site of all sets in {}; to fail over from here, run the command at the other site",
@@ -158,10 +168,13 @@ pub fn restore_all(options: &RestoreOptions) -> Result<Vec<(PathBuf, Result<Rest
     Ok(all)
 }
 
-fn paths_to_restore(options: &RestoreOptions, set: &Path) -> Result<Vec<String>> {
+fn chosen_point(options: &RestoreOptions, set: &Path) -> Result<Point> {
     let store = Store::open(set)?;
-    let points = Catalog::default().points(&store)?;
-    Ok(list::choose(&store, &points, options.at.as_ref())?.paths().map(String::from).collect())
+    list::choose(&store, &Catalog::default().points(&store)?, options.at.as_ref()).cloned()
+}
+
+fn paths_to_restore(options: &RestoreOptions, set: &Path) -> Result<Vec<String>> {
+    Ok(chosen_point(options, set)?.paths().map(String::from).collect())
 }
 
 /// Anybody with the sender's key can create a set that names the images of this site's own VMs.
@@ -260,7 +273,8 @@ fn restore_set(options: &RestoreOptions, site: &Rc<Site>, layout: Layout<'_>, di
         apply(&mut images, point.name())?;
     }
     let Some(mut state) = state.filter(|_| !options.is_dry_run) else { return Ok(RestoredSet { point: point.clone(), images, recovery }) };
-    let occasion = recovery.keep_present_state(point.name())?;
+    // What an interrupted failover has left is no state of the guest.
+    let occasion = if state.is_restoring { point.name().to_owned() } else { recovery.keep_present_state(point.name())? };
     warn_of_leftovers(&whole_mount(&store)?, &state, point);
     state.remember_paths(point.paths());
     let takes_over = state.primary.volume != store.volume;
