@@ -3,10 +3,9 @@
 use super::manual::{self, Step};
 use super::site::{DATA_DISK, SYSTEM_DISK, running_guest, sh, with_sites};
 use anyhow::{Context, ensure};
+use luna_tests::Result;
 use luna_tests::judge::{Judge, Verdict};
 use luna_tests::machine::Machine;
-use luna_tests::{Result, wait_until};
-use std::time::Duration;
 
 const SNAPSHOTS: &str = "--snapshots hourly=24,daily=7";
 const BACKUPS: &str = "--backup /mnt/backup";
@@ -101,8 +100,6 @@ fn the_content_of_a_disk_from_a_backup() -> Result {
         protect(web.host, BACKUPS)?;
         let last = web.change_secrets("second")?;
         web.virsh("destroy")?;
-        let is_reported_off = || web.host.sh("luna disks /srv/vms").is_ok_and(|disks| !disks.out.contains(&web.host.name));
-        wait_until("the daemon's next report", Duration::from_secs(60), is_reported_off)?;
         let time = protect(web.host, BACKUPS)?;
         sh(web.host, &format!("dd if=/dev/urandom of={DATA_DISK} bs=1M count=8 conv=notrunc,fsync; virsh desc web --config edited"))?;
         protect(web.host, BACKUPS)?;

@@ -99,6 +99,11 @@ impl Writers {
         if records.into_iter().flat_map(recorded).next().is_some() { Self::read(store) } else { Ok(Self::default()) }
     }
 
+    /// Whether the next report could outdate the newest copy.
+    pub(crate) fn are_filling(&self, record: &Record) -> bool {
+        recorded(record).any(|writer| self.reported.contains(writer))
+    }
+
     /// Whether the newest copy may hold only a part of a disk that is complete now.
     pub(crate) fn have_finished(&self, store: &JobStore, record: &Record) -> bool {
         recorded(record).any(|writer| self.has_lost(record, writer)) || recorded_empty(record).any(|path| has_data(store, path))

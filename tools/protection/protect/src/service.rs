@@ -45,6 +45,10 @@ pub fn run_once(store: &JobStore, directory: &Path, urgency: Urgency) -> Result<
         "{} has no policy; set one with --snapshots, --backup or --replicate",
         escaped(directory)
     );
+    if survey.has_first_writer(directory) {
+        // If its guest has just stopped, the copies of this run would count as outdated as soon as the daemon reports that.
+        std::thread::sleep(REPORT_DELAY.saturating_sub(start.elapsed()));
+    }
     Saving::of_policies(store, &survey.inventory.catalog).finish();
     Presence::announce_run(store, now_ms()).unwrap_or_else(|error| progress::warn(one_line(&error)));
     let survey = Survey::of_policies(store, directory)?;

@@ -111,6 +111,13 @@ impl<'a> Survey<'a> {
         due::is_redefined(record, vm) || self.writers.have_finished(self.store, record) || self.store.has_lost_dependency(record)
     }
 
+    /// Whether the first writer of a disk in or below this directory is reported to have it open.
+    pub(crate) fn has_first_writer(&self, directory: &Path) -> bool {
+        self.records
+            .values()
+            .any(|record| self.store.absolute(&record.job.source).starts_with(directory) && self.writers.are_filling(record))
+    }
+
     fn is_covered(&self, directory: &Path) -> bool {
         matches!(self.policies.scope(&self.store.relative(directory)), Scope::Covered(_))
     }
