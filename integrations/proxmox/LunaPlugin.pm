@@ -476,7 +476,12 @@ sub volume_rollback_is_possible {
     die "can't rollback, snapshot '$snap' does not exist on '$volname'\n" if !-e $path;
     # Proxmox VE rolls the disks back one by one, and undoes nothing if one fails. So this must fail now if another node uses the image.
     # Users on this node do not count, because the VM is stopped only after this call.
-    return 1 if eval { luna(['rollback', '--dry-run', scalar($class->filesystem_path($scfg, $volname)), $path]); 1 };
+    return 1 if eval {
+        # The warnings are about the rest of the guest, which Proxmox VE rolls back too.
+        local $SIG{__WARN__} = sub { };
+        luna(['rollback', '--dry-run', scalar($class->filesystem_path($scfg, $volname)), $path]);
+        1;
+    };
     die $@ if !is_too_old($@);
     warn "cannot check whether another node uses '$volname', because luna on this node is too old\n";
     return 1;

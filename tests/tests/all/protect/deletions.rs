@@ -65,6 +65,12 @@ const DELETING_WORDS: [&str; 12] =
 /// These have such a word, but need no case of their own, each with the reason.
 const WITHOUT_CASE: &[(&str, &str)] = &[
     ("backup restore --removed-vms", "it restores"),
+    ("backup restore --keep-shared", "it leaves a disk as it is"),
+    ("replica failover --keep-shared", "it leaves a disk as it is"),
+    ("replica test --keep-shared", "it leaves a disk as it is"),
+    ("restore --keep-shared", "it leaves a disk as it is"),
+    ("vm register --keep-shared", "it leaves a disk as it is"),
+    ("vm rollback --keep-shared", "it leaves a disk as it is"),
     ("demo --keep", "it keeps the demo running"),
     ("backup prune --keep-weekly --keep-monthly --keep-yearly", "the previous release lacks them; see long_term.rs"),
     ("protect --backup-keep-weekly --backup-keep-monthly --backup-keep-yearly", "they only lengthen the retention"),

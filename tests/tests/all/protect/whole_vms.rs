@@ -208,6 +208,8 @@ fn no_overlay_ends_up_on_the_base_of_another_day() -> Result {
 
     let remote = Platform::new(&lab, "remote")?;
     ok(&host, "backup restore SHARE web --as trial")?;
+    create_images(&lab, &["images/db/db.raw"])?;
+    refused(&host, "backup restore SHARE web --as db", "has other files")?;
     refused(&host, "backup restore SHARE web --as web --into VOLUME/second", "give --as another one")?;
     ok(&remote, "replica test REMOTE/replica web --as trial --into REMOTE/trial")?;
     ok(&remote, "replica failover REMOTE/replica web --register")?;
@@ -354,7 +356,7 @@ fn an_overlay_that_the_service_has_not_seen_is_neither_dropped_nor_called_unused
     ok(&host, "protect VOLUME/images --backup SHARE --run")?;
     lab.qemu_img("create -f qcow2 -F raw -b VOLUME/images/os.raw VOLUME/images/top.qcow2")?;
     let other = Platform::new(&lab, "other")?;
-    refused(&other, "vm register VOLUME web", "is in an overlay")?;
+    refused(&other, "vm register VOLUME web", "may have newer data")?;
     ensure!(lab.json("vm list VOLUME")?["unused"][0].is_null());
 
     host.define("web", "", &[disk("vda", "qcow2", "VOLUME/images/top.qcow2")])?;
@@ -363,6 +365,21 @@ fn an_overlay_that_the_service_has_not_seen_is_neither_dropped_nor_called_unused
     (0..2).try_for_each(|_| ok(&other, "backup restore SHARE web --into REMOTE --register").map(drop))?;
     lab.ok("snapshot VOLUME/images/top.qcow2 --name first")?;
     create_images(&lab, &["images/os.raw"])?;
-    refused(&host, "rollback VOLUME/images/top.qcow2 first", "has been modified since")?;
+    refused(&host, "rollback VOLUME/images/top.qcow2 first", "has been modified")?;
+    lab.finish()
+}
+
+#[test]
+fn a_new_guest_on_the_base_of_a_former_namesake_gets_its_own_definition_saved() -> Result {
+    let lab = Lab::new("vm-recreated", 1)?;
+    let host = Platform::new(&lab, "host")?;
+    set_generation(&lab, &host, 1)?;
+    lab.qemu_img("create -f qcow2 -F raw -b os.raw VOLUME/images/top.qcow2")?;
+    host.define("web", "", &[disk("vda", "qcow2", "VOLUME/images/top.qcow2")])?;
+    ok(&host, "protect VOLUME/images --snapshots daily=1 --run")?;
+    set_generation(&lab, &host, 2)?;
+    host.write("etc/libvirt/qemu/web.xml", &read(&host, "etc/libvirt/qemu/web.xml")?.replace("uuid-web", "uuid-new"))?;
+    host.run("protect VOLUME --now")?;
+    ensure!(fs::read_to_string(lab.path("images/web.xml"))?.contains("uuid-new"));
     lab.finish()
 }

@@ -114,7 +114,7 @@ impl Run<'_> {
         let before = self.set.images[site].clone();
         let mut output = self.set.try_restore(site, &["--replace"])?;
         let is_forced = ["has not belonged to this set", "taken at this site"].iter().any(|doubt| output.err.contains(doubt));
-        if output.code == NEEDS_DECISION && is_forced && !output.err.contains("stale") {
+        if output.code == NEEDS_DECISION && is_forced && !output.err.contains("stale data") {
             self.count("forced restore");
             output = self.set.try_restore(site, &["--replace", "--force"])?;
         }

@@ -110,6 +110,8 @@ pub enum Cause {
     ReadByOther { path: PathBuf, guest: String },
     /// The definition would make the guest write to a disk that is not set back, and that has an overlay with newer data.
     OverlayDropped { path: PathBuf, guest: String },
+    /// A disk has a newer overlay that belongs to no other guest.
+    UnknownOverlay { path: PathBuf, overlay: PathBuf },
     /// An overlay would return to a backing file that has been modified since.
     BaseModified { path: PathBuf, base: PathBuf },
     /// Proxmox VE is working on the guest.

@@ -171,8 +171,9 @@ impl<'a> Planner<'a> {
         if is_replaced || gets_new_writer {
             self.require_no_reader(file)?;
         }
-        if let Some(base) = file.modified_base.clone().filter(|_| is_replaced) {
-            self.refuse_unless(self.request.overrides.ignores_overlays, Cause::BaseModified { path, base })?;
+        if let Some(base) = file.modified_base.clone().filter(|_| action != Action::Keep) {
+            let is_harmless = !is_replaced && !self.facts.guests.iter().any(|guest| guest.uses(&path));
+            self.refuse_unless(is_harmless || self.request.overrides.ignores_overlays, Cause::BaseModified { path, base })?;
         }
         Ok(action)
     }
@@ -290,11 +291,15 @@ impl<'a> Planner<'a> {
         if defines || keeps_fitting_definition {
             self.decide_firmware(index, defines || sets_back)?;
         }
-        if !hosts.is_empty() && (defines || changes_disks) {
+        let is_defined_elsewhere = !hosts.is_empty();
+        if is_defined_elsewhere && (defines || changes_disks) {
             self.plan.notes.push(Note::DefinedElsewhere { guest: guest.clone(), hosts });
         }
         if defines {
             self.plan.missing_disks.extend_from_slice(&definition.missing_disks);
+        }
+        if self.request.kind == Kind::Registration && (!definition.is_installed || is_defined_elsewhere) {
+            self.require_no_unknown_overlay(definition)?;
         }
         if definition.is_installed {
             return Ok(Standing::Unchanged);
@@ -312,6 +317,17 @@ impl<'a> Planner<'a> {
         Ok(Standing::Registered)
     }
 
+    /// A lost host may have added an overlay after it has last saved the definition.
+    fn require_no_unknown_overlay(&mut self, definition: &Definition) -> Result<(), Cause> {
+        for file in self.facts.files.iter().filter(|file| definition.disks.iter().any(|disk| disk.path == file.path)) {
+            let mut recent = file.overlays.iter().filter(|overlay| !overlay.is_outdated).map(|overlay| overlay.path.clone());
+            if let Some(overlay) = recent.find(|overlay| !self.others().any(|guest| guest.uses(overlay))) {
+                self.refuse_unless(self.request.overrides.ignores_overlays, Cause::UnknownOverlay { path: file.path.clone(), overlay })?;
+            }
+        }
+        Ok(())
+    }
+
     /// A definition also gives its guest the disks that are not set back, such as excluded ones.
     fn check_uncopied_disks(&mut self, index: usize) -> Result<(), Cause> {
         let definition = &self.definitions[index];
@@ -322,12 +338,8 @@ impl<'a> Planner<'a> {
             let listed = self.facts.files.iter().find(|file| file.path == path);
             let file = listed.unwrap_or(&unlisted);
             let is_written_now = subject.is_some_and(|guest| guest.writes(&path));
-            let has_newer_overlay = match self.request.kind {
-                // The lost host may have added one after it has last saved the definition.
-                Kind::Registration => file.overlays.iter().any(|overlay| !overlay.is_outdated),
-                _ => !is_written_now && subject.is_some_and(|guest| guest.backing_files.contains(&path)),
-            };
-            if file.presence == Presence::Uncopied && has_newer_overlay {
+            let is_base_now = !is_written_now && subject.is_some_and(|guest| guest.backing_files.contains(&path));
+            if file.presence == Presence::Uncopied && is_base_now && self.request.kind != Kind::Registration {
                 let guest = self.identity(index).name.clone();
                 self.refuse_unless(self.request.overrides.ignores_overlays, Cause::OverlayDropped { path, guest })?;
             }

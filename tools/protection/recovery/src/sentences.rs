@@ -91,8 +91,11 @@ impl Cause {
             Self::OverlayDropped { path, guest } => {
                 format!("the saved definition of guest {guest} names {}, but the newer data of that disk is in an overlay", path.display())
             }
+            Self::UnknownOverlay { path, overlay } => {
+                format!("{} builds on {} and may have newer data, but the saved definition lacks it", overlay.display(), path.display())
+            }
             Self::BaseModified { path, base } => {
-                format!("{} builds on {}, which has been modified since this copy was made", path.display(), base.display())
+                format!("{} builds on {}, which has been modified or restored since this copy was made", path.display(), base.display())
             }
             Self::Locked { guest, task } => format!("Proxmox VE has locked guest {guest} ({task})"),
             Self::OtherDisks { path, guest } => format!("guest {guest} now has an overlay or another disk in place of {}", path.display()),
@@ -123,7 +126,7 @@ impl Refusal {
         match (&self.cause, self.kind) {
             (Cause::Exists { .. }, Kind::Failover) => "use --replace, which keeps that content as a snapshot".into(),
             (Cause::Exists { .. }, _) => "add --replace, which keeps that content as a snapshot, or choose another --into".into(),
-            (Cause::TemplateDiffers { .. }, _) => format!("first restore that file by itself with --replace --ignore-overlays{or_new_vm}"),
+            (Cause::TemplateDiffers { .. }, _) => format!("first restore that file by itself with --replace{or_new_vm}"),
             (Cause::DiskTaken { .. }, Kind::Copy | Kind::NewVm) => "choose another --into, or add --overwrite-shared".into(),
             (Cause::DiskTaken { .. }, Kind::Registration) => "detach it from that guest, or let both use it with --keep-shared".into(),
             (Cause::DiskTaken { is_still_used: true, .. } | Cause::OnlySharedDisks { .. }, _) => {
@@ -138,6 +141,9 @@ impl Refusal {
             }
             (Cause::OverlayDropped { .. }, _) => {
                 format!("commit that overlay first, or add --ignore-overlays and put it into the definition before the start{or_new_vm}")
+            }
+            (Cause::UnknownOverlay { .. }, _) => {
+                "add --ignore-overlays, and if the guest has last used that overlay, put it into the definition before the start".into()
             }
             (Cause::BaseModified { .. }, _) => {
                 "recover the whole VM, or add --ignore-overlays if that file has its old content again".into()

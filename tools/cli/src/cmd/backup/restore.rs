@@ -98,6 +98,7 @@ pub(super) fn run(args: &RestoreArgs) -> Result<()> {
             destination.volume_root().with_context(|| format!("{} is not on a Luna volume; choose another --into", escaped(&into)))?;
         if let Some(choice) = choices.first().filter(|_| root == destination.path) {
             destination = Destination::at(&root.join(NewVm::directory(name, choice.set.source.as_ref())))?;
+            NewVm::new(name, choice.backup.files.iter().map(|file| file.path.as_str())).require_no_other_files(&destination.path)?;
         }
     }
     let options = Options {

@@ -167,9 +167,7 @@ impl VmRestore<'_> {
             let (confirmed, _) = self.plan(&presences)?;
             ensure!(confirmed.plan.actions == recovery.plan.actions, "its guests have changed in the meantime; run the command again");
             recovery = confirmed;
-            // An interrupted restore may have left a mixture, which is no state of the guest.
-            let is_kept = |file: &SavedFile| self.destination.path.join(format!("{}@before-{}", file.path, backup.name)).exists();
-            if was_begun && backup.files.iter().any(is_kept) { Ok(backup.name.clone()) } else { recovery.keep_present_state(&backup.name) }
+            recovery.keep_present_state(&backup.name, was_begun)
         };
         let result = marks.set(&backup.name, marked.into_iter()).and_then(|()| self.write(&mut restored, confirm));
         // A failure that has changed nothing must not stop the jobs of the disks that are already there.

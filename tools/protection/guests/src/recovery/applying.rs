@@ -54,8 +54,8 @@ impl Recovery {
     }
 
     /// Takes a snapshot of each guest whose disks are about to be replaced, so that `luna vm rollback` can undo the recovery. Returns
-    /// the occasion for [`keep_content`], which has a number if the name was taken.
-    pub fn keep_present_state(&self, occasion: &str) -> Result<String> {
+    /// the occasion for [`keep_content`], which has a number if the name was taken. `was_begun`: an earlier command has not finished.
+    pub fn keep_present_state(&self, occasion: &str, was_begun: bool) -> Result<String> {
         let (Some(volume), Some(store)) = (&self.site.volume, self.site.store()) else { return Ok(occasion.to_owned()) };
         let is_replaced = |path: &Path| self.replaced_files().any(|file| file.path == path);
         let mut subjects = Vec::new();
@@ -93,8 +93,9 @@ impl Recovery {
                 Instant { is_undo: true, ..Instant::new(&store.root, &name, &description, &images)? },
                 &state,
             )?;
+            let caveat = if was_begun { "; the unfinished command may have changed a part of it already" } else { "" };
             progress::notice(format!(
-                "guest {} is kept as the snapshot {name}, to which 'luna vm rollback --at' returns",
+                "guest {} is kept as the snapshot {name}, to which 'luna vm rollback --at' returns{caveat}",
                 description.name()
             ));
         }

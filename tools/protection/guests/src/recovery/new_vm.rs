@@ -1,7 +1,9 @@
 //! Names the files of a new VM beside its original.
 
 use crate::guest::GuestId;
+use crate::host::entries;
 use anyhow::{Result, ensure};
+use luna_client::escape::escaped;
 use luna_client::jobs::{STORE_DIRECTORY, short_hash};
 use std::collections::BTreeMap;
 use std::path::{Component, Path, PathBuf};
@@ -56,5 +58,18 @@ impl NewVm {
         // Whoever can write to a backup has chosen its source.
         let is_plain = |part: &Component<'_>| matches!(part, Component::Normal(part) if *part != STORE_DIRECTORY);
         source.with_file_name(name).components().filter(is_plain).collect()
+    }
+
+    /// They may be the disks of a VM without a definition. What an interrupted restore has left does not count.
+    pub fn require_no_other_files(&self, directory: &Path) -> Result<()> {
+        let is_own = |name: &str| name.starts_with('.') || self.file_names.values().any(|own| name.starts_with(own));
+        for path in entries(directory)? {
+            ensure!(
+                path.file_name().is_some_and(|name| is_own(&name.to_string_lossy())),
+                "{} has other files; give --as another name, or choose a directory with --into",
+                escaped(directory)
+            );
+        }
+        Ok(())
     }
 }

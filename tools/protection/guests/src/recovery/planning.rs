@@ -5,7 +5,8 @@ use super::copy::{CopiedFile, SavedGuest, VmCopy};
 use super::site::{KnownGuest, Site};
 use crate::host::{changed, modified};
 use anyhow::Result;
-use luna_client::images::backing_file;
+use luna_client::images::vm::resolve_reference;
+use luna_client::images::{Format, HEAD_BYTES, backing_file, references_in};
 use luna_client::jobs::JobStore;
 use luna_client::snapshots::names::dir_of;
 use luna_client::snapshots::users::{other_hosts, wait_until_unused};
@@ -31,13 +32,26 @@ fn role_of(file: &CopiedFile, guests: &[SavedGuest]) -> Role {
     if saved_files.any(|saved| saved == file.origin) { Role::Saved } else { file.role }
 }
 
-/// A raw disk can begin with any header, so only a backing file that its guest has counts.
-fn modified_base(site: &Site, copy: &VmCopy<'_>, image: &Path, known: &[Rc<KnownGuest>]) -> Option<PathBuf> {
+/// A raw disk can begin with any header, so only a backing file that a guest has counts.
+fn modified_base(site: &Site, copy: &VmCopy<'_>, index: usize, known: &[Rc<KnownGuest>]) -> Option<PathBuf> {
     let time = copy.time?;
-    let guest = known.iter().map(|guest| &guest.facts).find(|guest| guest.uses(image) && !guest.backing_files.is_empty())?;
-    let base = site.resolve(&backing_file(image).ok()??);
+    let image = &copy.files[index].path;
+    let mut guests = known.iter().map(|guest| &guest.facts);
+    let base = match copy.files[index].presence {
+        Presence::Different => {
+            let guest = guests.find(|guest| guest.uses(image) && !guest.backing_files.is_empty())?;
+            Some(site.resolve(&backing_file(image).ok()??)).filter(|base| guest.backing_files.contains(base))?
+        }
+        // The copy of a whole VM has its backing files.
+        Presence::Absent if copy.files.len() == 1 && Format::of_name(image) != Some(Format::Raw) => {
+            let references = references_in(&(copy.read)(index, HEAD_BYTES).ok()?, Format::Qcow2);
+            let name = &references.iter().find(|reference| !reference.is_written)?.name;
+            Some(site.resolve(&resolve_reference(image, name))).filter(|base| guests.any(|guest| guest.uses(base)))?
+        }
+        _ => return None,
+    };
     let is_copied = copy.files.iter().any(|file| file.path == base && file.presence != Presence::Uncopied);
-    (guest.backing_files.contains(&base) && !is_copied && modified(&base)? > time).then_some(base)
+    (!is_copied && modified(&base)? > time).then_some(base)
 }
 
 impl Recovery {
@@ -48,13 +62,13 @@ impl Recovery {
         let is_only_copied = matches!(request.kind, Kind::Copy | Kind::View) && !request.replaces;
         let known = if is_only_copied { Vec::new() } else { site.guests()? };
         let paths: BTreeSet<&Path> = copy.files.iter().map(|file| file.path.as_path()).collect();
-        let describe = |file: &CopiedFile| {
+        let describe = |(index, file): (usize, &CopiedFile)| {
             let role = role_of(file, &saved);
             let is_registered = request.kind == Kind::Registration && role == Role::Own;
             let may_change = request.replaces && (file.presence == Presence::Different || is_registered) && role != Role::Saved;
             let mut overlays = if may_change { site.overlays_of(&file.path, &known) } else { Vec::new() };
             overlays.retain(|overlay| !paths.contains(overlay.path.as_path()));
-            let modified_base = if may_change { modified_base(site, copy, &file.path, &known) } else { None };
+            let modified_base = modified_base(site, copy, index, &known);
             File { path: file.path.clone(), role, presence: file.presence, overlays, modified_base }
         };
         // A template that stays as it is can have thousands of clones.
@@ -62,7 +76,7 @@ impl Recovery {
         let at_stake = at_stake.map(|file| file.path.as_path()).collect();
         let mut facts = Facts {
             request,
-            files: copy.files.iter().map(describe).collect(),
+            files: copy.files.iter().enumerate().map(describe).collect(),
             references: copy.stray_references(site.volume.as_ref(), &saved)?,
             definitions: Vec::new(),
             guests: known.iter().map(|guest| site.facts_of(guest, &at_stake)).collect(),

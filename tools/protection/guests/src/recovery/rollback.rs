@@ -139,8 +139,7 @@ pub fn roll_back(site: &Rc<Site>, inventory: &Inventory, source: &Path, at: Opti
         return Ok(RolledBack { snapshot: snapshot.name.clone(), files, outcome: recovery.preview() });
     }
     let occasion = format!("rollback-{}", time_as_name(std::time::SystemTime::now().try_into()?));
-    // What an interrupted rollback has left is no state of the guest.
-    let occasion = if begun.is_some() { occasion } else { recovery.keep_present_state(&occasion)? };
+    let occasion = recovery.keep_present_state(&occasion, begun.is_some())?;
     for file in files.iter_mut().filter(|file| file.replaced) {
         file.kept_as = Some(keep_content(&file.path, &occasion)?);
     }

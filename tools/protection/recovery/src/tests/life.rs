@@ -144,7 +144,9 @@ impl Life<'_> {
                     vms.filter(|vm| vm.name == name && vm.uuid != uuid).for_each(|vm| vm.name = format!("old-{}", self.rng.u64(..)))
                 }
                 Cause::WrongHost { .. } => self.register(&self.site.vms.iter().find(|vm| vm.uuid == uuid).unwrap().clone(), host)?,
-                Cause::Overlay { overlay, .. } if self.site.users(&overlay).next().is_none() => self.site.delete_unused_images(),
+                Cause::Overlay { overlay, .. } | Cause::UnknownOverlay { overlay, .. } if self.site.users(&overlay).next().is_none() => {
+                    self.site.delete_unused_images()
+                }
                 Cause::DiskTaken { ref path, .. } | Cause::Overlay { ref path, .. } | Cause::ReadByOther { ref path, .. }
                     if self.site.users(path).all(|vm| vm.uuid == uuid) =>
                 {
@@ -192,7 +194,8 @@ fn every_recovery_returns_the_right_vm_and_changes_no_other() {
     for seed in 0..std::env::var("LUNA_SEEDS").map_or(SEEDS, |count| count.parse().unwrap()) {
         assert_eq!(live(seed, None, &mut seen), Ok(()), "seed {seed}");
     }
-    for case in "Restore Rollback Registration NewVm DiskTaken NameTaken OtherDisks Overlay SavedMemory WrongHost".split(' ') {
+    for case in "Restore Rollback Registration NewVm DiskTaken NameTaken OtherDisks Overlay SavedMemory UnknownOverlay WrongHost".split(' ')
+    {
         assert!(seen.contains(case), "{case} has never occurred");
     }
 }

@@ -273,8 +273,7 @@ fn restore_set(options: &RestoreOptions, site: &Rc<Site>, layout: Layout<'_>, di
         apply(&mut images, point.name())?;
     }
     let Some(mut state) = state.filter(|_| !options.is_dry_run) else { return Ok(RestoredSet { point: point.clone(), images, recovery }) };
-    // What an interrupted failover has left is no state of the guest.
-    let occasion = if state.is_restoring { point.name().to_owned() } else { recovery.keep_present_state(point.name())? };
+    let occasion = recovery.keep_present_state(point.name(), state.is_restoring)?;
     warn_of_leftovers(&whole_mount(&store)?, &state, point);
     state.remember_paths(point.paths());
     let takes_over = state.primary.volume != store.volume;
