@@ -30,7 +30,7 @@ fn the_dashboard_of_the_demo_is_as_listed() -> Result {
     ensure!(cloned["file"] == "web/disk.raw", "{images}");
     observe("image", &format!("inode={}", cloned["inode"]), &|json| is_measured(&json["image"]))?;
     observe("events", "", &|_| true)?;
-    observe("protection", "", &|json| json["service_hosts"][0].is_string())?;
+    observe("protection", "", &|json| json["service_hosts"][2].is_string())?;
     demo.interrupt()?;
     ensure!(scratch.path().read_dir()?.count() == 0, "the demo has left files");
     list::check(Part::Web, &facts)

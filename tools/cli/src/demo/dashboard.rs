@@ -60,7 +60,10 @@ pub fn run(args: &DemoArgs) -> Result<()> {
     let dir = world.hosts[0].dir.display().to_string();
     let address = if TcpListener::bind(DEFAULT_ADDRESS).is_ok() { DEFAULT_ADDRESS } else { "127.0.0.1:0" };
     let mut services = Services::default();
-    services.start(&["protect", &dir, "--serve"], File::create(world.local().join("protect.log"))?.into())?;
+    let log = File::create(world.local().join("protect.log"))?;
+    for host in &world.hosts {
+        services.start(&["protect", &host.dir.display().to_string(), "--serve"], log.try_clone()?.into())?;
+    }
     services.start(&["web", &dir, "--listen", address, "--scan-pause", "5s"], Stdio::inherit())?;
 
     let is_over = &AtomicBool::new(false);
