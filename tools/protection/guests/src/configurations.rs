@@ -19,9 +19,14 @@ impl Host {
         let id = GuestId::of_file(path)?;
         // Another host may replace the file between its lookup and its opening.
         let bytes = read_file(path).or_else(|_| read_file(path)).ok()??;
+        self.parse(id, &bytes, storages)
+    }
+
+    /// `None` unless it is a configuration of that platform.
+    pub(crate) fn parse(&self, id: GuestId, bytes: &[u8], storages: &Storages) -> Option<Guest> {
         match &id {
-            GuestId::Proxmox(_) => proxmox::parse(id, &bytes, storages),
-            GuestId::Libvirt(name) => libvirt::parse(self, name, str::from_utf8(&bytes).ok()?),
+            GuestId::Proxmox(_) => proxmox::parse(id, bytes, storages),
+            GuestId::Libvirt(name) => libvirt::parse(self, name, str::from_utf8(bytes).ok()?),
         }
     }
 

@@ -61,7 +61,7 @@ impl Firmware {
     pub(crate) fn read(volume: &Volume, guest: &Guest, reads_shares: bool) -> Self {
         let mut firmware = Self { on_volume: guest.boot_files.iter().filter_map(|path| volume.locate(path)).collect(), ..Self::default() };
         for state in &guest.states {
-            let (State::Nvram(path) | State::TpmFile(path) | State::TpmDirectory(path)) = state;
+            let path = state.path();
             let resolved = volume.resolver.resolve(path);
             if resolved.place == Place::Foreign && !reads_shares {
                 firmware.is_partial = true;

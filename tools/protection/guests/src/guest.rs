@@ -85,6 +85,13 @@ pub(crate) enum State {
     TpmDirectory(PathBuf),
 }
 
+impl State {
+    pub(crate) fn path(&self) -> &Path {
+        let (Self::Nvram(path) | Self::TpmFile(path) | Self::TpmDirectory(path)) = self;
+        path
+    }
+}
+
 pub(crate) struct Guest {
     pub(crate) id: GuestId,
     /// The name of a Proxmox VE guest, which need not be unique.

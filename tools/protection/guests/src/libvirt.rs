@@ -52,24 +52,24 @@ fn format_in(node: Node<'_, '_>, element: &str) -> Format {
     child(node, element).and_then(|element| element.attribute("type")).map_or(Format::Raw, Format::named)
 }
 
-fn source_name<'a>(disk: Node<'a, '_>) -> Option<&'a str> {
-    let source = child(disk, "source")?;
+pub(crate) fn source_name<'a>(source: Node<'a, '_>) -> Option<&'a str> {
     ["file", "dev", "volume", "name"].into_iter().find_map(|key| source.attribute(key))
 }
 
 fn holds_medium(disk: Node<'_, '_>) -> bool {
-    let is_read_only_iso = child(disk, "readonly").is_some() && source_name(disk).is_some_and(|name| is_medium(name.as_ref()));
+    let is_read_only_iso =
+        child(disk, "readonly").is_some() && child(disk, "source").and_then(source_name).is_some_and(|name| is_medium(name.as_ref()));
     is_read_only_iso || matches!(disk.attribute("device"), Some("cdrom" | "floppy"))
 }
 
 fn parse_medium(host: &Host, disk: Node<'_, '_>) -> Option<Medium> {
     let source = child(disk, "source").filter(|_| holds_medium(disk))?;
-    Some(Medium { source: source_name(disk).filter(|name| !name.is_empty())?.to_owned(), path: path_of(host, source) })
+    Some(Medium { source: source_name(source).filter(|name| !name.is_empty())?.to_owned(), path: path_of(host, source) })
 }
 
 fn parse_disk(host: &Host, disk: Node<'_, '_>) -> Option<Disk> {
     let source = child(disk, "source").filter(|_| !holds_medium(disk))?;
-    let name = source_name(disk).or(disk.attribute("type"))?;
+    let name = source_name(source).or(disk.attribute("type"))?;
     let stores = std::iter::successors(child(disk, "backingStore"), |store| child(*store, "backingStore"));
     let layer = |store| Some(Layer { path: path_of(host, child(store, "source")?)?, format: format_in(store, "format") });
     let is_writable = child(disk, "readonly").is_none();

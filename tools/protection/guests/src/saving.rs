@@ -207,7 +207,10 @@ impl Saver<'_> {
             images.iter().filter(|image| !has_own || !is_shared(image)).any(|image| self.is_written(image))
         });
         let decides = guest.is_running || matches!(guest.id, GuestId::Proxmox(_));
-        let may_replace = |is_newer: bool| decides || is_newer && !*is_in_use;
+        let may_replace = |is_newer: bool| {
+            let wins_by_date = || is_newer && !*is_in_use;
+            decides || wins_by_date()
+        };
         let changed = modified(&definition_file(self.host, &guest.id));
         if is_unchanged {
             // The same definition leads nowhere on a host that has the volume at another path.

@@ -206,8 +206,9 @@ impl Outcome {
 
     fn require_startable(&self, args: &RestoreArgs) -> Result<()> {
         if let Self::Restored(Restored { defects, .. }) = self {
+            let accepts_defects = args.checks.allowances().incomplete && !args.all;
             ensure!(
-                args.checks.allowances().incomplete && !args.all || defects.is_empty(),
+                accepts_defects || defects.is_empty(),
                 "the files {} restored, but the VM cannot start: {}",
                 if args.dry_run { "would be" } else { "are" },
                 escaped(&defects[0])

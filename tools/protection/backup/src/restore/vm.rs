@@ -52,7 +52,7 @@ pub struct Options {
 }
 
 /// What has happened to one VM, or would happen.
-#[derive(Debug, Default, Serialize)]
+#[derive(Debug, Serialize)]
 pub struct RestoredVm {
     /// In the order of the manifest.
     pub files: Vec<RestoredFile>,
@@ -172,11 +172,13 @@ impl VmRestore<'_> {
         let result = marks.set(&backup.name, marked.into_iter()).and_then(|()| self.write(&mut restored, confirm));
         // A failure that has changed nothing must not stop the jobs of the disks that are already there.
         let has_changed = |target: &RestoredFile| target.kept_as.is_some() || target.created && target.path.try_exists().unwrap_or(true);
-        if result.is_err() && (was_begun || restored.iter().any(has_changed)) {
-            return result.map(|()| RestoredVm::default()).context("it is incomplete until you run the command again");
-        }
-        if result.is_err() {
-            return result.and(marks.clear(&BTreeSet::new())).map(|()| RestoredVm::default());
+        if let Err(error) = result {
+            if was_begun || restored.iter().any(has_changed) {
+                return Err(error.context("it is incomplete until you run the command again"));
+            }
+            // The first error is the one to report.
+            let _ = marks.clear(&BTreeSet::new());
+            return Err(error);
         }
         let outcome = recovery.finish().context("its files are back, but it is not ready to start until you run the command again")?;
         // A test copy must remain easy to delete.

@@ -2,7 +2,7 @@
 
 use super::copy::{CopiedFile, SavedGuest, VmCopy};
 use super::relocation::{Relocation, Target, random_uuid};
-use super::site::{KnownGuest, Site, state_path};
+use super::site::{KnownGuest, Site};
 use super::{configuration, domain};
 use crate::firmware::{NVRAM_SUFFIX, original_of};
 use crate::guest::{Guest, GuestId, State};
@@ -61,20 +61,19 @@ pub(super) fn adapt(
         site.request.kind != Kind::Registration && present.is_some_and(|guest| guest.disks.iter().any(is_lost));
     let name = &site.request.identity(&definition, present).name;
     let relocation = Relocation { name, new_uuid: new_uuid.as_deref(), target: &|name, path| adapter.target(name, path) };
+    let storages = Storages::read(&site.host);
     let (id, edited) = match saved.guest.id {
         GuestId::Libvirt(_) => (GuestId::Libvirt(name.clone()), domain::relocate(&site.host, &saved.guest.configuration, &relocation)?),
         GuestId::Proxmox(_) => {
-            let id = name
-                .parse()
-                .ok()
-                .filter(|id: &u32| site.new_name.is_none() || (100..1_000_000_000).contains(id) && id.to_string() == *name);
+            let is_valid_new_id = |id: &u32| (100..1_000_000_000).contains(id) && id.to_string() == *name;
+            let id = name.parse().ok().filter(|id| site.new_name.is_none() || is_valid_new_id(id));
             let id = id.context("a Proxmox VE guest needs a numeric ID of at least 100, such as --as 9100")?;
-            let storages = Storages::read(&site.host);
             let volume_id = |image: &Path| storages.volume_of(image, |path| site.resolve(path));
             (GuestId::Proxmox(id), configuration::relocate(&saved.guest, &relocation, &volume_id))
         }
     };
-    let guest = site.host.parse(id, &edited.text).with_context(|| format!("cannot adapt the definition of {}", saved.guest.id))?;
+    let guest =
+        site.host.parse(id, &edited.text, &storages).with_context(|| format!("cannot adapt the definition of {}", saved.guest.id))?;
     let local = subject.and_then(|index| known[index].local.as_ref());
     definition.is_installed = local.is_some_and(|local| local.is_equivalent(&guest));
     definition.removed_devices = edited.removed_devices;
@@ -139,7 +138,7 @@ impl Adapter<'_> {
         states.extend(lacks_path.then(|| State::Nvram(domain::default_nvram(&self.site.host, &effective.identity().name))));
         let mut suffixes = BTreeMap::new();
         for state in &states {
-            let place = self.site.resolve(state_path(state));
+            let place = self.site.resolve(state.path());
             if self.copy.files.iter().any(|file| file.path.starts_with(&place)) {
                 continue;
             }

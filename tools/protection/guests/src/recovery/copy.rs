@@ -3,6 +3,7 @@
 use crate::guest::{Guest, GuestId};
 use crate::host::{Host, MAX_FILE_BYTES};
 use crate::platforms::Volume;
+use crate::proxmox::Storages;
 use anyhow::Result;
 use luna_client::images::vm::resolve_reference;
 use luna_client::images::{Format, HEAD_BYTES, backing_file, rebased_header, references_in};
@@ -72,7 +73,7 @@ impl VmCopy<'_> {
         let mut guests = Vec::new();
         for (index, file) in self.files.iter().enumerate() {
             let Some(id) = GuestId::of_file(&file.origin) else { continue };
-            let Some(guest) = host.parse(id, &(self.read)(index, MAX_FILE_BYTES)?) else { continue };
+            let Some(guest) = host.parse(id, &(self.read)(index, MAX_FILE_BYTES)?, &Storages::read(host)) else { continue };
             let mut firmware = BTreeMap::new();
             for (index, other) in self.files.iter().enumerate() {
                 if let Some(suffix) = suffix_of(&other.origin, &file.origin) {

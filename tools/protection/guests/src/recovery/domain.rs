@@ -2,7 +2,7 @@
 
 use super::relocation::{Edited, Relocation, Target};
 use crate::host::Host;
-use crate::libvirt::{BOOT_FILES, DEVICE_LINKS, child, path_of};
+use crate::libvirt::{BOOT_FILES, DEVICE_LINKS, child, path_of, source_name};
 use anyhow::{Context, Result};
 use roxmltree::{Document, Node};
 use std::ops::Range;
@@ -166,7 +166,7 @@ impl Editor<'_> {
         let is_removable = matches!(disk.attribute("device"), Some("cdrom" | "floppy"));
         let is_read_only = disk.attribute("device") == Some("cdrom") || child(disk, "readonly").is_some();
         for source in disk.descendants().filter(|node| node.has_tag_name("source")) {
-            let name = ["file", "dev", "volume", "name"].into_iter().find_map(|key| source.attribute(key)).unwrap_or_default();
+            let name = source_name(source).unwrap_or_default();
             let is_top = source.parent() == Some(disk);
             match path_of(self.host, source).map_or(Target::Foreign, |path| (self.relocation.target)(name, &path)) {
                 Target::Moved(new) => self.move_source(source, &new),

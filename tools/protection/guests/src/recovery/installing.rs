@@ -3,8 +3,7 @@
 use super::{configuration, domain};
 use crate::guest::{Guest, GuestId};
 use crate::host::{Host, entries, read_file, replace, virsh_result};
-use crate::libvirt;
-use crate::proxmox::{self, Storages};
+use crate::proxmox;
 use anyhow::{Context, Result, bail, ensure};
 use luna_client::escape::escaped;
 use luna_client::snapshots::names::dir_of;
@@ -53,13 +52,6 @@ impl Guest {
 }
 
 impl Host {
-    pub(super) fn parse(&self, id: GuestId, bytes: &[u8]) -> Option<Guest> {
-        match &id {
-            GuestId::Proxmox(_) => proxmox::parse(id, bytes, &Storages::read(self)),
-            GuestId::Libvirt(name) => libvirt::parse(self, name, str::from_utf8(bytes).ok()?),
-        }
-    }
-
     /// Defines a guest that this platform does not have.
     pub(super) fn define(&self, guest: &Guest, content: &[u8]) -> Result<()> {
         if matches!(guest.id, GuestId::Libvirt(_)) {

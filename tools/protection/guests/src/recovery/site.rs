@@ -2,7 +2,7 @@
 
 use super::configuration;
 use super::installing::identity;
-use crate::guest::{Guest, GuestId, State};
+use crate::guest::{Guest, GuestId};
 use crate::host::{Host, modified};
 use crate::libvirt::{View, definition_file};
 use crate::platforms::{self, Volume};
@@ -62,11 +62,6 @@ pub struct Site {
     catalog: OnceCell<Catalog>,
     /// By their backing files.
     overlays: OnceCell<BTreeMap<PathBuf, Vec<PathBuf>>>,
-}
-
-pub(super) fn state_path(state: &State) -> &Path {
-    let (State::Nvram(path) | State::TpmFile(path) | State::TpmDirectory(path)) = state;
-    path
 }
 
 impl Site {
@@ -167,7 +162,7 @@ impl Site {
             lock: lock.filter(|task| *task != "suspended").map(String::from),
             running_on: guest.is_running.then(|| own_host.to_owned()),
             saved_memory: (is_hibernated || self.host.has_managed_save(&guest.id)).then_some(SavedMemory::Here).filter(|_| !is_rolled_back),
-            firmware: guest.states.iter().map(|state| self.resolve(state_path(state))).collect(),
+            firmware: guest.states.iter().map(|state| self.resolve(state.path())).collect(),
             has_generation_id: !is_rolled_back && guest.with_generation_id("").is_some(),
             is_recovered_too: is_rolled_back,
             ..planner::Guest::default()

@@ -127,7 +127,8 @@ pub(super) fn present_state(site: &Site, store: &JobStore, guest: &Description) 
     let host = Members::of(&volume.root)?.own;
     let is_from_here = |suffix: &str, instance: &str, state: &State| {
         let is_current = history.current(suffix).ok().flatten().is_some_and(|(content, _)| state.get(suffix) == Some(&content));
-        local.is_running || is_current && history.origin(suffix) == Some(&Origin { host: host.clone(), instance: instance.to_owned() })
+        let was_saved_here = is_current && history.origin(suffix) == Some(&Origin { host: host.clone(), instance: instance.to_owned() });
+        local.is_running || was_saved_here
     };
     let has_saved_name = guest.definition.ends_with(local.id.file_name());
     // All nodes of Proxmox VE have the same configuration.
