@@ -383,3 +383,27 @@ fn a_new_guest_on_the_base_of_a_former_namesake_gets_its_own_definition_saved() 
     ensure!(fs::read_to_string(lab.path("images/web.xml"))?.contains("uuid-new"));
     lab.finish()
 }
+
+#[test]
+fn the_repeat_of_a_killed_restore_of_deleted_disks_brings_their_firmware_state() -> Result {
+    let lab = Lab::new("vm-restore-kills", 1)?;
+    let host = Platform::new(&lab, "host")?;
+    set_generation(&lab, &host, 1)?;
+    ok(&host, "protect VOLUME/images --backup SHARE --run")?;
+    let disks = ["images/os.raw", "images/data.raw"].map(|disk| lab.path(disk));
+    let mut torn_count = 0;
+    for step in 1.. {
+        host.write(NVRAM, "newer")?;
+        disks.iter().try_for_each(fs::remove_file)?;
+        let inject = format!("inject=?rename,?renameat:signal=KILL:when={step}");
+        let output = host.run_by(&["strace", "-o", "/dev/null", "-e", &inject, &text(luna_bin())], "backup restore SHARE web")?;
+        torn_count += usize::from(disks.iter().all(|disk| disk.exists()) && read(&host, NVRAM)? == "newer");
+        ok(&host, "backup restore SHARE web")?;
+        expect_generation(&lab, &host, 1)?;
+        if output.code == 0 {
+            break;
+        }
+    }
+    ensure!(torn_count > 0, "no kill has come between the disks and the firmware state");
+    lab.finish()
+}

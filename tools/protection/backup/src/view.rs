@@ -53,7 +53,7 @@ struct View {
 pub fn plan(choice: &Choice, mount_point: &Path) -> Result<Recovery> {
     choice.backup.files.iter().try_for_each(|file| choice.set.check_chain(file))?;
     let site = Site::new(None, mount_point, luna_recovery::Request { kind: Kind::View, ..Default::default() })?;
-    choice.plan(choice, &site.into(), mount_point, &vec![Presence::Absent; choice.backup.files.len()])
+    choice.plan(choice, &site.into(), mount_point, &vec![Presence::Absent; choice.backup.files.len()], false)
 }
 
 impl View {

@@ -258,6 +258,8 @@ pub struct Definition {
 pub struct Facts {
     /// What is wanted.
     pub request: Request,
+    /// An earlier command has not finished. It may have set back the files that look unchanged now.
+    pub was_begun: bool,
     /// What the copy has.
     pub files: Vec<File>,
     /// See [`Reference`].

@@ -274,7 +274,7 @@ impl<'a> Planner<'a> {
         let guest = self.identity(index).name.clone();
         let is_here = subject.is_some_and(|present| present.is_here);
         let hosts = subject.map(|present| present.other_hosts.clone()).unwrap_or_default();
-        let changes_disks = definition.disks.iter().any(|disk| self.changes(&disk.path));
+        let changes_disks = self.facts.was_begun || definition.disks.iter().any(|disk| self.changes(&disk.path));
         let sets_back = self.request.replaces || changes_disks;
         self.require_own_disk(definition)?;
         if self.request.kind == Kind::Rollback && !is_here && !hosts.is_empty() {

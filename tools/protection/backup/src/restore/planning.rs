@@ -57,7 +57,7 @@ impl Choice {
     }
 
     /// The files go below `into`, where `presences` says what is in their places. `original` is this backup before it was renamed.
-    pub(crate) fn plan(&self, original: &Self, site: &Rc<Site>, into: &Path, presences: &[Presence]) -> Result<Recovery> {
+    pub(crate) fn plan(&self, original: &Self, site: &Rc<Site>, into: &Path, presences: &[Presence], was_begun: bool) -> Result<Recovery> {
         let describe = |(index, file): (usize, &SavedFile)| CopiedFile {
             origin: file.path.clone().into(),
             path: into.join(&self.backup.files[index].path),
@@ -70,6 +70,9 @@ impl Choice {
         };
         let files = original.backup.files.iter().enumerate().map(describe).collect();
         let time = UNIX_EPOCH.checked_add(Duration::from_millis(self.backup.time_ms.unsigned_abs()));
-        Recovery::plan(site, &VmCopy { files, time, links: self.backup.links.keys().map(|link| into.join(link)).collect(), read: &read })
+        Recovery::plan(
+            site,
+            &VmCopy { files, was_begun, time, links: self.backup.links.keys().map(|link| into.join(link)).collect(), read: &read },
+        )
     }
 }

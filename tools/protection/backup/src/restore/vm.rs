@@ -73,6 +73,10 @@ pub(super) struct VmRestore<'a> {
 }
 
 impl VmRestore<'_> {
+    fn marks(&self) -> Marks<'_> {
+        Marks { set: &self.choice.set, into: &self.destination.path }
+    }
+
     /// What is in the place of each file.
     fn compare(&self) -> Result<Vec<Presence>> {
         let Choice { set, backup } = self.choice;
@@ -108,8 +112,8 @@ impl VmRestore<'_> {
     }
 
     /// Finds every obstacle that can be known before the first change.
-    fn plan(&self, presences: &[Presence]) -> Result<(Recovery, Vec<RestoredFile>)> {
-        let recovery = self.choice.plan(self.original, self.site, &self.destination.path, presences)?;
+    fn plan(&self, presences: &[Presence], was_begun: bool) -> Result<(Recovery, Vec<RestoredFile>)> {
+        let recovery = self.choice.plan(self.original, self.site, &self.destination.path, presences, was_begun)?;
         let mut files = Vec::new();
         for (file, action) in self.choice.backup.files.iter().zip(&recovery.plan.actions) {
             let path = self.destination.resolve(&file.path)?;
@@ -138,21 +142,21 @@ impl VmRestore<'_> {
     }
 
     pub(super) fn preview(&self) -> Result<RestoredVm> {
-        let (recovery, files) = self.plan(&self.compare()?)?;
+        let (recovery, files) = self.plan(&self.compare()?, self.marks().unfinished().is_some())?;
         Ok(self.report(files, recovery.preview()))
     }
 
     pub(super) fn run(&self) -> Result<RestoredVm> {
         let Choice { set, backup } = self.choice;
         let presences = self.compare()?;
-        let (mut recovery, mut restored) = self.plan(&presences)?;
+        let marks = self.marks();
+        let was_begun = marks.unfinished().is_some();
+        let (mut recovery, mut restored) = self.plan(&presences, was_begun)?;
         let files = backup.files.iter().zip(&restored).filter(|(_, target)| target.is_written()).map(|(file, _)| file.clone()).collect();
         let written = Manifest { files, ..backup.clone() };
         if let Some(Err(error)) = verify::verify(set, std::slice::from_ref(&written))?.pop() {
             self.accept_damage(&error)?;
         }
-        let marks = Marks { set, into: &self.destination.path };
-        let was_begun = marks.unfinished().is_some();
         if self.site.request.kind == Kind::Copy && self.destination.volume.is_some() {
             test_copies::mark(&self.destination.path)?;
         }
@@ -164,10 +168,10 @@ impl VmRestore<'_> {
         let marked: Vec<&str> = written.files.iter().chain(reconfigured.take(1)).map(|file| file.path.as_str()).collect();
         // The guest may be started, hibernated or changed during the hours of copying.
         let confirm = || {
-            let (confirmed, _) = self.plan(&presences)?;
+            let (confirmed, _) = self.plan(&presences, was_begun)?;
             ensure!(confirmed.plan.actions == recovery.plan.actions, "its guests have changed in the meantime; run the command again");
             recovery = confirmed;
-            recovery.keep_present_state(&backup.name, was_begun)
+            recovery.keep_present_state(&backup.name)
         };
         let result = marks.set(&backup.name, marked.into_iter()).and_then(|()| self.write(&mut restored, confirm));
         // A failure that has changed nothing must not stop the jobs of the disks that are already there.

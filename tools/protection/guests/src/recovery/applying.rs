@@ -54,8 +54,8 @@ impl Recovery {
     }
 
     /// Takes a snapshot of each guest whose disks are about to be replaced, so that `luna vm rollback` can undo the recovery. Returns
-    /// the occasion for [`keep_content`], which has a number if the name was taken. `was_begun`: an earlier command has not finished.
-    pub fn keep_present_state(&self, occasion: &str, was_begun: bool) -> Result<String> {
+    /// the occasion for [`keep_content`], which has a number if the name was taken.
+    pub fn keep_present_state(&self, occasion: &str) -> Result<String> {
         let (Some(volume), Some(store)) = (&self.site.volume, self.site.store()) else { return Ok(occasion.to_owned()) };
         let is_replaced = |path: &Path| self.replaced_files().any(|file| file.path == path);
         let mut subjects = Vec::new();
@@ -93,7 +93,7 @@ impl Recovery {
                 Instant { is_undo: true, ..Instant::new(&store.root, &name, &description, &images)? },
                 &state,
             )?;
-            let caveat = if was_begun { "; the unfinished command may have changed a part of it already" } else { "" };
+            let caveat = if self.facts.was_begun { "; the unfinished command may have changed a part of it already" } else { "" };
             progress::notice(format!(
                 "guest {} is kept as the snapshot {name}, to which 'luna vm rollback --at' returns{caveat}",
                 description.name()
@@ -212,7 +212,8 @@ impl Recovery {
         let standing = self.plan.standings[index];
         let request = self.site.request;
         let mut actions = self.facts.files.iter().zip(&self.plan.actions);
-        let is_set_back = request.replaces || actions.any(|(file, action)| file.role == Role::Own && *action != Action::Keep);
+        let is_set_back =
+            request.replaces || self.facts.was_begun || actions.any(|(file, action)| file.role == Role::Own && *action != Action::Keep);
         let is_other_guest = standing == Standing::Different && adapted.subject.is_none();
         if !is_set_back || is_other_guest || request.kind == Kind::Registration {
             return Ok(());

@@ -33,6 +33,8 @@ pub struct VmCopy<'a> {
     pub files: Vec<CopiedFile>,
     /// Where its symbolic links go.
     pub links: Vec<PathBuf>,
+    /// An earlier command has not finished its recovery.
+    pub was_begun: bool,
     /// When it was made, if it may lack the backing files of its images.
     pub time: Option<SystemTime>,
     /// Reads at most so many bytes from the start of the file with this index. On the volume, the service may have replaced it already.

@@ -76,6 +76,7 @@ impl Recovery {
         let at_stake = at_stake.map(|file| file.path.as_path()).collect();
         let mut facts = Facts {
             request,
+            was_begun: copy.was_begun,
             files: copy.files.iter().enumerate().map(describe).collect(),
             references: copy.stray_references(site.volume.as_ref(), &saved)?,
             definitions: Vec::new(),
@@ -102,8 +103,8 @@ impl Recovery {
         let site = Rc::new(Site::new(Some(&store.root), dir_of(&path), request)?);
         let presence = if snapshot.is_some() { Presence::Different } else { Presence::Absent };
         let file = CopiedFile { origin: store.relative(&path).into(), path, role: Role::Own, presence };
-        Self::plan(&site, &VmCopy { files: vec![file], links: Vec::new(), time: snapshot.and_then(changed), read: &|_, _| Ok(Vec::new()) })
-            .map(Some)
+        let time = snapshot.and_then(changed);
+        Self::plan(&site, &VmCopy { files: vec![file], links: Vec::new(), was_begun: false, time, read: &|_, _| Ok(Vec::new()) }).map(Some)
     }
 
     /// Whether a definition in the copy has this file as a writable disk.

@@ -128,7 +128,9 @@ pub fn roll_back(site: &Rc<Site>, inventory: &Inventory, source: &Path, at: Opti
         );
         bail!("it has no snapshot of all its disks{which}; give --at one of the names that this command shows: {list}");
     };
-    let recovery = rollback.copy_of(snapshot)?.plan(site)?;
+    let mut copy = rollback.copy_of(snapshot)?;
+    copy.was_begun = begun.is_some();
+    let recovery = copy.plan(site)?;
     let planned = |(path, action): (&PathBuf, &Action)| RestoredFile::planned(path.clone(), *action);
     let mut files: Vec<RestoredFile> = snapshot.images.iter().zip(&recovery.plan.actions).map(planned).collect();
     for file in files.iter().filter(|file| file.replaced) {
@@ -139,7 +141,7 @@ pub fn roll_back(site: &Rc<Site>, inventory: &Inventory, source: &Path, at: Opti
         return Ok(RolledBack { snapshot: snapshot.name.clone(), files, outcome: recovery.preview() });
     }
     let occasion = format!("rollback-{}", time_as_name(std::time::SystemTime::now().try_into()?));
-    let occasion = recovery.keep_present_state(&occasion, begun.is_some())?;
+    let occasion = recovery.keep_present_state(&occasion)?;
     for file in files.iter_mut().filter(|file| file.replaced) {
         file.kept_as = Some(keep_content(&file.path, &occasion)?);
     }

@@ -40,6 +40,7 @@ pub fn read_head(path: &Path, limit: u64) -> Result<Vec<u8>> {
 #[derive(Default)]
 pub(super) struct StoredCopy {
     pub(super) files: Vec<CopiedFile>,
+    pub(super) was_begun: bool,
     pub(super) time: Option<SystemTime>,
     contents: Vec<Content>,
 }
@@ -73,7 +74,10 @@ impl StoredCopy {
             Content::File(path) => read_head(path, limit),
             Content::Bytes(bytes) => Ok(bytes.clone()),
         };
-        Recovery::plan(site, &VmCopy { files: self.files.clone(), links: Vec::new(), time: self.time, read: &read })
+        Recovery::plan(
+            site,
+            &VmCopy { files: self.files.clone(), links: Vec::new(), was_begun: self.was_begun, time: self.time, read: &read },
+        )
     }
 }
 

@@ -20,6 +20,7 @@ fn plain_restore() -> Facts {
     Facts {
         request: Request { replaces: true, registers: true, ..Request::default() },
         files: ["os", "data"].map(|path| File { path: path.into(), presence: Presence::Different, ..File::default() }).into(),
+        was_begun: false,
         references: Vec::new(),
         definitions: vec![Definition {
             identity: web.identity.clone(),
@@ -182,6 +183,7 @@ fn definitions_and_firmware_state() {
     const SAVED_FILE: Change = |facts| facts.files.push(File { path: "web.xml".into(), role: Role::Saved, ..File::default() });
     check(&[
         (&[NO_REGISTER], PLAIN),
+        (&[UNCHANGED, NO_REPLACE, |facts| facts.was_begun = true], "Keep Keep InstallFirmware"),
         (&[EDITED], "Replace Replace InstallFirmware Define"),
         (&[EDITED, DELETED, NO_REPLACE], "Create Create InstallFirmware"),
         (&[EDITED, OTHER_UUID], "NameTaken"),

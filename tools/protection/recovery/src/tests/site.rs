@@ -243,6 +243,7 @@ impl Site {
         };
         Facts {
             request,
+            was_begun: false,
             files: backup.files.iter().map(file).collect(),
             references: backup.files.iter().filter_map(stray).collect(),
             definitions: vec![definition],

@@ -93,7 +93,14 @@ impl RestoredImage {
 }
 
 /// Corrects the actions that [`compare`] has proposed, and finds every obstacle that can be known before the first change.
-pub(super) fn plan(site: &Rc<Site>, layout: Layout<'_>, store: &Store, point: &Point, images: &mut [RestoredImage]) -> Result<Recovery> {
+pub(super) fn plan(
+    site: &Rc<Site>,
+    layout: Layout<'_>,
+    store: &Store,
+    point: &Point,
+    images: &mut [RestoredImage],
+    was_begun: bool,
+) -> Result<Recovery> {
     let gaps = &point.manifest.gaps;
     let describe = |(restored, origin): (&RestoredImage, &str)| {
         let presence = match restored.action {
@@ -115,7 +122,7 @@ pub(super) fn plan(site: &Rc<Site>, layout: Layout<'_>, store: &Store, point: &P
         None => Ok(Vec::new()),
     };
     let links = gaps.links.keys().filter(|_| layout.has_links()).filter_map(|link| layout.place_of(store, link).ok()).collect();
-    let recovery = Recovery::plan(site, &VmCopy { files: files.clone(), links, time: None, read: &read })?;
+    let recovery = Recovery::plan(site, &VmCopy { files: files.clone(), links, was_begun, time: None, read: &read })?;
     for (restored, action) in images.iter_mut().zip(&recovery.plan.actions) {
         match action {
             planner::Action::Create => {}

@@ -226,7 +226,7 @@ fn complete(options: &RestoreOptions, site: &Rc<Site>, layout: Layout<'_>, set: 
         if let Layout::NewVm(directory, _) = layout {
             test_copies::add_guest(directory, images.iter().map(|restored| restored.image.as_path()))?;
             // Only now can the headers of its templates be read.
-            recovery = plan(site, layout, &store, &point, &mut compare(layout, &store, &point)?)?;
+            recovery = plan(site, layout, &store, &point, &mut compare(layout, &store, &point)?, false)?;
         }
         let finished = recovery.finish();
         defects.extend(broken_references(layout, &store, &point, &images, &recovery));
@@ -267,13 +267,13 @@ fn restore_set(options: &RestoreOptions, site: &Rc<Site>, layout: Layout<'_>, di
     let state = if options.is_test() { None } else { usable_state(&lock, &points, point, options)? };
     state.iter().try_for_each(|state| require_no_doubt(options, &store, state, point, options.at.is_none()))?;
     let mut images = compare(layout, &store, point)?;
-    let recovery = plan(site, layout, &store, point, &mut images)?;
+    let recovery = plan(site, layout, &store, point, &mut images, state.as_ref().is_some_and(|state| state.is_restoring))?;
     if let Some(directory) = layout.test_directory().filter(|_| !options.is_dry_run) {
         test_copies::mark(directory)?;
         apply(&mut images, point.name())?;
     }
     let Some(mut state) = state.filter(|_| !options.is_dry_run) else { return Ok(RestoredSet { point: point.clone(), images, recovery }) };
-    let occasion = recovery.keep_present_state(point.name(), state.is_restoring)?;
+    let occasion = recovery.keep_present_state(point.name())?;
     warn_of_leftovers(&whole_mount(&store)?, &state, point);
     state.remember_paths(point.paths());
     let takes_over = state.primary.volume != store.volume;
