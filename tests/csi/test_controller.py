@@ -100,6 +100,9 @@ class ControllerTest(ClusterTest):
         self.assertIn("_/protected", run(LUNA, "protect", self.first.mount))
         self.driver.delete(volume)
         self.assertEqual(os.listdir(image.parent), ["disk.raw@manual"])
+        (mention,) = [line for line in run(LUNA, "protect", self.first.mount).splitlines() if "_/protected" in line]
+        self.assertRegex(mention, r"^note +kubernetes/_/protected/disk.raw is gone, but its snapshots \(1\) hold")
+        (image.parent / "disk.raw@manual").unlink()
         self.assertNotIn("_/protected", run(LUNA, "protect", self.first.mount))
 
     def test_a_bad_request_names_its_fault_and_leaves_nothing(self):
