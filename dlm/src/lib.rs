@@ -21,15 +21,17 @@ mod mode;
 mod msg;
 mod name;
 pub mod posix;
+mod urgency;
 mod view;
 
 pub use self::core::{CarriedLock, CarriedLocks, Core, Counters, Dump, Input, Output};
 pub use cache::{
     Answer, CacheCounters, CacheDump, DowngradeError, Handle, Hold, Hooks, Job, LockCache, LockError, NoHooks, Pin, Requester, Threads,
-    in_background, on_wait,
+    on_wait,
 };
 pub use mode::{Mode, ModeSet};
 pub use msg::{Body, History, Hole, Msg, Record};
 pub use name::{Name, ValueBlock, merge};
 pub use posix::{PosixClient, PosixRequester};
+pub use urgency::{Urgency, in_background};
 pub use view::{FailedHost, Member, View, master_of};

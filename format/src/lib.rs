@@ -22,6 +22,7 @@ pub mod identity;
 pub mod image;
 pub mod inode;
 pub mod journal;
+pub mod lock_files;
 pub mod map;
 pub mod mbr;
 pub mod past_failure;

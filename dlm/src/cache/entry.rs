@@ -15,6 +15,7 @@ use parking_lot::Mutex;
 
 use crate::mode::{Mode, ModeSet};
 use crate::name::{Name, ValueBlock, merge};
+use crate::urgency::Urgency;
 
 /// Bit of `fast_path`: a thread that drops a hold must call `advance_entry`, because a waiter or a downgrade waits for
 /// it.
@@ -69,7 +70,7 @@ pub(super) enum RequestKind {
 pub(super) struct Waiter<W> {
     pub(super) mode: Mode,
     pub(super) kind: RequestKind,
-    pub(super) is_background: bool,
+    pub(super) urgency: Urgency,
     pub(super) waker: W,
 }
 

@@ -31,7 +31,6 @@
 //!
 //! The cache never calls a hook or waker while it holds one of its own mutexes.
 
-mod background;
 mod counters;
 mod entry;
 mod threads;
@@ -44,7 +43,6 @@ use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard, RwLock};
 
-pub use self::background::in_background;
 pub use self::counters::CacheCounters;
 use self::counters::Counts;
 pub use self::entry::{CacheDump, LockError};
@@ -53,6 +51,7 @@ pub use self::threads::{Answer, Job, Threads, on_wait};
 use self::workers::Workers;
 use crate::mode::{Mode, ModeSet};
 use crate::name::{Name, ValueBlock, merge};
+use crate::urgency::Urgency;
 
 const SHARDS: usize = 64;
 /// Concurrent downgrade jobs per class of names (byte 0). The write-back for one name may wait for a lock that sorts
@@ -417,10 +416,10 @@ impl LockCache {
         self.wait_for_hold(name, mode, RequestKind::NoQueue, Duration::MAX, &mut || {})
     }
 
-    /// Whether anything other than background work waits for this lock.
+    /// The urgency of the most urgent caller that waits for this lock.
     #[must_use]
-    pub fn has_foreground_waiter(&self, name: &Name) -> bool {
-        self.existing(name).is_some_and(|entry| entry.state.lock().waiters.iter().any(|waiter| !waiter.is_background))
+    pub fn urgency(&self, name: &Name) -> Option<Urgency> {
+        self.existing(name)?.state.lock().waiters.iter().map(|waiter| waiter.urgency).max()
     }
 
     /// The counters since the start.
@@ -614,7 +613,7 @@ impl LockCache {
             state.contests += 1;
             // The cached lock was not good enough for a read: release it before requesting a stronger one.
             state.release_after_use |= kind == RequestKind::Read;
-            state.waiters.push_back(Waiter { mode, kind, is_background: background::is_background(), waker });
+            state.waiters.push_back(Waiter { mode, kind, urgency: Urgency::current(), waker });
         }
         self.advance_entry(entry);
     }

@@ -10,6 +10,7 @@ use parking_lot::{Condvar, Mutex};
 
 use super::{Op, Owner, PosixError, PosixLock, PosixResult, RangeTables, Space};
 use crate::name::Name;
+use crate::urgency::Urgency;
 
 /// Identifies one operation of one client.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -36,6 +37,7 @@ struct PendingOp {
     name: Name,
     /// The owner that holds a range if this operation succeeds.
     wants: Option<Holder>,
+    urgency: Urgency,
     done: Completion,
 }
 
@@ -114,7 +116,7 @@ impl PosixClient {
             }
             Op::Unset { .. } | Op::Get(_) => {}
         }
-        state.open.insert(token, PendingOp { name: *name, wants, done });
+        state.open.insert(token, PendingOp { name: *name, wants, urgency: Urgency::current(), done });
         if let Some(requester) = &self.requester {
             requester.posix(token, *name, op);
         } else {
@@ -136,6 +138,12 @@ impl PosixClient {
             state.tables.cancel((0, token.0), &name, &mut answers);
             Self::deliver(state, answers);
         }
+    }
+
+    /// The urgency with which an operation was started, unless it has its result.
+    #[must_use]
+    pub fn urgency(&self, token: u64) -> Option<Urgency> {
+        self.state.lock().open.get(&token).map(|open| open.urgency)
     }
 
     /// Delivers a result from the core (`Output::PosixDone`).

@@ -384,7 +384,7 @@ impl Filesystem for FuseHandler {
                 self.owners.remove(file.ino(), fh.0, lock_owner.0);
                 let lost = self.fs.io.lost(&file);
                 let reply = self.watcher.count(reply);
-                locks::release_owner(&self.fs, &file.inode, lock_owner.0, move || match lost {
+                locks::release_owner(&self.fs, &file.inode, fh.0, lock_owner.0, move || match lost {
                     None => reply.send(ReplyEmpty::ok),
                     Some(e) => reply.error(errno(&e)),
                 });
@@ -408,7 +408,7 @@ impl Filesystem for FuseHandler {
         // This includes the owner of flock(2) locks.
         if let Some(file) = request.file(fh) {
             for owner in self.owners.remove_handle(file.ino(), fh.0) {
-                locks::release_owner(&self.fs, &file.inode, owner, || ());
+                locks::release_owner(&self.fs, &file.inode, fh.0, owner, || ());
             }
         }
         drop(precedence);

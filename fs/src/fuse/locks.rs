@@ -21,6 +21,7 @@ use crate::error::FsError;
 use crate::file::open::open_inode::OpenInode;
 use crate::mount::Fs;
 use fuser::{Errno, ReplyEmpty, ReplyLock};
+use luna_dlm::Urgency;
 use luna_dlm::posix::{Op, PosixError, PosixLock, PosixResult, Space, Token};
 use luna_format::Ino;
 use parking_lot::Mutex;
@@ -50,7 +51,7 @@ pub(super) struct LockRequest {
 
 impl LockRequest {
     fn start(&self, fs: &Arc<Fs>, op: Op, done: impl FnOnce(PosixResult) + Send + 'static) -> Token {
-        fs.start_file_lock(&self.inode, self.handle, op, Box::new(done))
+        urgency(fs, self.handle).apply(|| fs.start_file_lock(&self.inode, self.handle, op, Box::new(done)))
     }
 
     fn lock(&self, fs: &Fs) -> PosixLock {
@@ -59,6 +60,13 @@ impl LockRequest {
         let owner = fs.posix.owner(self.owner);
         PosixLock { space: Space::Range, owner, start: self.start, end, write: self.typ == libc::F_WRLCK, pid: self.pid }
     }
+}
+
+/// The urgency that an application has stated when it opened this handle ([`luna_format::lock_files`]).
+fn urgency(fs: &Fs, handle: u64) -> Urgency {
+    let entry = fs.files.examine(handle, |file| file.name.lock().clone().filter(|_| !file.how.sync));
+    let is_standing_by = entry.is_some_and(|entry| fs.volume.meta.lock().name_hints.is_queue(entry.parent, &entry.name));
+    if is_standing_by { Urgency::Background } else { Urgency::Application }
 }
 
 /// The owners that have locked through each handle, as (inode, handle, owner).
@@ -204,12 +212,12 @@ fn wait_for_lock(fs: &Arc<Fs>, waiters: &Arc<LockWaiters>, request: &LockRequest
 }
 
 /// Releases all locks of an owner on the file, then calls `then`.
-pub(super) fn release_owner(fs: &Arc<Fs>, inode: &Arc<OpenInode>, owner: u64, then: impl FnOnce() + Send + 'static) {
+pub(super) fn release_owner(fs: &Arc<Fs>, inode: &Arc<OpenInode>, handle: u64, owner: u64, then: impl FnOnce() + Send + 'static) {
     if !inode.has_posix_locks.load(Ordering::Acquire) {
         return then();
     }
     let op = Op::release_owner(Space::Range, fs.posix.owner(owner));
-    fs.start_file_lock(inode, 0, op, Box::new(move |_| then()));
+    urgency(fs, handle).apply(|| fs.start_file_lock(inode, handle, op, Box::new(move |_| then())));
 }
 
 /// Starts the thread that checks waiting processes for signals, unless it is running.

@@ -1,11 +1,11 @@
-//! The names under which directories and disk images were last looked up.
+//! The names under which directories, disk images and the lock files of services were last looked up.
 //!
 //! An inode does not know its name, but the deletion of an image is recorded with its path. The kernel caches no names, so it has looked up
 //! every part of that path shortly before.
 //!
 //! Invariants: a hint may be outdated, so its user verifies it. Memory is bounded.
 
-use luna_format::Ino;
+use luna_format::{Ino, lock_files};
 use std::collections::HashMap;
 
 /// The number of hints in each of the two generations.
@@ -34,6 +34,11 @@ impl NameHints {
             self.older = std::mem::take(&mut self.recent);
         }
         self.recent.insert(ino, Hint { parent, name: name.to_vec() });
+    }
+
+    /// Whether this entry is one of the [`lock_files`].
+    pub(crate) fn is_queue(&self, parent: Ino, name: &[u8]) -> bool {
+        lock_files::is_queue(name, || self.get(parent).map(|directory| directory.name))
     }
 
     pub(crate) fn get(&self, ino: Ino) -> Option<Hint> {

@@ -33,7 +33,12 @@ pub fn lookup(tx: &mut Tx<'_>, parent: Ino, name: &[u8]) -> Step<Attr> {
             if i.generation != t.generation {
                 return Err(FsError::Damaged { ino: t.ino, what: "a name refers to an earlier file with this inode number" }.into());
             }
-            if is_dir(i.mode) || i.size >= retained::MIN_DISK_BYTES || retained::is_image(tx, t.ino, &i) || i.flags & FLAG_SNAPSHOT != 0 {
+            if is_dir(i.mode)
+                || i.size >= retained::MIN_DISK_BYTES
+                || retained::is_image(tx, t.ino, &i)
+                || i.flags & FLAG_SNAPSHOT != 0
+                || tx.meta.name_hints.is_queue(parent, name)
+            {
                 tx.meta.name_hints.insert(t.ino, parent, name);
             }
             Ok(Attr::of(t.ino, &i))

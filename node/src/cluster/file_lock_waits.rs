@@ -8,7 +8,7 @@
 use luna_dlm::posix::{Op, PosixError, PosixResult};
 use luna_dlm::{Input, Name};
 use luna_format::Slot;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 /// Marks the token of a query for the holder that blocks a request.
 const PROBE: u64 = 1 << 63;
@@ -160,22 +160,14 @@ impl FileLockWaits {
         actions
     }
 
-    /// The processes whose requests from before `before_ms` wait for one of the `late` members. Waiting hours for a live holder is normal.
-    /// The PID is 0 if the request does not carry it.
-    pub(super) fn stuck_processes(&self, late: u64, before_ms: u64) -> BTreeSet<u32> {
-        let is_stuck = |request: &&Request| {
+    /// The tokens of the requests from before `before_ms` that wait for one of the `late` members. Waiting hours for a live holder is normal.
+    pub(super) fn stuck_requests(&self, late: u64, before_ms: u64) -> Vec<u64> {
+        let is_stuck = |request: &Request| {
             let has_late_holder = request.holder.is_some_and(|slot| contains(late, slot));
             !request.is_blocking() || has_late_holder || request.probed_ms.is_some_and(|at| at <= before_ms)
         };
-        let pid = |request: &Request| if let Op::Set { lock, .. } = request.op { lock.pid } else { 0 };
-        self.0.values().filter(|request| request.since_ms <= before_ms).filter(is_stuck).map(pid).collect()
+        self.0.iter().filter(|(_, request)| request.since_ms <= before_ms && is_stuck(request)).map(|(token, _)| *token).collect()
     }
-}
-
-/// Whether this process is one of Luna's own commands. They take file locks only to queue up behind each other, and a standby
-/// `luna send` does so all the time.
-pub(super) fn is_luna_command(pid: u32) -> bool {
-    std::fs::read(format!("/proc/{pid}/comm")).is_ok_and(|name| name == b"luna\n")
 }
 
 #[cfg(test)]
@@ -219,7 +211,7 @@ mod tests {
         let op = Op::Get(lock_of(0));
         let mut waits = waiting_for(op);
         waits.answered(7, Ok(Some(lock_of(1))), || HEALTHY, 101);
-        assert!(waits.review(ONE_IS_LATE, 100, 4000).is_empty() && waits.stuck_processes(ONE_IS_LATE.late, 1000).len() == 1);
+        assert!(waits.review(ONE_IS_LATE, 100, 4000).is_empty() && waits.stuck_requests(ONE_IS_LATE.late, 1000).len() == 1);
         assert_eq!(waits.review(ONE_IS_EVICTED, 100, 13_000), [submit(7, op)]);
         assert_eq!(waits.answered(7, Ok(None), || ONE_IS_EVICTED, 13_001), Some(Action::Reply(7, Ok(None))));
     }
@@ -240,7 +232,7 @@ mod tests {
             let mut waits = waiting_for(Op::Set { lock: lock_of(0), wait: true });
             assert_eq!(waits.review(ONE_IS_LATE, 0, 9000), [submit(7 | PROBE, Op::Get(lock_of(0)))]);
             assert_eq!(waits.answered(7 | PROBE, Ok(Some(lock_of(holder))), || ONE_IS_LATE, 9001), None);
-            assert_eq!(waits.stuck_processes(ONE_IS_LATE.late, 20_000).contains(&1), is_stuck);
+            assert_eq!(waits.stuck_requests(ONE_IS_LATE.late, 20_000).contains(&7), is_stuck);
         }
     }
 }

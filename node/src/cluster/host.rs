@@ -395,11 +395,15 @@ impl Host {
                 }
                 locks.bast(&name, wanted, polite);
             }
-            RouterOutput::LocksOverdue(names, processes)
-                if names.iter().any(|name| locks.has_foreground_waiter(name))
-                    || !processes.iter().copied().all(super::file_lock_waits::is_luna_command) =>
-            {
-                self.queue(RouterInput::Cluster(cluster::Input::Waits(cluster::Waiter::Application)));
+            RouterOutput::LocksOverdue(names, tokens) => {
+                let of_locks = names.iter().map(|name| locks.urgency(name).unwrap_or(dlm::Urgency::Background));
+                let of_file_locks = tokens.iter().filter_map(|token| posix.urgency(*token));
+                let waiter = match of_locks.chain(of_file_locks).max() {
+                    Some(dlm::Urgency::Application) => cluster::Waiter::Application,
+                    Some(dlm::Urgency::Background) => cluster::Waiter::Background,
+                    Some(dlm::Urgency::Optional) | None => return,
+                };
+                self.queue(RouterInput::Cluster(cluster::Input::Waits(waiter)));
             }
             RouterOutput::PosixDone(token, result) => posix.done(token, result),
             RouterOutput::LocksWithdrawn => {

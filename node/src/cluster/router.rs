@@ -113,9 +113,9 @@ pub enum RouterOutput {
     LocksDenied(dlm::Name, dlm::Mode),
     /// For the lock cache: another host needs this mode (BAST). If the last field is true, downgrade only if the lock is not in use.
     LocksBast(dlm::Name, dlm::Mode, bool),
-    /// These lock requests are overdue, and so are the file locks of these PIDs. If an application waits for one of them, reply with
+    /// These lock requests are overdue, and so are the file lock requests with these tokens. If anything waits for one of them, reply with
     /// [`cluster::Input::Waits`].
-    LocksOverdue(Vec<dlm::Name>, std::collections::BTreeSet<u32>),
+    LocksOverdue(Vec<dlm::Name>, Vec<u64>),
     /// For the client of byte-range locks: the result of a request.
     PosixDone(u64, dlm::posix::PosixResult),
     /// For the lock cache and the client of byte-range locks: all locks are lost for good.
@@ -280,13 +280,12 @@ impl Router {
         let Some(dlm) = self.dlm.as_ref().filter(|_| late != 0) else { return };
         let before_ms = now_ms.saturating_sub((timing.lease_ms / 4).min(MAX_LONG_WAIT_MS));
         let overdue = dlm.requested_by(before_ms);
-        let processes = self.file_locks.stuck_processes(late, before_ms);
+        let file_locks = self.file_locks.stuck_requests(late, before_ms);
         // The VMs of a restarting host wait for the new view, which every member must confirm.
         if self.probation.is_some() {
             self.step_cluster(now_ms, cluster::Input::Waits(cluster::Waiter::Application), out);
-        } else if !overdue.is_empty() || !processes.is_empty() {
-            self.step_cluster(now_ms, cluster::Input::Waits(cluster::Waiter::Background), out);
-            out.push(RouterOutput::LocksOverdue(overdue, processes));
+        } else if !overdue.is_empty() || !file_locks.is_empty() {
+            out.push(RouterOutput::LocksOverdue(overdue, file_locks));
         }
     }
 

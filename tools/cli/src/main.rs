@@ -40,7 +40,7 @@ use std::{ffi::OsString, path::Path, process::ExitCode};
 
 fn main() -> ExitCode {
     abort::on_panic();
-    // A worker is started through /proc/self/exe. The daemon recognizes Luna's own commands by their name, and so do administrators.
+    // A worker is started through /proc/self/exe. Administrators recognize Luna's commands by their name, and so does a daemon of 0.4.0.
     if rustix::thread::name().is_ok_and(|name| name.as_c_str() == c"exe") {
         let _ = rustix::thread::set_name(c"luna");
     }

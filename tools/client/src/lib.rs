@@ -35,6 +35,7 @@ pub mod jobs;
 pub mod kubernetes;
 pub mod limited;
 pub mod local_time;
+pub mod lock_urgency;
 pub mod lun_check;
 pub mod luns;
 pub mod manual;

@@ -74,7 +74,7 @@ pub struct OpenFile {
     pub(crate) known_lost: AtomicU64,
     /// See [`crate::file::fsync`].
     pub(crate) cache: HandleCache,
-    /// The name under which an image was opened or a file was created. It may have been renamed since.
+    /// The name under which an image or a lock file was opened, or a file was created. It may have been renamed since.
     pub(crate) name: Mutex<Option<Hint>>,
     /// The handle looks like that of a VM on its disk (`mount::open_disks`).
     pub(crate) is_disk: AtomicBool,
@@ -141,6 +141,11 @@ impl HandleTable {
         let slots = self.slots.read();
         let files = slots.files.values().filter(|file| wanted.contains(&file.ino()));
         files.filter_map(|file| Some((file.ino(), file.name.lock().clone()?))).collect()
+    }
+
+    /// Like [`Self::filter_map`], for one handle.
+    pub(crate) fn examine<T>(&self, fh: u64, examine: impl FnOnce(&OpenFile) -> Option<T>) -> Option<T> {
+        examine(self.slots.read().files.get(&fh)?)
     }
 
     /// Examines the open files without keeping a reference, which would delay their close.

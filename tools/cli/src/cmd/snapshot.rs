@@ -73,6 +73,7 @@ pub fn run(args: &SnapshotArgs) -> Result<()> {
     ensure!(is_valid, "invalid snapshot name '{}': it must not be empty or contain '/'", escaped(&name));
     if let Some(policy) = args.keep {
         ensure!(!name.as_encoded_bytes().contains(&b'@'), "invalid schedule name '{}': it must not contain '@'", escaped(&name));
+        luna_client::lock_urgency::declare_unattended();
         return run_schedule(
             args,
             &Schedule {

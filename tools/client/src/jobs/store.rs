@@ -19,7 +19,7 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 /// In the root of the volume.
-pub const STORE_DIRECTORY: &str = ".luna-protect";
+pub const STORE_DIRECTORY: &str = luna_format::lock_files::STORE_DIRECTORY;
 const RECORD_SUFFIX: &str = ".job";
 /// Follows the key of a job in the name of the file with the result of `--after-backup`.
 pub const AFTER_BACKUP_SUFFIX: &str = ".after";
@@ -191,7 +191,9 @@ impl JobStore {
         self.create()?;
         let path = self.path(&format!("{name}.lock"));
         let context = || format!("cannot lock {}", escaped(&path));
-        let file = File::options().write(true).create(true).truncate(false).mode(0o600).open(&path).with_context(context)?;
+        let flags = crate::lock_urgency::open_flags().bits() as i32;
+        let file =
+            File::options().write(true).create(true).truncate(false).mode(0o600).custom_flags(flags).open(&path).with_context(context)?;
         match file.try_lock() {
             // Its last holder may have removed it.
             Ok(()) => Ok((file.metadata()?.nlink() > 0).then_some(StoreLock(file))),

@@ -14,7 +14,7 @@ use std::{
 };
 
 /// The service on the VM's host holds it.
-const PREFERRED_LOCK: &str = ".preferred.lock";
+const PREFERRED_LOCK: &str = luna_format::lock_files::PREFERRED_LOCK;
 const MIN_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 pub(crate) struct Placement {

@@ -51,6 +51,7 @@ pub struct ReceiveOptions {
 
 /// Stores the recovery points that arrive on `input`, until the sender closes it. An error is also sent to the other site.
 pub fn receive(options: &ReceiveOptions, input: OwnedFd, output: OwnedFd) -> Result<()> {
+    luna_client::lock_urgency::declare_unattended();
     let link = Link::new(input, output, DEFAULT_TIMEOUT)?;
     serve(options, &link).inspect_err(|error| {
         let code = if is_out_of_space(error) { Reason::Full } else { Reason::Failed };

@@ -138,7 +138,10 @@ pub fn send(settings: &SendOptions, on_event: &dyn Fn(Event<'_>)) -> Result<()> 
     settings.images.iter().try_for_each(|path| luna_client::vms::selection::require_unambiguous_path(path))?;
     sender.subject = Subject::of_arguments(&settings.images);
     match settings.interval {
-        Some(interval) => sender.serve(interval),
+        Some(interval) => {
+            luna_client::lock_urgency::declare_unattended();
+            sender.serve(interval)
+        }
         None => sender.send_once(),
     }
 }

@@ -7,6 +7,7 @@ use anyhow::{Context, Result, bail, ensure};
 use luna_client::escape::escaped;
 use luna_client::mounts::{self, Mount};
 use luna_client::snapshots::attribute::{path_of, volume_of};
+pub(crate) use luna_format::lock_files::{RECEIVE_LOCK, SEND_LOCK, SERVICE_LOCK};
 use rustix::fs::{FlockOperation, Mode, OFlags, ResolveFlags, flock};
 use rustix::io::Errno;
 use serde::Serialize;
@@ -19,9 +20,6 @@ use std::{
 
 /// Protects `set.json` and the list of recovery points.
 const STATE_LOCK: &str = ".lock";
-pub(crate) const SERVICE_LOCK: &str = ".service.lock";
-pub(crate) const SEND_LOCK: &str = ".send.lock";
-pub(crate) const RECEIVE_LOCK: &str = ".receive.lock";
 /// A file is written under this name, and then renamed. The locks admit one writer for each directory.
 const NEW_FILE: &str = ".new.json";
 /// A file of this size fits into its inode, so it can be written even in a full quota.
@@ -245,10 +243,12 @@ impl Store {
     }
 
     fn lock_file(&self, name: &str) -> Result<File> {
-        if let Some(file) = self.open_file(name, OFlags::RDONLY)? {
+        let open = || self.open_file(name, OFlags::RDONLY | luna_client::lock_urgency::open_flags());
+        if let Some(file) = open()? {
             return Ok(file);
         }
         // Another host may create it at the same time.
-        self.create_file(name).or_else(|error| self.open_file(name, OFlags::RDONLY)?.ok_or(error))
+        let created = self.create_file(name);
+        open()?.map_or(created, Ok)
     }
 }

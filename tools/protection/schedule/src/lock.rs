@@ -15,7 +15,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-const FILE_NAME: &str = ".luna-snapshot.lock";
+const FILE_NAME: &str = luna_format::lock_files::SCHEDULE_LOCK;
 /// A run needs seconds for a directory, but the lock of a failed host remains until that host is fenced.
 const MAX_WAIT: Duration = Duration::from_secs(300);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -52,7 +52,7 @@ impl DirectoryLock {
 
 fn try_lock(path: &Path) -> rustix::io::Result<Option<OwnedFd>> {
     let flags = OFlags::RDONLY | OFlags::CREATE | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
-    let file = rustix::fs::open(path, flags, Mode::from_raw_mode(0o644))?;
+    let file = rustix::fs::open(path, flags | luna_client::lock_urgency::open_flags(), Mode::from_raw_mode(0o644))?;
     flock(&file, FlockOperation::NonBlockingLockExclusive)?;
     Ok((fstat(&file)?.st_nlink > 0).then_some(file))
 }

@@ -44,6 +44,7 @@ fn apply_change(args: &ProtectArgs, store: &JobStore, directory: &Path, settings
 pub fn run(args: &ProtectArgs) -> Result<()> {
     ensure!(rustix::process::geteuid().is_root(), "only root can see and change the protection of VMs");
     if args.serve {
+        luna_client::lock_urgency::declare_unattended();
         let mount = args.dir.as_deref().map(mounts::luna_at).transpose()?;
         return service::serve(mount.as_ref().map(|mount| mount.dir.as_path()));
     }
@@ -79,6 +80,9 @@ pub fn run(args: &ProtectArgs) -> Result<()> {
 /// Runs the worker process. Its output is the log of the service.
 pub fn run_job(args: &JobArgs) -> Result<()> {
     let urgency = args.start.urgency().unwrap_or(Urgency::Routine);
+    if urgency == Urgency::Routine {
+        luna_client::lock_urgency::declare_unattended();
+    }
     if worker::run(args.kind, &args.dir, urgency)? && urgency == Urgency::Routine && args.kind != JobKind::Snapshot {
         progress::notice(format!("{}: new {}", escaped(&args.dir), args.kind.product()));
     }
@@ -87,6 +91,7 @@ pub fn run_job(args: &JobArgs) -> Result<()> {
 
 /// Runs the process that looks after a repository.
 pub fn run_upkeep(args: &UpkeepArgs) -> Result<()> {
+    luna_client::lock_urgency::declare_unattended();
     let (store, directory) = JobStore::holding(&args.dir)?;
     let chore = match (args.verify, args.after_backup) {
         (true, _) => Chore::Verify,
