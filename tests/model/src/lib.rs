@@ -6,6 +6,7 @@
 //! * [`reserve`]: the fence that uses persistent reservations on a SAN.
 //! * [`restart`]: a host replaces its daemon, and keeps its locks.
 //! * [`resume`]: open files outlast a crash or an eviction.
+//! * [`lost_locks`]: an application whose lock was not resumed stops working.
 //! * [`chunks`]: parts of a volume move between LUNs while hosts use them.
 //! * [`attach`]: the kernel serves a disk past Luna, while its map changes.
 //! * [`versions`]: who owns the blocks of snapshots and clones. Random histories instead of all states.
@@ -22,6 +23,7 @@
 pub mod attach;
 pub mod chunks;
 pub mod lease;
+pub mod lost_locks;
 pub mod paxos;
 pub mod reserve;
 pub mod restart;

@@ -11,6 +11,7 @@ use clap::{Parser, ValueEnum};
 use luna_model::attach::Attach;
 use luna_model::chunks::Chunks;
 use luna_model::lease::Lease;
+use luna_model::lost_locks::LostLocks;
 use luna_model::paxos::Paxos;
 use luna_model::reserve::Reserve;
 use luna_model::restart::Restart;
@@ -28,6 +29,7 @@ enum ModelKind {
     Attach,
     Restart,
     Resume,
+    LostLocks,
 }
 
 /// Explores the models of the cluster protocol.
@@ -87,6 +89,9 @@ fn main() -> anyhow::Result<ExitCode> {
         let model = if o.large { Resume::LARGE } else { Resume::SMALL };
         let sizes = format!("requests {}, crashes {}", model.requests, model.crashes);
         is_good &= examine("resume", &o, &[(sizes, model), ("with a reverted LUN".to_owned(), Resume::REVERTED)])?;
+    }
+    if wants(ModelKind::LostLocks) {
+        is_good &= examine("lost-locks", &o, &[("one application and a rival".to_owned(), LostLocks(None))])?;
     }
     Ok(if is_good { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
