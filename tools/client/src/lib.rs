@@ -29,6 +29,7 @@ pub mod failure;
 pub mod file_flags;
 pub mod fragmentation;
 pub mod fstab;
+pub mod held_locks;
 pub mod hidden_files;
 pub mod images;
 pub mod jobs;

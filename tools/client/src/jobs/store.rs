@@ -6,6 +6,7 @@
 
 use super::record::{Disk, Job, JobKind, Record};
 use crate::escape::escaped;
+use crate::held_locks::{self, HeldLock};
 use crate::images::is_medium;
 use crate::images::vm::{FileId, Role, VmFiles};
 use crate::local_time::now_ms;
@@ -46,12 +47,12 @@ pub struct JobStore {
 
 /// A lock of the store, which is free as soon as this is dropped.
 #[derive(Debug)]
-pub struct StoreLock(File);
+pub struct StoreLock(HeldLock);
 
 impl Drop for StoreLock {
     fn drop(&mut self) {
         // FUSE reports a close asynchronously, so the next command could still find the lock taken.
-        let _ = self.0.unlock();
+        let _ = self.0.file().unlock();
     }
 }
 
@@ -169,6 +170,7 @@ impl JobStore {
             let mut new = Unfinished::create(hidden, 0o600)?.context("another command has removed its temporary file")?;
             new.file.write_all(&serde_json::to_vec(value)?)?;
             new.file.sync_all()?;
+            held_locks::require_all()?;
             fs::rename(new.path(), self.path(name))?;
             Ok(File::open(self.path(""))?.sync_all()?)
         };
@@ -196,7 +198,7 @@ impl JobStore {
             File::options().write(true).create(true).truncate(false).mode(0o600).custom_flags(flags).open(&path).with_context(context)?;
         match file.try_lock() {
             // Its last holder may have removed it.
-            Ok(()) => Ok((file.metadata()?.nlink() > 0).then_some(StoreLock(file))),
+            Ok(()) => Ok((file.metadata()?.nlink() > 0).then(|| StoreLock(HeldLock::new(file)))),
             Err(TryLockError::WouldBlock) => Ok(None),
             Err(TryLockError::Error(error)) => Err(error).with_context(context),
         }

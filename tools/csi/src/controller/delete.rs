@@ -10,6 +10,7 @@ use crate::protocol::Reference;
 use crate::store::{Store, regular_file};
 use anyhow::{Context, Result, bail};
 use luna_client::escape::escaped;
+use luna_client::held_locks;
 use luna_client::jobs::JobStore;
 use luna_client::kubernetes::IMAGE_NAME;
 use luna_client::snapshots::attribute::SCHEDULE_MARK;
@@ -73,6 +74,7 @@ fn remove_scheduled_snapshots(dir: &Path, image: &Path) -> Result<()> {
 }
 
 pub(super) fn remove_file(path: &Path) -> Result<()> {
+    held_locks::require_all()?;
     if_exists(std::fs::remove_file(path)).map(drop).with_context(|| format!("cannot delete {}", escaped(path)))
 }
 

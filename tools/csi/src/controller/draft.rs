@@ -5,6 +5,7 @@
 
 use anyhow::{Context, Result};
 use luna_client::escape::escaped;
+use luna_client::held_locks;
 use luna_client::snapshots::attribute::{explain, make};
 use luna_client::snapshots::new_file::{NewKind, remove_left};
 use luna_client::snapshots::source::Source;
@@ -47,6 +48,7 @@ impl Draft {
 
     /// Gives the file its name, which is durable after `Store::sync`.
     pub(super) fn publish(self, target: &Path) -> Result<()> {
+        held_locks::require_all()?;
         let renamed = rustix::fs::renameat_with(CWD, &self.path, CWD, target, RenameFlags::NOREPLACE);
         renamed.with_context(|| format!("cannot create {}", escaped(target)))
     }

@@ -13,6 +13,7 @@ use crate::protocol::controller::{
 use crate::store::{Store, only_label};
 use anyhow::{Context, Result, ensure};
 use luna_client::failure::one_line;
+use luna_client::held_locks;
 use luna_client::kubernetes::Record;
 use std::fs::File;
 use std::os::unix::fs::OpenOptionsExt;
@@ -29,6 +30,7 @@ pub(crate) fn expand(config: &Config, request: &ExpandRequest) -> Result<ExpandR
         let old_bytes = file.metadata()?.len();
         let bytes = sizes.fit(old_bytes)?;
         if bytes > old_bytes {
+            held_locks::require_all()?;
             file.set_len(bytes).with_context(|| format!("cannot grow {id} to {bytes} bytes"))?;
         }
         file.sync_all()?;

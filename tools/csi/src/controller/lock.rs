@@ -6,6 +6,7 @@ use crate::error::coded;
 use crate::store::Store;
 use anyhow::{Context, Result, ensure};
 use luna_client::escape::escaped;
+use luna_client::held_locks::HeldLock;
 use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, fcntl};
 use std::fs::File;
@@ -18,7 +19,7 @@ const MAX_WAIT: Duration = Duration::from_secs(2);
 
 /// Dropping it releases the lock.
 pub(super) struct NameLock {
-    file: File,
+    held: HeldLock,
     offset: i64,
 }
 
@@ -29,7 +30,7 @@ impl NameLock {
         let file =
             File::options().read(true).write(true).create(true).truncate(false).mode(0o600).custom_flags(libc::O_NOFOLLOW).open(&path);
         let offset = blake3::hash(name.as_bytes()).as_bytes()[..7].iter().fold(0, |offset, byte| offset << 8 | i64::from(*byte));
-        let lock = Self { file: file.with_context(|| format!("cannot open {}", escaped(&path)))?, offset };
+        let lock = Self { held: HeldLock::new(file.with_context(|| format!("cannot open {}", escaped(&path)))?), offset };
         let begun = Instant::now();
         loop {
             match lock.set(libc::F_WRLCK) {
@@ -44,7 +45,7 @@ impl NameLock {
 
     fn set(&self, kind: i32) -> nix::Result<()> {
         let range = libc::flock { l_type: kind as i16, l_whence: libc::SEEK_SET as i16, l_start: self.offset, l_len: 1, l_pid: 0 };
-        fcntl(&self.file, FcntlArg::F_OFD_SETLK(&range)).map(drop)
+        fcntl(self.held.file(), FcntlArg::F_OFD_SETLK(&range)).map(drop)
     }
 }
 

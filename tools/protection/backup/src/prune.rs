@@ -13,6 +13,7 @@ use anyhow::{Context, Result, bail, ensure};
 use luna_client::daemon;
 use luna_client::escape::escaped;
 use luna_client::failure::one_line;
+use luna_client::held_locks;
 use luna_client::local_time::now_ms;
 use luna_client::progress;
 use serde::Serialize;
@@ -155,6 +156,7 @@ fn delete(set: &BackupSet, name: &str, is_dry_run: bool) -> Result<u64> {
     let path = set.directory.join(name);
     let bytes = path.symlink_metadata().map_or(0, |metadata| metadata.len());
     if !is_dry_run {
+        held_locks::require_all()?;
         std::fs::remove_file(&path).with_context(|| format!("cannot delete {}", escaped(&path)))?;
     }
     progress::note_step();

@@ -19,6 +19,7 @@ use anyhow::{Context, Error, Result, ensure};
 use jiff::Timestamp;
 use luna_client::escape::escaped;
 use luna_client::failure::one_line;
+use luna_client::held_locks;
 use luna_client::images::vm::{Role, VmFile, VmFiles};
 use luna_client::jobs::{Coverage, Disk, Filling, Job, JobKind, JobStore, Record};
 use luna_client::local_time::now_ms;
@@ -301,6 +302,8 @@ impl Backup<'_> {
             Ok(())
         });
         if let Err(error) = exported.and_then(|()| set.write(&manifest)) {
+            // The new holder of a lost lock may use the same names, if the share has no locks.
+            held_locks::require_all()?;
             // What cannot be deleted now is pruned after the next backup.
             let _ = fs::remove_file(set.directory.join(format!("{}{MANIFEST_SUFFIX}", manifest.name)));
             manifest.files.iter().for_each(|file| _ = fs::remove_file(set.top_of(file)));

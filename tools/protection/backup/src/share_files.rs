@@ -2,6 +2,7 @@
 
 use anyhow::{Context, Result, ensure};
 use luna_client::escape::escaped;
+use luna_client::held_locks;
 use luna_client::progress;
 use luna_client::snapshots::names::dir_of;
 use serde::Serialize;
@@ -35,6 +36,7 @@ pub(crate) fn write_json(path: &Path, draft: &str, value: &impl Serialize) -> Re
         let mut file = File::create_new(&hidden)?;
         file.write_all(&serde_json::to_vec_pretty(value)?)?;
         file.sync_all()?;
+        held_locks::require_all()?;
         fs::rename(&hidden, path)?;
         sync_directory(dir_of(path))
     };

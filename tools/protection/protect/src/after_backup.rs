@@ -11,6 +11,7 @@ use super::survey::Survey;
 use anyhow::{Context, Result};
 use luna_backup::repository::Repository;
 use luna_client::failure::one_line;
+use luna_client::held_locks;
 use luna_client::jobs::{AFTER_BACKUP_SUFFIX, JobKind, JobStore, Record, short_hash};
 use luna_client::local_time::now_ms;
 use luna_client::progress;
@@ -124,6 +125,7 @@ pub(crate) fn run(store: &JobStore, repository: &Repository, directory: &Path) -
     }
     for Task { record, .. } in due {
         // The commands before it may have taken hours.
+        held_locks::require_all()?;
         let policies = Policies::read(store)?;
         if let Some(task) = Task::of(store, &policies, &store.record(&record.job)) {
             task.run(store, repository).context("cannot run the command after a backup")?;

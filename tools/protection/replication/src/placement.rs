@@ -4,6 +4,7 @@
 
 use super::store::{Lock, Store};
 use anyhow::Result;
+use luna_client::held_locks;
 use luna_client::snapshots::names::dir_of;
 use luna_client::{daemon, mounts};
 use std::{
@@ -33,7 +34,9 @@ impl Placement {
                 // Only root can ask the daemon. Without an answer, this host is not preferred.
                 lock = renew(lock, &images, &directory).ok().flatten();
                 flag.store(lock.is_some(), Ordering::Relaxed);
-                std::thread::sleep(interval.max(MIN_POLL_INTERVAL));
+                if held_locks::sleep(interval.max(MIN_POLL_INTERVAL)).is_err() {
+                    lock = None;
+                }
             }
         })?;
         Ok(Self { is_preferred })

@@ -20,6 +20,7 @@ use crate::rules::retention::DAY_MS;
 use crate::rules::transfer::Transfer;
 use anyhow::{Context, Result, bail, ensure};
 use luna_client::escape::escaped;
+use luna_client::held_locks;
 use luna_client::local_time::now_ms;
 use luna_client::progress::Progress;
 use luna_client::snapshots::changes::is_unchanged;
@@ -304,6 +305,7 @@ impl<'a> Round<'a> {
             begin.ancestors.push(offered);
             all.push(Snapshots { new, size: image.size, base });
         }
+        held_locks::require_all()?;
         link.send(&Message::Begin(begin.clone()))?;
         let Message::Ready(ready) = link.receive()? else { bail!(unexpected()) };
         Transfer::new(&point.manifest, &ready)?;
@@ -323,6 +325,7 @@ impl<'a> Round<'a> {
         };
         let mut upload = Upload::new(link, &progress, &watch);
         all.into_iter().zip(ready.methods).try_for_each(|(snapshots, method)| upload.send_image(snapshots, method, ready.start))?;
+        held_locks::require_all()?;
         link.send(&Message::End { writes: upload.counts.writes })?;
         ensure!(link.receive()? == Message::Done, unexpected());
         Ok(upload.counts)

@@ -20,6 +20,7 @@ use crate::rules::message::{Reason, Refusal};
 use anyhow::{Result, anyhow, ensure};
 use luna_client::escape::escaped;
 use luna_client::failure::one_line;
+use luna_client::held_locks;
 use luna_client::lun_check::require_lun_of;
 use luna_client::progress;
 use std::{
@@ -269,6 +270,7 @@ impl<'a> Sender<'a> {
                 delay = (delay * 2).min(MAX_RETRY_DELAY);
             }
             (self.on_event)(Event::Failed(&error, NextStep::RetryAfter(pause)));
+            service_lock.take_if(|_| held_locks::require_all().is_err());
             self.wait_for_retry(pause + jitter(pause / 4), service_lock.is_some());
         }
     }
@@ -326,7 +328,7 @@ impl<'a> Sender<'a> {
             }
             while !delivery.is_resumed && Instant::now() < due {
                 let rest = due.saturating_duration_since(Instant::now());
-                std::thread::sleep(rest.min(SPACE_CHECK_INTERVAL));
+                held_locks::sleep(rest.min(SPACE_CHECK_INTERVAL))?;
                 if rest > SPACE_CHECK_INTERVAL && !SourceSpace::measure(&store, &self.settings.images)?.space.allows_replication() {
                     break;
                 }

@@ -5,6 +5,7 @@
 
 use anyhow::{Context, Result, bail, ensure};
 use luna_client::escape::escaped;
+use luna_client::held_locks::{self, HeldLock};
 use luna_client::mounts::{self, Mount};
 use luna_client::snapshots::attribute::{path_of, volume_of};
 pub(crate) use luna_format::lock_files::{RECEIVE_LOCK, SEND_LOCK, SERVICE_LOCK};
@@ -36,7 +37,7 @@ pub(crate) struct Store {
 
 /// A cluster-wide lock, held until it is dropped.
 pub(crate) struct Lock {
-    _file: File,
+    _held: HeldLock,
 }
 
 /// The permission to change `set.json`, `status.json` and the list of recovery points.
@@ -195,7 +196,8 @@ impl Store {
         self.remove(NEW_FILE)?;
         let mut file = self.create_file(NEW_FILE)?;
         // Luna flushes a file before it renames it, so the new name never leads to a part of the content.
-        let written = fill(&mut file).and_then(|()| std::fs::rename(self.entry(NEW_FILE), self.entry(name)));
+        let written =
+            fill(&mut file).and_then(|()| held_locks::require_all()).and_then(|()| std::fs::rename(self.entry(NEW_FILE), self.entry(name)));
         written.with_context(|| format!("cannot write {}", self.shown(name)))
     }
 
@@ -230,7 +232,7 @@ impl Store {
             locked = rustix::io::retry_on_intr(|| flock(&file, FlockOperation::LockExclusive));
         }
         locked.with_context(|| format!("cannot lock {}", self.shown(name)))?;
-        Ok(Lock { _file: file })
+        Ok(Lock { _held: HeldLock::new(file) })
     }
 
     /// `None` if another process holds the lock.
@@ -238,7 +240,9 @@ impl Store {
         let file = self.lock_file(name)?;
         match flock(&file, FlockOperation::NonBlockingLockExclusive) {
             Err(Errno::WOULDBLOCK) => Ok(None),
-            locked => locked.map(|()| Some(Lock { _file: file })).with_context(|| format!("cannot lock {}", self.shown(name))),
+            locked => {
+                locked.map(|()| Some(Lock { _held: HeldLock::new(file) })).with_context(|| format!("cannot lock {}", self.shown(name)))
+            }
         }
     }
 

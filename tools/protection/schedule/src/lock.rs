@@ -7,6 +7,7 @@
 
 use anyhow::{Context, Result, ensure};
 use luna_client::escape::escaped;
+use luna_client::held_locks::{self, HeldLock};
 use rustix::fs::{FlockOperation, Mode, OFlags, flock, fstat};
 use rustix::io::Errno;
 use std::{
@@ -23,7 +24,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Dropping it releases the lock.
 pub(super) struct DirectoryLock {
     path: PathBuf,
-    _file: OwnedFd,
+    _held: HeldLock,
 }
 
 impl DirectoryLock {
@@ -33,7 +34,7 @@ impl DirectoryLock {
         let start = Instant::now();
         loop {
             match try_lock(&path) {
-                Ok(Some(file)) => return Ok(Self { path, _file: file }),
+                Ok(Some(file)) => return Ok(Self { path, _held: HeldLock::new(file.into()) }),
                 Ok(None) | Err(Errno::WOULDBLOCK | Errno::INTR) => {}
                 // The previous holder has just deleted the file.
                 Err(Errno::NOENT | Errno::STALE) if dir.is_dir() => {}
@@ -60,6 +61,6 @@ fn try_lock(path: &Path) -> rustix::io::Result<Option<OwnedFd>> {
 impl Drop for DirectoryLock {
     fn drop(&mut self) {
         // If the file stays, the next run uses it.
-        let _ = std::fs::remove_file(&self.path);
+        let _ = held_locks::require_all().and_then(|()| std::fs::remove_file(&self.path));
     }
 }

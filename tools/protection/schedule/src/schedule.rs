@@ -20,6 +20,7 @@ use jiff::{SignedDuration, Timestamp};
 use luna_client::escape::escaped;
 use luna_client::failure::one_line;
 use luna_client::file_flags::require_unprotected;
+use luna_client::held_locks;
 use luna_client::images::vm::{FileId, VmFiles};
 use luna_client::lun_check::{Patience, require_lun};
 use luna_client::mounts;
@@ -163,6 +164,7 @@ impl Schedule<'_> {
         self.explain_retention(group, retention);
         // Without the locks, the period may have ended since the check above. The next run takes that snapshot.
         let is_creating = can_create && (self.is_dry_run || !locks.is_empty());
+        held_locks::require_all()?;
         let new = if is_creating { self.create_due(&mut inventory, retention, recorder) } else { None };
         findings.add(group, &inventory, self.is_dry_run);
         self.prune(&inventory, backing, retention, new, recorder)?;
@@ -360,6 +362,7 @@ impl Schedule<'_> {
             return Ok(Outcome::Held);
         }
         if !self.is_dry_run {
+            held_locks::require_all()?;
             std::fs::remove_file(snapshot).with_context(|| format!("cannot delete the expired snapshot {}", escaped(snapshot)))?;
         }
         Ok(Outcome::Deleted)

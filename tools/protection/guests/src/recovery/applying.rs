@@ -18,6 +18,7 @@ use crate::store::versions::{History, Origin};
 use anyhow::{Context, Result};
 use luna_client::escape::escaped;
 use luna_client::failure::one_line;
+use luna_client::held_locks;
 use luna_client::images::{HEAD_BYTES, rebased_header};
 use luna_client::jobs::JobStore;
 use luna_client::progress;
@@ -122,6 +123,7 @@ impl Recovery {
 
     /// Applies the steps. The files must be in place and durable.
     pub fn finish(&self) -> Result<Outcome> {
+        held_locks::require_all()?;
         let mut outcome = self.preview();
         // A full volume must not keep a guest from starting.
         let warn = |error: anyhow::Error| progress::warn(format!("cannot record the recovery on the volume: {}", one_line(&error)));
