@@ -3,7 +3,10 @@
 //! QEMU never waits for a lock. A VM that is restarted after the failure of its host would be refused, and nothing would tell the cluster
 //! that the host is needed. Such a refusal is therefore withheld until the holder answers again, or is evicted.
 //!
-//! Invariant: every request gets exactly one result, which the master has given for that same request. So no lock is granted here.
+//! On a volume with the option `resume`, requests that are prepared to wait also stand back for a moment after an eviction. A host whose daemon
+//! has only crashed can then retake its locks, and its processes need not fail.
+//!
+//! Invariant: every request gets exactly one result, which the master has given for that same request, unless it is cancelled. So no lock is granted here.
 
 use luna_dlm::posix::{Op, PosixError, PosixResult};
 use luna_dlm::{Input, Name};
@@ -12,6 +15,10 @@ use std::collections::BTreeMap;
 
 /// Marks the token of a query for the holder that blocks a request.
 const PROBE: u64 = 1 << 63;
+/// How long requests stand back after each step of a failed host's return: its recovery and its joining.
+const RETURN_STEP_MS: u64 = 3000;
+/// The limit from its eviction on, because they may be waiting for the lock of another host.
+const MAX_RETURN_MS: u64 = 20_000;
 
 /// What the membership core knows about the other members (bit = slot).
 #[derive(Clone, Copy, Debug, Default)]
@@ -40,6 +47,16 @@ enum Stage {
     Verifying(Slot, PosixResult),
     /// The holder is late.
     Withheld(Slot),
+    /// It is being cancelled at the master, in order to stand back.
+    Recalled(Grace),
+    StandingBack(Grace),
+}
+
+/// The time in which a failed host may retake its locks.
+#[derive(Clone, Copy, Debug)]
+struct Grace {
+    until_ms: u64,
+    limit_ms: u64,
 }
 
 #[derive(Debug)]
@@ -79,11 +96,46 @@ impl FileLockWaits {
         self.0.insert(token, Request { name, op, since_ms: now_ms, stage: Stage::AtMaster, probed_ms: None, holder: None });
     }
 
+    /// A host that may resume its files was evicted. Call it before the lock manager learns of that.
+    pub(super) fn stand_back(&mut self, now_ms: u64) -> Vec<Action> {
+        let grace = Grace { until_ms: now_ms + MAX_RETURN_MS, limit_ms: now_ms + MAX_RETURN_MS };
+        let waiting = self.0.iter_mut().filter(|(_, request)| request.is_blocking() && matches!(request.stage, Stage::AtMaster));
+        let recall = |(token, request): (&u64, &mut Request)| {
+            request.stage = Stage::Recalled(grace);
+            Action::Submit(Input::PosixCancel { token: *token })
+        };
+        waiting.map(recall).collect()
+    }
+
+    /// The membership has changed, and no host awaits recovery.
+    pub(super) fn note_progress(&mut self, now_ms: u64) {
+        for request in self.0.values_mut() {
+            if let Stage::Recalled(grace) | Stage::StandingBack(grace) = &mut request.stage {
+                grace.until_ms = grace.limit_ms.min(now_ms + RETURN_STEP_MS);
+            }
+        }
+    }
+
+    /// The application no longer waits.
+    pub(super) fn cancel(&mut self, token: u64) -> Option<Action> {
+        let request = self.0.get_mut(&token)?;
+        match request.stage {
+            Stage::StandingBack(_) => return Some(self.reply(token, Err(PosixError::Interrupted))),
+            Stage::Recalled(_) => request.stage = Stage::AtMaster,
+            _ => {}
+        }
+        None
+    }
+
     /// The master has replied.
     pub(super) fn answered(&mut self, token: u64, result: PosixResult, holders: impl Fn() -> Holders, now_ms: u64) -> Option<Action> {
         let is_probe = token & PROBE != 0;
         let token = token & !PROBE;
         let request = self.0.get_mut(&token)?;
+        if let (Stage::Recalled(grace), false, Err(PosixError::Interrupted)) = (request.stage, is_probe, result) {
+            request.stage = Stage::StandingBack(grace);
+            return None;
+        }
         let holder = result.ok().flatten().map(|lock| lock.owner.slot);
         if is_probe {
             request.probed_ms = None;
@@ -145,15 +197,16 @@ impl FileLockWaits {
                         return false;
                     }
                 }
+                Stage::StandingBack(grace) if now_ms < grace.until_ms => {}
                 // If the holder was evicted, the master answers after its recovery.
-                Stage::Verifying(..) | Stage::Withheld(_) => {
+                Stage::Verifying(..) | Stage::Withheld(_) | Stage::StandingBack(_) => {
                     request.stage = Stage::AtMaster;
                     actions.push(Action::Submit(Input::Posix { token, name: request.name, op: request.op }));
                 }
                 Stage::AtMaster if request.is_blocking() && holders.late != 0 && request.probed_ms.is_none() => {
                     actions.extend(request.probe(token, now_ms));
                 }
-                Stage::AtMaster | Stage::Refused => {}
+                Stage::AtMaster | Stage::Refused | Stage::Recalled(_) => {}
             }
             true
         });
@@ -191,6 +244,32 @@ mod tests {
 
     fn submit(token: u64, op: Op) -> Action {
         Action::Submit(Input::Posix { token, name: Name::default(), op })
+    }
+
+    #[test]
+    fn a_waiter_stands_back_while_a_crashed_host_returns() {
+        let op = Op::Set { lock: lock_of(0), wait: true };
+        let interrupted = Err(PosixError::Interrupted);
+        let recalled = || {
+            let mut waits = waiting_for(op);
+            waits.add(8, Name::default(), Op::Get(lock_of(0)), 100);
+            assert_eq!(waits.stand_back(1000), [Action::Submit(Input::PosixCancel { token: 7 })], "QEMU's tests are never delayed");
+            waits
+        };
+        for (steps_ms, end_ms) in [(&[2000, 4000][..], 7000), (&[], 21_000), (&[20_000], 21_000)] {
+            let mut waits = recalled();
+            assert_eq!(waits.answered(7, interrupted, || ONE_IS_EVICTED, 1001), None);
+            steps_ms.iter().for_each(|now_ms| waits.note_progress(*now_ms));
+            assert_eq!(waits.review(ONE_IS_EVICTED, 0, end_ms - 1), []);
+            assert_eq!(waits.review(ONE_IS_EVICTED, 0, end_ms), [submit(7, op)]);
+        }
+        assert_eq!(recalled().answered(7, Ok(None), || ONE_IS_EVICTED, 1001), Some(Action::Reply(7, Ok(None))), "it was granted already");
+        for is_cancelled_first in [true, false] {
+            let mut waits = recalled();
+            let early = is_cancelled_first.then(|| waits.cancel(7)).flatten();
+            let replies = [early, waits.answered(7, interrupted, || ONE_IS_EVICTED, 1001), waits.cancel(7)];
+            assert_eq!(replies.into_iter().flatten().collect::<Vec<_>>(), [Action::Reply(7, interrupted)]);
+        }
     }
 
     #[test]

@@ -291,8 +291,10 @@ impl Router {
 
     /// Passes an input of this host's file system to the lock manager.
     fn request(&mut self, now_ms: u64, input: dlm::Input, out: &mut Vec<RouterOutput>) {
-        if let dlm::Input::Posix { token, name, op } = input {
-            self.file_locks.add(token, name, op, now_ms);
+        match input {
+            dlm::Input::Posix { token, name, op } => self.file_locks.add(token, name, op, now_ms),
+            dlm::Input::PosixCancel { token } => self.file_locks.cancel(token).into_iter().for_each(|action| self.act(now_ms, action, out)),
+            _ => {}
         }
         self.step_dlm(now_ms, input, out);
     }
@@ -415,6 +417,11 @@ impl Router {
             }
         }
         out.push(RouterOutput::Notice(Notice::Epoch(v.epoch)));
+        if v.dead.is_empty() {
+            self.file_locks.note_progress(now_ms);
+        } else if self.cluster.writer_epoch().is_some() && v.dead.iter().any(|d| d.died_epoch > self.newest_failure) {
+            self.file_locks.stand_back(now_ms).into_iter().for_each(|action| self.act(now_ms, action, out));
+        }
         self.newest_failure = v.dead.iter().map(|d| d.died_epoch).fold(self.newest_failure, u64::max);
         // the lock manager would take a view from before this host's JOIN for its own eviction
         let has_joined = self.dlm_epoch > 0 || v.members.iter().any(|m| Some((m.slot, m.incarnation)) == self.cluster.me());
