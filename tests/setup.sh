@@ -285,6 +285,9 @@ if [ "$what" = test-all ] && { [ ! -x target/san/pkg/usr/sbin/exportfs ] || [ ! 
     say "unpacking the SAN guest into target/san (not installed)"
     SAN=$PWD/target/san tests/san/san.sh setup >&2 || { rm -rf target/san/pkg; lacks "cannot set up the SAN guest, in which fencing is tested"; }
 fi
+if [ "$what" = test-all ] && [ -d target/san/pkg ] && [ ! -d target/san/newer ]; then
+    SAN=$PWD/target/san tests/san/newer-kernel.sh >&2 || lacks "cannot unpack the kernel with which the SAN guest tests the option resume"
+fi
 # The NVMe guest: its kernel and packages are unpacked below target/nvme, not installed.
 if [ "$what" = test-all ] && [[ ! target/nvme/initrd -nt tests/san/load.c || ! -d target/nvme/pkg/usr/lib/on-demand ]] && have qemu-system-x86_64; then
     say "unpacking the NVMe guest into target/nvme (not installed)"

@@ -1,5 +1,6 @@
 //! The commands of the control socket. `Display` gives the line that a client sends, and `FromStr` reads it in the daemon.
 
+use crate::resume::ResumeMode;
 use std::fmt;
 use std::str::FromStr;
 
@@ -71,6 +72,8 @@ pub enum Command {
     Sync,
     /// Replaces the daemon by the executable with this path. Reply: [`Restarted`](crate::reply::Restarted).
     Restart(Vec<u8>),
+    /// Like [`Self::Restart`], and adds a mount option for `resume`. Since release 0.5.0.
+    RestartResuming(Vec<u8>, ResumeMode),
     /// Changes a setting of the volume. Reply: [`Settings`](crate::status::Settings).
     Set {
         /// Name of the setting.
@@ -262,6 +265,7 @@ impl fmt::Display for Command {
             Self::PauseMetadata { ms } => write!(f, "freeze {ms}"),
             Self::FreezeVolume { ms } => write!(f, "freeze-volume {ms}"),
             Self::Restart(program) => f.write_str("restart ").and_then(|()| f.write_str(&hex(program))),
+            Self::RestartResuming(program, mode) => write!(f, "restart-with {} {}", mode.daemon_option().unwrap_or_default(), hex(program)),
             Self::Sync => f.write_str("sync"),
             Self::Set { key, value } => write!(f, "set {key} {value}"),
             Self::Label(label) => write!(f, "label {label}"),
@@ -353,6 +357,10 @@ impl FromStr for Command {
             ("freeze-volume", Some(ms)) => Self::FreezeVolume { ms: parse_freeze_limit(ms, MAX_VOLUME_FREEZE_MS)? },
             ("sync", None) => Self::Sync,
             ("restart", Some(hex)) => Self::Restart(parse_hex(hex).ok_or_else(|| ParseError::UnknownCommand(line.into()))?),
+            ("restart-with", Some(words)) => words
+                .split_once(' ')
+                .and_then(|(option, hex)| Some(Self::RestartResuming(parse_hex(hex)?, ResumeMode::of_option(option)?)))
+                .ok_or_else(|| ParseError::UnknownCommand(line.into()))?,
             ("set", Some(words)) => words
                 .split_once(' ')
                 .and_then(|(key, value)| Some(Self::Set { key: key.into(), value: value.trim().parse().ok()? }))
@@ -491,6 +499,7 @@ mod tests {
             (Command::FreezeVolume { ms: 60_000 }, "freeze-volume 60000"),
             (Command::Sync, "sync"),
             (Command::Restart(b"/l".to_vec()), "restart 2f6c"),
+            (Command::RestartResuming(b"/l".to_vec(), ResumeMode::Auto), "restart-with x-luna.resume=auto 2f6c"),
             (Command::Set { key: "lease".into(), value: 12_000 }, "set lease 12000"),
             (Command::Label("my vms".into()), "label my vms"),
             (Command::Label(String::new()), "label "),

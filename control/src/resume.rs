@@ -1,6 +1,53 @@
-//! The part of the reply to `status` about the mount option `resume`.
+//! The mount option `resume`, and the part of the reply to `status` about it.
 
 use serde::{Deserialize, Serialize};
+
+/// The first release of each stable series with all known fixes to `FUSE_NOTIFY_RESEND`, of which the last is ed9c881f3b49 (CVE-2026-80860).
+const FIXED_STABLE_KERNELS: [[u32; 3]; 3] = [[6, 12, 111], [6, 18, 51], [7, 2, 3]];
+const FIXED_MAINLINE_KERNEL: [u32; 3] = [7, 3, 0];
+/// What to do about any other kernel.
+pub const BOOT_FIXED_KERNEL: &str = "boot Linux 7.3 or later, or at least 6.12.111, 6.18.51 or 7.2.3 within those series";
+
+/// Whether a kernel with this `uname -r` is known to resend requests without corrupting its memory.
+pub fn has_resend_fixes(release: &str) -> bool {
+    let numbers = release.split(|c: char| !c.is_ascii_digit() && c != '.').next().unwrap_or_default();
+    let mut numbers = numbers.split('.').map(|number| number.parse().unwrap_or(0));
+    let version: [u32; 3] = std::array::from_fn(|_| numbers.next().unwrap_or(0));
+    version >= FIXED_MAINLINE_KERNEL || FIXED_STABLE_KERNELS.iter().any(|fixed| fixed[..2] == version[..2] && version >= *fixed)
+}
+
+/// What the mount options ask for.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum ResumeMode {
+    /// `noresume`.
+    #[default]
+    Off,
+    /// `resume=auto`: wherever it is known to work, and without a warning elsewhere.
+    Auto,
+    /// `resume`.
+    On,
+}
+
+impl ResumeMode {
+    /// The mode that a single mount option selects.
+    pub fn of_option(option: &str) -> Option<Self> {
+        match option {
+            "noresume" => Some(Self::Off),
+            "resume=auto" | "x-luna.resume=auto" => Some(Self::Auto),
+            "resume" => Some(Self::On),
+            _ => None,
+        }
+    }
+
+    /// The option on the command line of a daemon. Earlier releases must accept it after a downgrade, and they ignore those with `x-`.
+    pub fn daemon_option(self) -> Option<&'static str> {
+        match self {
+            Self::Off => None,
+            Self::Auto => Some("x-luna.resume=auto"),
+            Self::On => Some("resume"),
+        }
+    }
+}
 
 /// Whether this host's open files would survive a crash or an eviction, and how they fared the last time.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
@@ -8,6 +55,10 @@ use serde::{Deserialize, Serialize};
 pub struct Resume {
     /// Why they would not, and what to do about it. `None` if they would.
     pub obstacle: Option<String>,
+    /// The option is `resume=auto`, so an obstacle is no problem.
+    pub is_automatic: bool,
+    /// The number of inodes that the kernel knows, and for which the mirror has no room. A bind mount of one would become stale.
+    pub unmirrored_inodes: u64,
     /// After a crash, another one within this time would end the mount.
     pub crash_is_fatal_for_seconds: u64,
     /// The last interruption.
@@ -32,6 +83,9 @@ pub struct Interruption {
     pub lost_files: u64,
     /// The number of changes that were repeated. A write counts once for each 4 KiB.
     pub redone_changes: u64,
+    /// [`Resume::unmirrored_inodes`] at that time, if there were any.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub stale_inodes: Option<u64>,
 }
 
 /// A file whose handles have failed.
@@ -46,4 +100,22 @@ pub struct LostFile {
     pub cause: String,
     /// A process still has one of these handles.
     pub is_open: bool,
+    /// That process had locked the file, so it gets errors for all files of the volume.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_lost_lock: bool,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::has_resend_fixes;
+
+    #[test]
+    fn only_kernels_with_every_fix_are_trusted() {
+        for release in ["7.3.0", "7.3", "7.10.1-arch1", "8.0.0-1-pve", "7.2.3", "6.18.51", "6.12.111+deb13-amd64"] {
+            assert!(has_resend_fixes(release), "{release}");
+        }
+        for release in ["", "6.1.200", "6.12.110", "6.12.0-211.el10", "6.14.11-4-pve", "6.18.50", "7.1.9", "7.2.2", "7.2-3"] {
+            assert!(!has_resend_fixes(release), "{release}");
+        }
+    }
 }

@@ -2,13 +2,18 @@
 //!
 //! There is no configuration file: the other hosts read this host's addresses in its heartbeat on the LUN.
 
+use luna_control::resume::ResumeMode;
 use luna_format::superblock::{COMPAT_DISCARD, Superblock};
 pub use luna_fs::metadata::budget::CacheBudget;
 use luna_lun::LunSpec;
 use nix::net::if_::InterfaceFlags;
 use rustix::net::sockopt::ipv6_v6only;
+use std::fs::File;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixListener;
 use std::path::PathBuf;
+use std::sync::Arc;
 
 /// Options of a mount.
 #[derive(Clone, Debug)]
@@ -63,7 +68,9 @@ pub struct MountOptions {
     pub trust_lun: bool,
     /// The other hosts evict this one a few seconds after it has lost all its links, even if none of them waits for it.
     pub quick_evict: bool,
-    /// Set for the mount option `resume`.
+    /// The mount option `resume`.
+    pub resume: ResumeMode,
+    /// Set if that option is in use, and the supervisor can serve it.
     pub supervision: Option<Supervision>,
     /// Whether to fence with PREEMPT AND ABORT. `None` leaves the choice to [`luna_lun::reserve`].
     pub preempt_abort: Option<bool>,
@@ -80,12 +87,23 @@ pub struct MountOptions {
 /// What a daemon needs whose supervisor replaces it after a crash or an eviction.
 #[derive(Clone, Debug)]
 pub struct Supervision {
-    /// The state that outlives the daemon.
-    pub mirror: std::sync::Arc<luna_fs::file::Mirror>,
+    /// The state that outlives the daemon, if an earlier daemon has created it.
+    pub mirror: Option<Arc<luna_fs::file::Mirror>>,
+    /// The parent of this process.
+    pub supervisor: Arc<dyn Supervisor>,
     /// The supervisor, as the owner of attached devices.
     pub device_owner: luna_sys::mapper::Number,
+}
+
+/// What a daemon can ask of its supervisor.
+pub trait Supervisor: std::fmt::Debug + Send + Sync {
+    /// From now on, it keeps the mirror, the FUSE connection and the control socket, and replaces this daemon if it fails.
+    fn keep(&self, mirror: File, connection: OwnedFd, control: UnixListener, device_owner: luna_sys::mapper::Number)
+    -> std::io::Result<()>;
+    /// Tells it why it has not got them, for its message after a crash.
+    fn explain(&self, obstacle: &str);
     /// Ends this process at once, because it has lost the volume.
-    pub exit: fn() -> !,
+    fn exit(&self) -> !;
 }
 
 impl MountOptions {
@@ -121,6 +139,7 @@ impl MountOptions {
             fence_watchdog: false,
             trust_lun: false,
             quick_evict: false,
+            resume: ResumeMode::Off,
             supervision: None,
             preempt_abort: None,
             fence_qmp: None,

@@ -38,8 +38,22 @@ pub fn scope_command(luna: &Path, description: &str) -> Option<Command> {
     }
     let mut command = Command::new("systemd-run");
     command.args(["--scope", "--quiet", "--collect", "--slice=system.slice", "--property=DefaultDependencies=no"]);
+    command.args(oom_properties());
     command.arg(format!("--description={description}")).arg("--").arg(luna);
     Some(command)
+}
+
+/// Keeps systemd from killing a whole scope for lack of memory. Older versions would refuse a property that their scopes do not have.
+fn oom_properties() -> Vec<String> {
+    let mut show = Command::new("systemctl");
+    show.args(["show", "init.scope", "--property=OOMPolicy,ManagedOOMPreference"]).env_remove("NOTIFY_SOCKET");
+    let known = show.output().map(|output| String::from_utf8_lossy(&output.stdout).into_owned()).unwrap_or_default();
+    let wanted = [("OOMPolicy=", "continue"), ("ManagedOOMPreference=", "omit")];
+    wanted
+        .iter()
+        .filter(|(key, _)| known.lines().any(|line| line.starts_with(key)))
+        .map(|(key, value)| format!("--property={key}{value}"))
+        .collect()
 }
 
 /// Marks the mount on `dir` as a network file system, like the option `_netdev` of mount(8).

@@ -33,6 +33,7 @@ printf '[2] [00000] [~~  ] [reboot  ] [~           ] [0.0                 ] [0.0
 pivot_root "$root" "$root/old"
 cd /
 umount -l /old
+trap 'exec unshare --cgroup bash /tmp/systemd.sh' USR1
 # The parent waits for this line.
 echo ready
 exec >/dev/null 2>&1 </dev/null

@@ -16,8 +16,12 @@ printf 'Host *\nStrictHostKeyChecking no\nUserKnownHostsFile /dev/null\nLogLevel
 /usr/sbin/sshd -f /dev/null -h /root/.ssh/id -o UsePAM=no -E /var/log/sshd.log
 # libvirt asks every emulator for its capabilities, which takes seconds. The guests need one.
 for other in /usr/bin/qemu-system-*; do [ "$other" = /usr/bin/qemu-system-x86_64 ] || rm "$other"; done
+if [ -d /run/systemd/system ]; then
+    groupadd --force --system libvirt
+    exec systemctl start libvirtd
+fi
 virtlogd --daemon --pid-file /run/virtlogd.pid
-# There is no systemd on a simulated host.
+# Most simulated hosts have no systemd.
 cat >/usr/local/sbin/systemctl <<'END'
 #!/bin/bash
 [ "$*" = "restart libvirtd" ] || { echo "only 'systemctl restart libvirtd' works here" >&2; exit 1; }

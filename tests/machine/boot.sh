@@ -77,6 +77,7 @@ printf 'IMAGES="\047/srv/vms/images/web 1.raw\047 /srv/vms/images"\nKEEP=daily=7
 echo IMAGES=/srv/unmounted >/etc/luna/snapshot-unmounted.conf
 systemctl start luna-snapshot@vms.timer luna-snapshot@vms.service && ls /srv/vms/images/*@vms.* && echo scheduled
 ! systemctl start luna-snapshot@unmounted.service && [ "$(ls -A /srv/unmounted)" = web.raw ] && echo refused
+systemctl show -p ManagedOOMPreference "run-*.scope"
 systemctl show -p StatusText luna@spare.service
 systemctl --no-pager --no-legend --state=failed list-units
 systemd-analyze verify /run/systemd/generator/srv-vms.mount luna@spare.service multipathd.service libvirt-guests.service \

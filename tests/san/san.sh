@@ -24,6 +24,7 @@ setup() {
     gcc -O2 -Wall -o "$SAN/bin/load" "$LAB/load.c"
     gcc -O2 -Wall -o "$SAN/bin/compare" "$LAB/compare.c"
     gcc -O2 -Wall -o "$SAN/bin/hammer" "$LAB/hammer.c"
+    rm -rf "$SAN/newer"
 }
 
 # prioritize PID: the guest's timeouts run in real time, so it must get its CPU on a busy host.
@@ -50,11 +51,16 @@ run() {
     cpu=$((cpu % cpus))
     ! taskset -c "$cpu" true 2>/dev/null || pin=(taskset -c "$cpu")
     for o in "${!SAN_@}"; do words+=("san.${o#SAN_}=${!o}"); done
+    local kernel=$SAN/pkg/usr/bin/linux.uml
+    if grep -q '^# Needs the newer kernel' "$1"; then
+        [ -d "$SAN/newer" ] || SAN=$SAN "$LAB/newer-kernel.sh" >&2
+        kernel=$SAN/newer/usr/bin/linux.uml
+    fi
     # With TMPDIR, the guest would keep its memory there instead of in /dev/shm.
     export -n TMPDIR
     # SIGALRM is ignored from the fork until the kernel of the guest handles it.
     trap '' ALRM
-    (export LD_PRELOAD=$SAN/bin/xstate.so; exec "${pin[@]}" setsid "$SAN/pkg/usr/bin/linux.uml" mem="$mem" root=none rootfstype=hostfs rootflags=/ ro quiet loglevel=1 \
+    (export LD_PRELOAD=$SAN/bin/xstate.so; exec "${pin[@]}" setsid "$kernel" mem="$mem" root=none rootfstype=hostfs rootflags=/ ro quiet loglevel=1 \
         init="$LAB/guest/init" con=null con0=null,fd:1 uml_dir="${TMPDIR:-/tmp}" umid="san$$" \
         "san.lab=$LAB" "san.pkg=$SAN/pkg" "san.bin=$SAN/bin" "san.out=$out" "san.hosts=$hosts" "san.size=$size" \
         "${words[@]}" "san.script=$(realpath "$1")" </dev/null >"$out/console" 2>&1 8>&-) &

@@ -32,6 +32,8 @@ pub struct Machines {
     /// The loop device of each LUN, which the kernel removes when it is closed.
     luns: Vec<File>,
     dir: PathBuf,
+    /// The control groups of the machines with systemd.
+    groups: Vec<PathBuf>,
     is_successful: bool,
     net: Net,
 }
@@ -69,7 +71,7 @@ impl Machines {
     pub fn start_sites(counts: &[usize], layer: &Path) -> Result<Self> {
         let total = counts.iter().sum();
         let dir = tempfile::TempDir::with_prefix("lm-")?.keep();
-        let mut machines = Self { all: Vec::new(), luns: Vec::new(), dir, is_successful: false, net: Net::new(total)? };
+        let mut machines = Self { all: Vec::new(), luns: Vec::new(), dir, groups: Vec::new(), is_successful: false, net: Net::new(total)? };
         let name = |n: usize| format!("host{}", char::from(b'a' + n as u8));
         let names: String = (0..total).map(|n| format!("10.77.0.{} {}\n", n + 1, name(n))).collect();
         for count in counts {
@@ -114,6 +116,21 @@ impl Machines {
         let children = fs::read_to_string(format!("/proc/{parent}/task/{parent}/children"))?;
         machine.init = children.trim().parse().with_context(|| format!("{name}: no first process: {children}"))?;
         Ok(machine)
+    }
+
+    /// Makes systemd the first process of a machine. Call it before anything else runs there.
+    pub fn start_systemd(&mut self, number: usize) -> Result {
+        let machine = &self.all[number];
+        let hierarchy = tool("findmnt", &["--first-only", "-n", "-t", "cgroup2", "-o", "TARGET"])?;
+        let group = Path::new(hierarchy.trim()).join(format!("luna-machine-{:x}", fastrand::u64(..)));
+        fs::create_dir(&group)?;
+        self.groups.push(group.clone());
+        fs::write(group.join("cgroup.procs"), machine.init.to_string())?;
+        fs::copy(Path::new(env!("CARGO_MANIFEST_DIR")).join("hosts/systemd.sh"), machine.path("/tmp/systemd.sh"))?;
+        kill_process(Pid::from_raw(machine.init).context("the machine has not started")?, Signal::USR1)?;
+        wait_until("systemd has booted", Duration::from_secs(120), || {
+            machine.sh("systemctl is-active basic.target").is_ok_and(|state| state.out == "active\n")
+        })
     }
 
     /// Starts libvirt and an SSH server on all machines.
@@ -199,6 +216,9 @@ impl Drop for Machines {
         for machine in &mut self.all {
             let _ = machine.parent.wait();
             let _ = wait_until("the processes", Duration::from_secs(20), || !machine.is_running());
+        }
+        for group in &self.groups {
+            let _ = tool("find", &[&group.display().to_string(), "-depth", "-type", "d", "-delete"]);
         }
         let _ = fs::remove_dir_all(&self.dir);
     }

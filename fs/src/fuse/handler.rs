@@ -147,9 +147,9 @@ impl Filesystem for FuseHandler {
         kill_suid_gid: bool,
         reply: ReplyAttr,
     ) {
-        let (request, reply) = self.begin_killable(req, reply);
+        let Some((request, reply)) = self.begin_use(req, reply) else { return };
         // Only a handle that was resumed proves that no other host has used the file since the first attempt.
-        if fh.map_or(is_resent(req), |fh| request.file(fh).is_none()) {
+        if fh.map_or(is_resent(req), |fh| request.used_file(fh).is_none()) {
             return reply.error(FAILED_HANDLE);
         }
         let ino = to_ino(ino, self.root);
@@ -280,12 +280,9 @@ impl Filesystem for FuseHandler {
     }
 
     fn open(&self, req: &Request, ino: INodeNo, flags: OpenFlags, _kill_suid_gid: bool, reply: ReplyOpen) {
-        let (request, reply) = self.begin_killable(req, reply);
+        let Some((request, reply)) = self.begin_use(req, reply) else { return };
         let ino = to_ino(ino, self.root);
         let id = request.id;
-        if is_resent(req) {
-            self.fs.close_unanswered(id);
-        }
         let how = OpenMode::from_flags(flags.0);
         let known = Arc::clone(&self.known);
         let ticket = request.ticket.clone();
@@ -295,7 +292,7 @@ impl Filesystem for FuseHandler {
             move |fs, got| match (got, reply.take()) {
                 (Ok(file), Some(reply)) => {
                     let flags = fopen_flags(&file);
-                    reply.send(|reply| reply.opened(FileHandle(fs.add_handle(file, id)), flags));
+                    reply.send(|reply| reply.opened(FileHandle(fs.add_unused_handle(file, id)), flags));
                 }
                 (Ok(file), None) => fs.close(file),
                 (Err(e), Some(reply)) => reply.error(errno(&e)),
@@ -410,6 +407,8 @@ impl Filesystem for FuseHandler {
             for owner in self.owners.remove_handle(file.ino(), fh.0) {
                 locks::release_owner(&self.fs, &file.inode, fh.0, owner, || ());
             }
+        } else {
+            self.failed_processes.release(fh.0);
         }
         drop(precedence);
         self.fs.close_handle(to_ino(ino, self.root), fh.0);
@@ -417,7 +416,7 @@ impl Filesystem for FuseHandler {
     }
 
     fn fsync(&self, req: &Request, _ino: INodeNo, fh: FileHandle, datasync: bool, reply: ReplyEmpty) {
-        let (request, reply) = self.begin_killable(req, reply);
+        let Some((request, reply)) = self.begin_use(req, reply) else { return };
         let Some(file) = request.file(fh) else { return reply.error(FAILED_HANDLE) };
         let ticket = request.ticket.clone();
         request.run_work(
@@ -506,7 +505,7 @@ impl Filesystem for FuseHandler {
     }
 
     fn fsyncdir(&self, req: &Request, ino: INodeNo, _fh: FileHandle, _datasync: bool, reply: ReplyEmpty) {
-        let (request, reply) = self.begin_killable(req, reply);
+        let Some((request, reply)) = self.begin_use(req, reply) else { return };
         let ino = to_ino(ino, self.root);
         let ticket = request.ticket.clone();
         request.run_work(
@@ -613,7 +612,7 @@ impl Filesystem for FuseHandler {
         out_size: u32,
         reply: ReplyIoctl,
     ) {
-        let (request, reply) = self.begin_killable(req, reply);
+        let Some((request, reply)) = self.begin_use(req, reply) else { return };
         if is_resent(req) && !in_data.is_empty() {
             return reply.error(Errno::EIO);
         }
@@ -632,7 +631,7 @@ impl Filesystem for FuseHandler {
         pid: u32,
         reply: ReplyLock,
     ) {
-        let (request, reply) = self.begin_killable(req, reply);
+        let Some((request, reply)) = self.begin_use(req, reply) else { return };
         self.readers.lanes.wait_for_precedents();
         let Some(file) = request.file(fh) else { return reply.error(FAILED_HANDLE) };
         let lock = LockRequest { inode: Arc::clone(&file.inode), handle: fh.0, owner: lock_owner.0, start, end, typ, pid, tid: req.pid() };
@@ -656,6 +655,9 @@ impl Filesystem for FuseHandler {
         let Some(file) = request.file(fh) else { return reply.error(FAILED_HANDLE) };
         let lock = LockRequest { inode: Arc::clone(&file.inode), handle: fh.0, owner: lock_owner.0, start, end, typ, pid, tid: req.pid() };
         if typ != libc::F_UNLCK {
+            if self.failed_processes.has_thread(req.pid()) {
+                return reply.error(FAILED_HANDLE);
+            }
             self.readers.lanes.wait_for_precedents();
             self.owners.add(file.ino(), fh.0, lock_owner.0);
             crate::mount::open_disks::note_lock(&file, start, end, pid);
@@ -664,8 +666,8 @@ impl Filesystem for FuseHandler {
     }
 
     fn fallocate(&self, req: &Request, _ino: INodeNo, fh: FileHandle, offset: u64, length: u64, mode: i32, reply: ReplyEmpty) {
-        let (request, reply) = self.begin_killable(req, reply);
-        let Some(file) = request.file(fh) else { return reply.error(FAILED_HANDLE) };
+        let Some((request, reply)) = self.begin_use(req, reply) else { return };
+        let Some(file) = request.used_file(fh) else { return reply.error(FAILED_HANDLE) };
         let change = if mode & !libc::FALLOC_FL_KEEP_SIZE == 0 { ContentChange::Allocate } else { ContentChange::Overwrite };
         let cred = cred(req, 0);
         let tid = req.pid();
@@ -716,9 +718,9 @@ impl Filesystem for FuseHandler {
         _flags: CopyFileRangeFlags,
         reply: ReplyWrite,
     ) {
-        let (request, reply) = self.begin_killable(req, reply);
+        let Some((request, reply)) = self.begin_use(req, reply) else { return };
         let Some(from) = request.file(fh_in) else { return reply.error(FAILED_HANDLE) };
-        let Some(to) = request.file(fh_out) else { return reply.error(FAILED_HANDLE) };
+        let Some(to) = request.used_file(fh_out) else { return reply.error(FAILED_HANDLE) };
         // The count in the reply has 32 bits. Its limit is rounded down to whole blocks, so that the next call stays aligned.
         let max_bytes = u64::from(u32::MAX) / BLOCK_U64 * BLOCK_U64;
         let cred = cred(req, 0);

@@ -150,8 +150,8 @@ impl Watcher {
         Unsent { reply, _counted: Arc::clone(&self.unsent) }
     }
 
-    pub(super) fn has_unsent_replies(&self) -> bool {
-        Arc::strong_count(&self.unsent) > 1
+    pub(super) fn unsent_replies(&self) -> usize {
+        Arc::strong_count(&self.unsent) - 1
     }
 
     /// Takes over the result of [`Self::has_abandoned`] from a predecessor.

@@ -9,7 +9,7 @@
 
 use super::shrink::shrink_if_sparse;
 use crate::error::{FsError, Step};
-use crate::file::mirror::{Mirror, table};
+use crate::file::mirror::Mirror;
 use crate::metadata::inode;
 use crate::metadata::transaction::Tx;
 use crate::mount::Fs;
@@ -27,6 +27,9 @@ pub(super) struct KnownInode {
     generation: u64,
     readers: Readers,
     lookups: u64,
+    /// A successor does not know this.
+    #[serde(skip)]
+    is_file: bool,
 }
 
 /// The inodes that the kernel knows.
@@ -38,22 +41,17 @@ pub(super) struct KnownInodes {
 }
 
 impl KnownInodes {
-    /// Directories are mirrored, because working directories and bind mounts are never looked up again.
+    /// The inodes are mirrored, because working directories, bind mounts and `O_PATH` handles are never looked up again.
     pub(super) fn use_mirror(&self, mirror: &Arc<Mirror>, root: Ino) {
         let _ = self.mirror.set((Arc::clone(mirror), root));
+        for (ino, inode) in self.all.lock().iter() {
+            mirror.table.lock().add_known(*ino, inode.generation, !inode.is_file);
+        }
     }
 
     /// Adds an inode that an earlier daemon has told the kernel about.
     pub(super) fn inherit(&self, ino: Ino, generation: u64) {
-        self.all.lock().entry(ino).or_insert(KnownInode { generation, readers: Readers::of(0, 0, 0), lookups: 1 });
-    }
-
-    fn mirror_directory(&self, ino: Ino, generation: Option<u64>) {
-        if let Some((mirror, _)) = self.mirror.get() {
-            let mut table = mirror.table.lock();
-            table.remove(ino, |entry| matches!(entry, table::Entry::Directory { .. }));
-            generation.into_iter().for_each(|generation| table.add(ino, table::Entry::Directory { generation }));
-        }
+        self.all.lock().entry(ino).or_insert(KnownInode { generation, readers: Readers::of(0, 0, 0), lookups: 1, is_file: false });
     }
 
     /// Checks an inode that is not in the table. If a daemon that knew it has failed, ESTALE makes the kernel look it up again.
@@ -65,13 +63,14 @@ impl KnownInodes {
     pub(super) fn add_lookup(&self, a: &Attr) {
         let mut known = self.all.lock();
         let readers = Readers::of(a.mode, a.uid, a.gid);
-        let inode = known.entry(a.ino).or_insert(KnownInode { generation: a.generation, readers, lookups: 0 });
-        if inode.lookups == 0 || inode.generation < a.generation {
-            self.mirror_directory(a.ino, crate::op::is_dir(a.mode).then_some(a.generation));
-        }
+        let inode = known.entry(a.ino).or_insert(KnownInode { generation: a.generation, readers, lookups: 0, is_file: false });
         if inode.generation <= a.generation {
             inode.generation = a.generation;
             inode.readers = readers;
+            inode.is_file = !crate::op::is_dir(a.mode);
+            if let Some((mirror, _)) = self.mirror.get() {
+                mirror.table.lock().add_known(a.ino, a.generation, !inode.is_file);
+            }
         }
         inode.lookups += 1;
     }
@@ -90,7 +89,9 @@ impl KnownInodes {
             inode.get_mut().lookups = inode.get().lookups.saturating_sub(lookups);
             if inode.get().lookups == 0 {
                 inode.remove();
-                self.mirror_directory(ino, None);
+                if let Some((mirror, _)) = self.mirror.get() {
+                    mirror.table.lock().remove_known(ino);
+                }
                 shrink_if_sparse(&mut known);
             }
         }

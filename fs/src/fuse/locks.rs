@@ -64,8 +64,7 @@ impl LockRequest {
 
 /// The urgency that an application has stated when it opened this handle ([`luna_format::lock_files`]).
 fn urgency(fs: &Fs, handle: u64) -> Urgency {
-    let entry = fs.files.examine(handle, |file| file.name.lock().clone().filter(|_| !file.how.sync));
-    let is_standing_by = entry.is_some_and(|entry| fs.volume.meta.lock().name_hints.is_queue(entry.parent, &entry.name));
+    let is_standing_by = fs.files.get(handle).is_some_and(|file| fs.is_standing_by(&file));
     if is_standing_by { Urgency::Background } else { Urgency::Application }
 }
 
@@ -112,6 +111,10 @@ pub(super) struct LockWaiters {
 }
 
 impl LockWaiters {
+    pub(super) fn count(&self) -> usize {
+        self.list.lock().len()
+    }
+
     /// A thread that waits for a lock.
     pub(super) fn any(&self) -> Option<u32> {
         self.list.lock().values().next().map(|(_, tid)| *tid)

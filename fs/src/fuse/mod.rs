@@ -11,6 +11,7 @@ mod caller;
 mod convert;
 mod creating;
 mod dying;
+mod failed_processes;
 mod file_flags;
 mod handler;
 mod handshake;

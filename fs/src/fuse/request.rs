@@ -6,13 +6,14 @@
 use super::attr_ttl::{AttributeTtls, NO_TTL, may_cache, read_needs};
 use super::caller;
 use super::convert::{self, attr, errno, reply_empty, reply_xattr};
+use super::failed_processes::FailedProcesses;
 use super::killable::{Killable, Reply, Watcher};
 use super::known::KnownInodes;
 use super::locks::{LockOwners, LockWaiters};
 use super::look_ahead::LookAhead;
 use super::opening::{Opened, fopen_flags};
 use super::readers::Readers;
-use super::resend::{first_id, is_resent};
+use super::resend::{FAILED_HANDLE, first_id, is_resent};
 use super::root_attr::RootAttributes;
 use crate::error::{FsError, Step};
 use crate::file::OpenFile;
@@ -77,6 +78,7 @@ pub(super) struct SessionState {
     pub(super) owners: LockOwners,
     pub(super) ttls: Arc<AttributeTtls>,
     pub(super) known: Arc<KnownInodes>,
+    pub(super) failed_processes: FailedProcesses,
     pub(super) readers: Readers,
 }
 
@@ -88,6 +90,7 @@ impl SessionState {
             owners: LockOwners::default(),
             ttls: Arc::default(),
             known: Arc::default(),
+            failed_processes: FailedProcesses::default(),
             readers,
         }
     }
@@ -99,9 +102,17 @@ impl SessionState {
         let entries = mirror.table.lock().entries();
         for (ino, entry) in entries {
             match entry {
-                Entry::Handle(Handle { generation, .. }) | Entry::Directory { generation } => self.known.inherit(ino, generation),
+                Entry::Handle(Handle { number, generation, is_standing_by, .. }) => {
+                    fs.files.get(number).iter().for_each(|file| file.was_standing_by.store(is_standing_by, Ordering::SeqCst));
+                    self.known.inherit(ino, generation);
+                }
+                Entry::Known { generation, .. } => self.known.inherit(ino, generation),
                 Entry::Lock(lock) => self.owners.add(ino, lock.handle, lock.owner),
-                Entry::FailedHandle { .. } | Entry::Attachment => {}
+                // After a restart, the handle may have been used under a release that does not note it.
+                Entry::UnusedHandle { number } if fs.files.get(number).is_none_or(|file| !file.is_unused.load(Ordering::SeqCst)) => {
+                    mirror.table.lock().remove(ino, |other| other == entry);
+                }
+                _ => {}
             }
         }
     }
@@ -183,11 +194,24 @@ impl FuseHandler {
         (request, reply)
     }
 
-    /// Like [`Self::begin_killable`], for a request that must not take effect twice. It fails if the previous daemon may have executed it.
-    pub(super) fn begin_once<R: Reply>(&self, req: &Request, reply: R) -> Option<(FuseRequest<'_>, Killable<R>)> {
+    /// Like [`Self::begin_killable`], for a request that fails if its process has lost a file lock. Lookups must not fail, because the kernel
+    /// would then drop the name for all processes, with whatever is mounted below it.
+    pub(super) fn begin_use<R: Reply>(&self, req: &Request, reply: R) -> Option<(FuseRequest<'_>, Killable<R>)> {
         let (request, reply) = self.begin_killable(req, reply);
         if is_resent(req) {
             self.fs.close_unanswered(request.id);
+        }
+        if self.failed_processes.has_thread(req.pid()) {
+            reply.error(FAILED_HANDLE);
+            return None;
+        }
+        Some((request, reply))
+    }
+
+    /// Like [`Self::begin_use`], for a request that must not take effect twice. It fails if the previous daemon may have executed it.
+    pub(super) fn begin_once<R: Reply>(&self, req: &Request, reply: R) -> Option<(FuseRequest<'_>, Killable<R>)> {
+        let (request, reply) = self.begin_use(req, reply)?;
+        if is_resent(req) {
             reply.error(fuser::Errno::EIO);
             return None;
         }
@@ -462,6 +486,11 @@ impl FuseRequest<'_> {
 
     pub(super) fn file(&self, fh: FileHandle) -> Option<Arc<OpenFile>> {
         self.fs.files.get(fh.0)
+    }
+
+    /// Like [`Self::file`], for a request that changes the file or fills the page cache.
+    pub(super) fn used_file(&self, fh: FileHandle) -> Option<Arc<OpenFile>> {
+        self.file(fh).inspect(|file| self.fs.note_use(file, fh.0))
     }
 
     pub(super) fn run_xattr(

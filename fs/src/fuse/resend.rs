@@ -10,7 +10,7 @@ const FUSE_NOTIFY_RESEND: u32 = 7;
 const FUSE_UNIQUE_RESEND: u64 = 1 << 63;
 const OUT_HEADER_BYTES: u32 = 16;
 
-/// The error for a handle that was not resumed.
+/// The error for a handle that was not resumed, and for a process that has lost a file lock.
 pub(super) const FAILED_HANDLE: Errno = Errno::EIO;
 
 type LossHandler = Box<dyn Fn(&str) + Send + Sync>;
@@ -34,6 +34,11 @@ pub(super) fn check_for_loss(error: &FsError) {
 pub fn resend_unanswered(connection: &OwnedFd) -> io::Result<()> {
     let header = [OUT_HEADER_BYTES, FUSE_NOTIFY_RESEND, 0, 0].map(u32::to_ne_bytes);
     Ok(rustix::io::write(connection, header.as_flattened()).map(drop)?)
+}
+
+/// As `uname -r` prints it.
+pub fn kernel_release() -> String {
+    rustix::system::uname().release().to_string_lossy().into_owned()
 }
 
 /// Whether an earlier daemon has read this request.

@@ -8,8 +8,11 @@ use super::known::KnownInode;
 use super::readers::Readers;
 use super::request::{FuseHandler, SessionState};
 use super::{FuseMount, connect, serve};
+use crate::metadata::lock_names;
 use crate::mount::Fs;
 use fuser::Session;
+use luna_dlm::Name;
+use luna_dlm::posix::{Op, PosixLock};
 use luna_format::Ino;
 use parking_lot::{Mutex, RwLock, RwLockWriteGuard};
 use rustix::fs::{AtFlags, CWD, StatxFlags};
@@ -100,7 +103,26 @@ impl FuseMount {
 impl PausedSession<'_> {
     /// Whether the readers have stopped, and all requests that they have read have their replies.
     pub fn is_drained(&self) -> bool {
-        self.state.readers.have_stopped() && !self.state.watcher.has_unsent_replies()
+        self.state.readers.have_stopped() && self.state.watcher.unsent_replies() == 0
+    }
+
+    /// Like [`Self::is_drained`], but requests may be waiting for a file lock.
+    pub fn has_only_lock_waiters(&self) -> bool {
+        self.state.readers.have_stopped() && self.state.watcher.unsent_replies() <= self.state.waiters.count()
+    }
+
+    /// Fills the new mirror of a running mount. Call it once there are only lock waiters. `file_locks` are all that this host holds.
+    pub fn fill_mirror(&self, file_locks: &[(Name, PosixLock)]) {
+        let Some(mirror) = self.fs.io.mirror.get() else { return };
+        self.fs.mirror_open_files(mirror);
+        let handles: HashMap<_, _> =
+            self.state.owners.all.lock().iter().map(|(ino, handle, owner)| ((lock_names::posix(*ino), *owner), (*ino, *handle))).collect();
+        for (name, lock) in file_locks {
+            if let Some((ino, handle)) = handles.get(&(*name, lock.owner.id)) {
+                self.fs.mirror_file_lock(*ino, *handle, Op::Set { lock: *lock, wait: false });
+            }
+        }
+        self.state.follow_mirror(self.fs);
     }
 
     /// Call this once the session is drained. `None` if an invalidation has not ended within `limit`.
@@ -154,6 +176,9 @@ impl ResumedSession {
     /// # Errors
     /// No thread can be started.
     pub fn start(self, fs: &Fs, dir: &Path) -> io::Result<FuseMount> {
+        if let Some(mirror) = fs.io.mirror.get() {
+            self.state.failed_processes.follow_mirror(mirror, &self.device);
+        }
         Ok(FuseMount {
             dir: dir.to_owned(),
             device: self.device,

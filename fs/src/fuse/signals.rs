@@ -18,6 +18,7 @@ use std::io;
 pub(super) struct Thread {
     tid: u32,
     process: u32,
+    parent: u32,
     /// The letter of its state: `S` sleeps until a signal comes, `D` waits without waking up, `R` runs.
     state: u8,
     /// Pending signals for this thread.
@@ -38,6 +39,10 @@ impl Thread {
         self.process
     }
 
+    pub(super) fn parent(&self) -> u32 {
+        self.parent
+    }
+
     /// Whether SIGKILL is pending. A thread that has begun to exit shows it only among the signals of its process.
     pub(super) fn has_sigkill(&self) -> bool {
         (self.own | self.shared) & 1 << (libc::SIGKILL - 1) != 0
@@ -50,6 +55,7 @@ impl Thread {
         Some(Self {
             tid: field("Pid:")?.parse().ok()?,
             process: field("Tgid:")?.parse().ok()?,
+            parent: field("PPid:")?.parse().ok()?,
             state: *field("State:")?.as_bytes().first()?,
             own: mask("SigPnd:")?,
             shared: mask("ShdPnd:")?,

@@ -34,7 +34,8 @@ impl FuseRequest<'_> {
     /// `is_page`: the kernel fills its page cache.
     pub(super) fn read_data(&self, Transfer { tid, fh, offset, flags }: Transfer, size: u32, is_page: bool, reply: ReplyData) {
         let is_refused = !is_page && is_misaligned(flags, offset | u64::from(size));
-        let Some(file) = self.file(fh) else { return reply.error(FAILED_HANDLE) };
+        let file = if is_page { self.used_file(fh) } else { self.file(fh).filter(|_| !self.failed_processes.has_thread(tid)) };
+        let Some(file) = file else { return reply.error(FAILED_HANDLE) };
         let reply = self.watch_transfer(tid, is_page, reply);
         let timer = file.inode.usage.begin(offset);
         self.fs.io.read_within_limit(&file, offset, size, is_page, move |got: Result<&[u8], FsError>| match got {
@@ -54,7 +55,9 @@ impl FuseRequest<'_> {
         if !is_writeback && is_misaligned(flags, data.len() as u64 | if append { 0 } else { offset }) {
             return reply.error(Errno::EINVAL);
         }
-        let file = self.file(fh).filter(|f| f.ino() == to_ino(ino, self.root));
+        let ino = to_ino(ino, self.root);
+        let has_lost_lock = if is_writeback { self.failed_processes.may_have_mapped(ino) } else { self.failed_processes.has_thread(tid) };
+        let file = self.used_file(fh).filter(|f| f.ino() == ino && !has_lost_lock);
         let Some(file) = file else { return reply.error(FAILED_HANDLE) };
         if (is_writeback || !append) && file.is_append_only.load(Ordering::Relaxed) {
             return reply.error(Errno::EPERM);

@@ -81,6 +81,8 @@ pub enum Rule {
     TrimBeforeRollback,
     /// A file is resumed only with its file locks.
     RetakeFileLocks,
+    /// QEMU's tests for the locks of other hosts are repeated.
+    RepeatQemuTests,
     /// The changes in the ring are repeated.
     Redo,
     /// Only the newest change of each range is repeated.

@@ -7,6 +7,7 @@
 
 use super::Fs;
 use crate::error::FsError;
+use crate::file::OpenFile;
 use crate::file::mirror::table::Lock;
 use crate::file::open::open_inode::OpenInode;
 use crate::metadata::lock_names;
@@ -49,12 +50,19 @@ impl Fs {
         self.posix.start(&name, op, Box::new(finish))
     }
 
+    /// Whether a service has opened this handle to queue up behind another one ([`luna_format::lock_files`]).
+    pub(crate) fn is_standing_by(&self, file: &OpenFile) -> bool {
+        let entry = file.name.lock().clone().filter(|_| !file.how.sync);
+        file.was_standing_by.load(SeqCst)
+            || entry.is_some_and(|entry| self.volume.meta.lock().name_hints.is_queue(entry.parent, &entry.name))
+    }
+
     fn is_use_as_writer(&self, inode: &OpenInode, op: Op) -> bool {
         let is_writer = inode.writers.load(SeqCst) > 0 || matches!(op, Op::Set { lock, .. } if lock.write);
         is_writer && !matches!(op, Op::Unset { .. }) && !inode.is_snapshot.load(SeqCst) && !self.io.disabled.contains(Rule::MarkAtLock)
     }
 
-    fn mirror_file_lock(&self, ino: Ino, handle: u64, op: Op) {
+    pub(crate) fn mirror_file_lock(&self, ino: Ino, handle: u64, op: Op) {
         let Some(mirror) = self.io.mirror.get() else { return };
         match op {
             Op::Set { lock: PosixLock { owner, start, end, write, pid, .. }, .. } => {

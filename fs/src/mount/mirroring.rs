@@ -7,9 +7,21 @@ use luna_format::Ino;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 
+fn describe(fs: &Fs, file: &OpenFile, number: u64, request: u64) -> Entry {
+    Entry::Handle(Handle {
+        number,
+        generation: file.inode.generation.load(SeqCst),
+        flags: file.how.flags(),
+        is_append_only: file.is_append_only.load(SeqCst),
+        is_disk: file.is_disk.load(SeqCst),
+        is_standing_by: fs.is_standing_by(file),
+        request,
+    })
+}
+
 impl Fs {
-    /// From now on, nothing that is acknowledged depends on this process. Call it before the first request, and only when all changes of
-    /// the previous daemon are durable.
+    /// From now on, nothing that is acknowledged depends on this process. Call it while no request is in progress, and only when all changes
+    /// of the previous daemon are durable.
     pub fn use_mirror(&self, mirror: Arc<Mirror>) {
         mirror.ring.clear_inherited();
         crate::file::populate_zeroes();
@@ -24,27 +36,48 @@ impl Fs {
         let Some(mirror) = self.io.mirror.get() else { return self.files.insert(file) };
         // The file may have been marked in an epoch that has only just begun.
         self.io.follow_writer_epoch();
-        let handle = Handle {
-            number: mirror.new_handle_number(),
-            generation: file.inode.generation.load(SeqCst),
-            flags: file.how.flags(),
-            is_append_only: file.is_append_only.load(SeqCst),
-            is_disk: file.is_disk.load(SeqCst),
-            request,
-        };
-        mirror.table.lock().add(file.ino(), Entry::Handle(handle));
-        self.files.insert_as(handle.number, file);
-        handle.number
+        let number = mirror.new_handle_number();
+        let entry = describe(self, &file, number, request);
+        mirror.table.lock().add(file.ino(), entry);
+        self.files.insert_as(number, file);
+        number
+    }
+
+    /// Like [`Self::add_handle`], for an existing file. Until [`Self::note_use`], the handle is resumed even if other hosts write to the file.
+    /// That is never so for one that uses the page cache, which other handles may have filled.
+    pub(crate) fn add_unused_handle(&self, file: Arc<OpenFile>, request: u64) -> u64 {
+        let Some(mirror) = self.io.mirror.get().filter(|_| !file.how.cached) else { return self.add_handle(file, request) };
+        let ino = file.ino();
+        file.is_unused.store(true, SeqCst);
+        let number = self.add_handle(file, request);
+        mirror.table.lock().add(ino, Entry::UnusedHandle { number });
+        number
+    }
+
+    /// Call it before a request changes the file through this handle, or fills the page cache.
+    pub(crate) fn note_use(&self, file: &OpenFile, number: u64) {
+        if let Some(mirror) = self.io.mirror.get().filter(|_| file.is_unused.load(SeqCst)) {
+            mirror.table.lock().remove(file.ino(), |entry| entry == Entry::UnusedHandle { number });
+            file.is_unused.store(false, SeqCst);
+        }
+    }
+
+    /// Adds the open files and the attached images of a running mount to its new mirror.
+    pub(crate) fn mirror_open_files(&self, mirror: &Mirror) {
+        for (number, file) in self.files.all() {
+            mirror.reserve_handle_number(number);
+            let entry = describe(self, &file, number, 0);
+            mirror.table.lock().add(file.ino(), entry);
+        }
+        for inode in self.inodes.all().iter().filter(|inode| inode.is_attached()) {
+            mirror.table.lock().add(inode.ino, Entry::Attachment);
+        }
     }
 
     /// Closes a handle, which may have failed or been closed before.
     pub(crate) fn close_handle(self: &Arc<Self>, ino: Ino, number: u64) {
         if let Some(mirror) = self.io.mirror.get() {
-            mirror.table.lock().remove(ino, |entry| match entry {
-                Entry::Handle(handle) => handle.number == number,
-                Entry::Lock(lock) => lock.handle == number,
-                _ => entry == Entry::FailedHandle { number },
-            });
+            mirror.table.lock().remove(ino, |entry| entry.handle() == Some(number));
         }
         if let Some(file) = self.files.remove(number) {
             self.close(file);

@@ -21,6 +21,7 @@ mod open_close;
 pub(crate) mod open_disks;
 mod open_elsewhere;
 mod operation;
+mod qemu_locks;
 #[cfg(test)]
 mod quota_tests;
 mod quota_use;

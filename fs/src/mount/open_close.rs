@@ -90,6 +90,8 @@ impl Fs {
             name,
             is_disk: false.into(),
             qemu_pid: 0.into(),
+            was_standing_by: false.into(),
+            is_unused: false.into(),
         })))
     }
 

@@ -6,6 +6,7 @@
 //! Invariant: this only reads, and a deletion pays nothing for it. So the path is remembered in memory while the file still has one.
 
 use super::Fs;
+use super::qemu_locks::is_qemu_lock;
 use crate::error::FsError;
 use crate::file::OpenFile;
 use crate::metadata::name_hints::Hint;
@@ -18,21 +19,14 @@ use luna_format::retained::{Ancestor, Cause, Note};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// QEMU locks one of these bytes for each permission that it has, from `RAW_LOCK_PERM_BASE` on.
-const QEMU_PERMISSION_BYTES: Range<u64> = 100..105;
 /// How often the path of a disk is checked, because it may have been renamed.
 const LOCATE_INTERVAL: Duration = Duration::from_secs(30);
 /// The same after a search of the directories has not found it.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(300);
-
-pub(super) fn is_qemu_lock(start: u64, end: u64) -> bool {
-    QEMU_PERMISSION_BYTES.contains(&start) && QEMU_PERMISSION_BYTES.contains(&end)
-}
 
 /// An application has opened an existing file. One that appends is writing a log.
 pub(crate) fn note_open(file: &OpenFile, stored: &Inode) {

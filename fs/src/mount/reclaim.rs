@@ -1,17 +1,18 @@
 //! Reclaims the open files of a daemon that has crashed or was evicted, after this one has joined the cluster as any mount does.
 //!
-//! Invariants, which `tests/model/src/resume.rs` shows to be needed:
+//! Invariants, which the models `resume` and `lost_locks` show to be needed:
 //! - Nothing is reclaimed if the old journal lacks a batch that was durable, because the ring no longer has its writes.
 //! - The inode lock is held from the check of the writer epoch until the redo has ended.
 //! - File locks are retaken only after that check, so that a host which has lost a file does not disturb its new user.
+//! - A VM that loses the locks of one image loses all images that it writes to, so that they show one instant and can be used elsewhere.
 //! - The mirror stays as it is until [`Reclaimed::commit`].
 
 use super::Fs;
 use super::lock_release::ATTRIBUTES;
-use super::open_disks::{is_qemu_lock, note_lock};
+use super::open_disks::note_lock;
 use crate::error::FsError;
 use crate::file::mirror::ring::Change;
-use crate::file::mirror::table::{Entry, Handle, Lock};
+use crate::file::mirror::table::{Entry, Handle, Lock, LostLock};
 use crate::file::{Mirror, OpenFile, OpenMode};
 use crate::metadata::rule::Rule;
 use crate::metadata::transaction::LockModes;
@@ -21,11 +22,15 @@ use luna_dlm::posix::{PosixError, Space};
 use luna_dlm::{Answer, Mode};
 use luna_format::Ino;
 use luna_journal::Sequence;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
+use std::time::Duration;
 
 const MAX_CONCURRENT_FILES: usize = 32;
+/// A conflict may be brief: `qemu-img info` locks an image too, and so does a QEMU that is about to be refused.
+const MAX_LOCK_RETRIES: u32 = 8;
+const LOCK_RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// Why a file was not resumed.
 #[derive(Debug, thiserror::Error)]
@@ -39,6 +44,9 @@ pub enum LossCause {
     /// A file lock could not be retaken.
     #[error("another host has locked it")]
     Locked,
+    /// Only the handles of that VM fail.
+    #[error("its VM has lost another image")]
+    OtherImage,
     /// The ring lacks the writes to its device.
     #[error("it was attached as a block device")]
     Attached,
@@ -73,6 +81,15 @@ pub struct LostFile {
     pub is_disk: bool,
     /// Why.
     pub cause: LossCause,
+    handles: Vec<u64>,
+    locks: BTreeSet<LostLock>,
+}
+
+impl LostFile {
+    /// Whether a process has lost a lock with it, and therefore gets errors for all files.
+    pub fn has_lost_lock(&self) -> bool {
+        !self.locks.is_empty()
+    }
 }
 
 /// The result of [`Fs::reclaim`].
@@ -84,7 +101,7 @@ pub struct Reclaimed {
     pub lost: Vec<LostFile>,
     /// The entries of the ring that were repeated.
     pub redone_entries: usize,
-    directories: Vec<Ino>,
+    known_inodes: Vec<Ino>,
 }
 
 /// What the mirror has about one file.
@@ -93,12 +110,30 @@ struct Claim {
     ino: Ino,
     generation: u64,
     handles: Vec<Handle>,
+    unused_handles: BTreeSet<u64>,
     locks: Vec<Lock>,
     changes: Vec<Change>,
     is_attached: bool,
 }
 
 impl Claim {
+    /// Whether nobody on this host relies on the file being as it was.
+    fn is_unused(&self) -> bool {
+        let are_handles_unused = self.handles.iter().all(|handle| self.unused_handles.contains(&handle.number));
+        are_handles_unused && self.changes.is_empty() && self.locks.iter().all(Lock::tolerates_writers)
+    }
+
+    fn is_writable(&self, number: u64) -> bool {
+        self.handles.iter().any(|handle| handle.number == number && OpenMode::from_flags(handle.flags).write)
+    }
+
+    /// A VM goes on without an ISO image that was deleted, because nobody has taken anything from it.
+    fn lost_locks(&self, cause: &LossCause) -> BTreeSet<LostLock> {
+        let is_harmless = |lock: &Lock| matches!(cause, LossCause::Deleted) && lock.is_of_qemu() && !self.is_writable(lock.handle);
+        let lost = self.locks.iter().filter(|lock| !is_harmless(lock));
+        lost.map(|lock| LostLock { handle: lock.handle, pid: lock.pid, is_of_qemu: lock.is_of_qemu() }).collect()
+    }
+
     fn require_generation(&self, found: u64) -> Result<(), LossCause> {
         if found == self.generation { Ok(()) } else { Err(LossCause::Deleted) }
     }
@@ -109,10 +144,11 @@ fn claims(mirror: &Mirror) -> Vec<Claim> {
     for (ino, entry) in mirror.table.lock().entries() {
         let claim = claims.entry(ino).or_default();
         match entry {
+            Entry::UnusedHandle { number } => _ = claim.unused_handles.insert(number),
             Entry::Handle(handle) => claim.handles.push(handle),
             Entry::Lock(lock) => claim.locks.push(lock),
             Entry::Attachment => claim.is_attached = true,
-            Entry::FailedHandle { .. } | Entry::Directory { .. } => {}
+            Entry::FailedHandle { .. } | Entry::Known { .. } | Entry::LostLock(_) | Entry::FailedProcess { .. } => {}
         }
     }
     for change in mirror.ring.inherited() {
@@ -136,9 +172,17 @@ impl Reclaimed {
     pub fn commit(&self, mirror: &Mirror) {
         // After a crash in between, a handle without its entries would be resumed, and entries without their attachment would be repeated.
         let mut table = mirror.table.lock();
-        self.lost.iter().for_each(|file| table.fail_handles(file.ino));
+        for file in &self.lost {
+            file.locks.iter().for_each(|lock| table.add(file.ino, Entry::LostLock(*lock)));
+        }
+        self.lost.iter().for_each(|file| table.fail_handles(file.ino, &file.handles));
         mirror.ring.clear_inherited();
-        self.lost.iter().for_each(|file| table.remove(file.ino, |entry| matches!(entry, Entry::Lock(_) | Entry::Attachment)));
+        for file in &self.lost {
+            table.remove(file.ino, |entry| match entry {
+                Entry::Lock(lock) => file.handles.contains(&lock.handle),
+                _ => entry == Entry::Attachment,
+            });
+        }
         mirror.note_resumed();
     }
 
@@ -151,9 +195,10 @@ impl Reclaimed {
             Err(LossCause::Failed(error)) if error.is_loss_of_volume() => return Err(error),
             Err(LossCause::Deleted) if claim.handles.is_empty() => {}
             Err(cause) => {
-                let has_qemu_lock = claim.locks.iter().any(|lock| is_qemu_lock(lock.start, lock.end));
+                let has_qemu_lock = claim.locks.iter().any(Lock::is_of_qemu);
                 let is_disk = claim.is_attached || has_qemu_lock || claim.handles.iter().any(|handle| handle.is_disk);
-                self.lost.push(LostFile { ino: claim.ino, is_disk, cause });
+                let handles = claim.handles.iter().map(|handle| handle.number).collect();
+                self.lost.push(LostFile { ino: claim.ino, is_disk, handles, locks: claim.lost_locks(&cause), cause });
             }
         }
         Ok(())
@@ -177,17 +222,19 @@ impl Fs {
             let theirs = Arc::clone(&answer);
             let fs = Arc::clone(self);
             let claim = claim.clone();
-            self.pool.spawn(move || theirs.give(fs.reclaim_file(&claim, own_epoch)));
+            self.pool.spawn(move || theirs.give(fs.reclaim_patiently(&claim, own_epoch)));
             answer
         };
         let entries = mirror.table.lock().entries();
-        let directories = entries.into_iter().filter_map(|(ino, entry)| matches!(entry, Entry::Directory { .. }).then_some(ino));
-        let mut reclaimed = Reclaimed { directories: directories.chain([self.volume.sb().root_ino]).collect(), ..Reclaimed::default() };
-        for batch in claims(mirror).chunks(MAX_CONCURRENT_FILES) {
+        let known = entries.into_iter().filter_map(|(ino, entry)| matches!(entry, Entry::Known { .. }).then_some(ino));
+        let mut reclaimed = Reclaimed { known_inodes: known.chain([self.volume.sb().root_ino]).collect(), ..Reclaimed::default() };
+        let claims = claims(mirror);
+        for batch in claims.chunks(MAX_CONCURRENT_FILES) {
             let answers: Vec<_> = batch.iter().map(start).collect();
             let results: Vec<_> = answers.iter().map(|answer| answer.take(self.volume.threads())).collect();
             batch.iter().zip(results).try_for_each(|(claim, result)| reclaimed.add(claim, result))?;
         }
+        self.fail_other_images(&claims, &mut reclaimed);
         // Overwrites of the previous daemon may still be in the cache of the LUN, and no later fsync would know.
         self.volume.note_data_write();
         self.volume.sync_all()?;
@@ -198,8 +245,56 @@ impl Fs {
     pub fn invalidate_reclaimed(&self, reclaimed: &Reclaimed) {
         let Some(invalidate) = self.kernel.invalidate.get() else { return };
         // These fail harmlessly if the kernel has forgotten the inode.
-        reclaimed.directories.iter().for_each(|ino| drop(invalidate(*ino, ATTRIBUTES, 0)));
+        reclaimed.known_inodes.iter().for_each(|ino| drop(invalidate(*ino, ATTRIBUTES, 0)));
         reclaimed.lost.iter().map(|file| &file.ino).chain(&reclaimed.resumed).for_each(|ino| drop(invalidate(*ino, 0, 0)));
+    }
+
+    fn fail_other_images(self: &Arc<Self>, claims: &[Claim], reclaimed: &mut Reclaimed) {
+        let lost_locks = reclaimed.lost.iter().flat_map(|file| &file.locks);
+        let failed_vms: BTreeSet<u32> = lost_locks.filter(|lock| lock.is_of_qemu && lock.pid != 0).map(|lock| lock.pid).collect();
+        for claim in claims {
+            let is_of_failed_vm = |lock: &&Lock| lock.is_of_qemu() && failed_vms.contains(&lock.pid) && claim.is_writable(lock.handle);
+            let handles: Vec<u64> = claim.locks.iter().filter(is_of_failed_vm).map(|lock| lock.handle).collect();
+            if !handles.is_empty() && reclaimed.resumed.contains(&claim.ino) {
+                handles.iter().for_each(|number| self.give_up_handle(claim, *number));
+                reclaimed.resumed.retain(|ino| *ino != claim.ino);
+                reclaimed.lost.push(LostFile {
+                    ino: claim.ino,
+                    is_disk: true,
+                    cause: LossCause::OtherImage,
+                    handles,
+                    locks: BTreeSet::new(),
+                });
+            }
+        }
+    }
+
+    fn give_up_handle(self: &Arc<Self>, claim: &Claim, number: u64) {
+        for lock in claim.locks.iter().filter(|lock| lock.handle == number) {
+            let _ = self.posix.release_owner(&lock_names::posix(claim.ino), Space::Range, lock.owner);
+        }
+        self.close_handle(claim.ino, number);
+    }
+
+    /// Holds no lock between two attempts, because the holder of the conflicting one may need the inode to finish.
+    fn reclaim_patiently(self: &Arc<Self>, claim: &Claim, own_epoch: u32) -> Result<(), LossCause> {
+        for _ in 0..MAX_LOCK_RETRIES {
+            match self.reclaim_file(claim, own_epoch) {
+                Err(LossCause::Locked) => self.volume.sleep(LOCK_RETRY_DELAY),
+                result => return result,
+            }
+        }
+        self.reclaim_file(claim, own_epoch)
+    }
+
+    fn retake_locks(&self, claim: &Claim) -> Result<(), LossCause> {
+        let name = lock_names::posix(claim.ino);
+        let retake = |lock: &Lock| self.posix.setlk(&name, lock.owner, lock.start, lock.end, lock.is_exclusive, false, lock.pid);
+        let tested = if self.io.disabled.contains(Rule::RepeatQemuTests) { &[][..] } else { &claim.locks };
+        self.with_qemu_tests(claim.ino, tested, || claim.locks.iter().try_for_each(retake)).map_err(|error| match error {
+            PosixError::Withdrawn => FsError::Withdrawn(error.to_string()).into(),
+            _ => LossCause::Locked,
+        })
     }
 
     fn reclaim_file(self: &Arc<Self>, claim: &Claim, own_epoch: u32) -> Result<(), LossCause> {
@@ -211,10 +306,7 @@ impl Fs {
         let file = self.reopen(claim.ino, libc::O_RDONLY)?;
         let result = self.reopen_handles(claim).and_then(|()| self.check_and_redo(&file, claim, own_epoch));
         if result.is_err() {
-            for lock in &claim.locks {
-                let _ = self.posix.release_owner(&lock_names::posix(claim.ino), Space::Range, lock.owner);
-            }
-            claim.handles.iter().for_each(|handle| self.close_handle(claim.ino, handle.number));
+            claim.handles.iter().for_each(|handle| self.give_up_handle(claim, handle.number));
         }
         self.close(file);
         result
@@ -229,6 +321,7 @@ impl Fs {
             let file = self.reopen(claim.ino, handle.flags)?;
             file.is_append_only.store(handle.is_append_only, SeqCst);
             file.is_disk.store(handle.is_disk, SeqCst);
+            file.is_unused.store(claim.unused_handles.contains(&handle.number), SeqCst);
             claim
                 .locks
                 .iter()
@@ -246,22 +339,18 @@ impl Fs {
         let _hold = self.volume.hold_for(&Ticket::default(), inode.handle.name(), mode)?;
         let stored = self.volume.run_under(&LockModes::from([(*inode.handle.name(), mode)]), |tx| inode::get(tx, claim.ino))?;
         claim.require_generation(stored.generation)?;
-        if stored.writer_epoch > own_epoch {
+        if stored.writer_epoch > own_epoch && !claim.is_unused() {
             return Err(LossCause::Used);
         }
-        for lock in claim.locks.iter().filter(|_| !self.io.disabled.contains(Rule::RetakeFileLocks)) {
+        if !claim.locks.is_empty() && !self.io.disabled.contains(Rule::RetakeFileLocks) {
             inode.has_posix_locks.store(true, SeqCst);
-            match self.posix.setlk(&lock_names::posix(claim.ino), lock.owner, lock.start, lock.end, lock.is_exclusive, false, lock.pid) {
-                Ok(()) => {}
-                Err(error @ PosixError::Withdrawn) => return Err(FsError::Withdrawn(error.to_string()).into()),
-                Err(_) => return Err(LossCause::Locked),
-            }
+            self.retake_locks(claim)?;
         }
         let redone = self.io.redo(inode, &claim.changes);
         if !self.io.disabled.contains(Rule::FailWithRedo) {
             redone?;
         }
-        if is_writer {
+        if is_writer && !claim.is_unused() {
             // The time of the last overwrite is lost, and a backup must not skip the file.
             inode.note_write(self.volume.now_ns());
         }

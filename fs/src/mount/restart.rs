@@ -7,7 +7,7 @@
 //! Invariant: every acknowledged change is either durable or part of the saved state.
 
 use super::Fs;
-use super::open_disks::is_qemu_lock;
+use super::qemu_locks::is_qemu_lock;
 use super::snapshots::state::TokenKey;
 use crate::error::FsError;
 use crate::file::open::saved::SavedFiles;

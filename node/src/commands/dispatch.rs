@@ -36,9 +36,8 @@ pub(crate) fn answer(mount: &Arc<MountState>, line: &str, client: &UnixStream) -
         Command::ConfirmDead { slot, accepts_data_loss } => reply::line(confirm_dead(mount, &slot, accepts_data_loss)),
         Command::PauseMetadata { ms } => reply::line(pause_metadata(mount, Duration::from_millis(ms), client)),
         Command::FreezeVolume { ms } => reply::line(crate::commands::freeze::freeze(mount, Duration::from_millis(ms), client)),
-        Command::Restart(program) => {
-            mount.restarts.request(OsString::from_vec(program).into(), client).err().map(reply::failure).unwrap_or_default()
-        }
+        Command::Restart(program) => restart(mount, program, None, client),
+        Command::RestartResuming(program, mode) => restart(mount, program, mode.daemon_option(), client),
         Command::Sync => reply::line(crate::commands::freeze::sync(mount, client)),
         Command::Set { key, value } => reply::line(set(mount, &key, value)),
         Command::Label(label) => reply::line(crate::commands::label::set(mount, &label)),
@@ -65,4 +64,9 @@ pub(crate) fn answer(mount: &Arc<MountState>, line: &str, client: &UnixStream) -
         Command::Purge { ino, generation } => reply::line(undelete::purge(mount, ino, generation)),
         Command::Volume(command) => crate::luns::changes::answer(mount, &command),
     }
+}
+
+/// Unless the request is refused here, the reply comes later.
+fn restart(mount: &MountState, program: Vec<u8>, resume_option: Option<&'static str>, client: &UnixStream) -> String {
+    mount.restarts.request(OsString::from_vec(program).into(), resume_option, client).err().map(reply::failure).unwrap_or_default()
 }

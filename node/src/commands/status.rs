@@ -127,7 +127,7 @@ pub(super) fn status(mount: &MountState) -> Status {
         timing: Timing { lease: t.lease_ms, failover: mount.host.inspect(|c, _, _| c.failover_ms()), beat: t.beat_ms, wait: t.wait_ms() },
         rung: Some(fencing(mount)),
         outage: Some(outage(mount)),
-        resume: mount.resumption.get().map(|resumption| resumption.status()),
+        resume: mount.resume_status(),
         settings: by_name(mount),
         disks: crate::commands::attach::status(mount),
         conflicts: mount.activity.conflicts(),

@@ -223,6 +223,9 @@ pub(crate) fn hold_lun(mount: &MountState, number: usize, lun: Arc<HeldLun>) -> 
 /// Lets the map route this host's requests to the LUN. A volume without a map would mistake it for part of its only LUN.
 pub(crate) fn use_lun(mount: &MountState, number: usize, [gated, plain]: OpenLun) -> Result<(), ChangeError> {
     let Some(data) = mount.data.get() else { return Err(ChangeError::NotMember) };
+    if let Some((resumption, lun)) = mount.resumption.get().zip(mount.luns.get(number)) {
+        resumption.note_new_lun(lun.spec.to_string());
+    }
     mount.cluster_disk.span().set_lun(number, Some(plain));
     data.set_lun(number, Some(gated));
     Ok(())

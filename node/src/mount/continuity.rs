@@ -2,7 +2,6 @@
 //!
 //! Invariant: only a proof allows resuming. A VM that continues on older content reads wrong blocks without any error.
 
-use super::readiness::present_luns;
 use crate::error::NodeError;
 use crate::state::MountState;
 use crate::state::resumption::{Note, is_harmless};
@@ -77,10 +76,11 @@ pub(super) fn require(mount: &MountState, volume: &Volume, note: &Note) -> Resul
     if mount.host.inspect(|core, _, _| core.resumable_since()) != note.resumable_since {
         return Err(refused("the volume was repaired in the meantime"));
     }
-    let has_unknown_server = present_luns(mount).iter().any(|lun| lun.instance.is_some() && !note.luns.contains(lun));
-    let has_same_instance = note.luns.iter().all(|lun| luna_lun::server_instance(&lun.address) == lun.instance);
-    if !has_same_instance || has_unknown_server || luna_lun::has_refused_flush() {
+    if luna_lun::has_refused_flush() {
         return Err(refused("the storage may have lost its write cache"));
+    }
+    if let Some(lun) = note.luns.iter().find(|lun| luna_lun::server_instance(&lun.address) != lun.instance) {
+        return Err(refused(&format!("the server of {} was restarted or stopped, and may have lost its write cache", lun.address)));
     }
     require_footprint(&mount.cluster_disk.span(), &volume.sb(), note)
 }

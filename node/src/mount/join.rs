@@ -103,6 +103,7 @@ pub(super) fn start_cluster(
         stop: AtomicBool::new(false),
         restarts: Restarts::default(),
         resumption: OnceLock::new(),
+        resume_obstacle: Mutex::default(),
         loss: OnceLock::new(),
         departure: Departure::default(),
         ending: Arc::default(),

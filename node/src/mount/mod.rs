@@ -19,6 +19,7 @@ mod leave;
 pub mod members;
 mod membership;
 mod memory;
+mod mirroring;
 mod notices;
 mod origin;
 mod overwritten;
@@ -151,12 +152,13 @@ fn mount_once(mut options: MountOptions, interrupted: Option<&Interrupted<'_>>) 
             if found.is_new && sb.compat & COMPAT_NEWEST_LEVEL != 0 {
                 use_newest_level(&mount);
             }
-            readiness::follow(&mount, &fuse).map(|()| (fuse, control))
+            let fuse = Arc::new(fuse);
+            readiness::follow(&mount, &fuse, &control).map(|()| (fuse, control))
         });
     match started {
         Ok((fuse, control)) => {
             start_protection(&mount);
-            Ok(MountedHost { mount, fuse: Arc::new(fuse), left, control, luns: held })
+            Ok(MountedHost { mount, fuse, left, control, luns: held })
         }
         Err(e) => {
             // Leaving begins no writer epoch.
@@ -246,12 +248,11 @@ impl MountedHost {
         self.mount.disks.owner()
     }
 
-    /// Copies of `/dev/fuse` and of the control socket, which a supervisor keeps open.
-    pub fn connections(&self) -> std::io::Result<Descriptors> {
-        let mut descriptors = Descriptors::default();
-        descriptors.put(restart::FUSE, self.fuse.connection()?);
-        descriptors.put(restart::CONTROL, self.control.socket.listener.try_clone()?);
-        Ok(descriptors)
+    /// Has the supervisor keep this mount's inherited mirror and its connections.
+    pub fn pass_to_supervisor(&self, mirror: &std::fs::File) -> std::io::Result<()> {
+        let Some(supervision) = &self.mount.options.supervision else { return Ok(()) };
+        let control = self.control.socket.listener.try_clone()?;
+        supervision.supervisor.keep(mirror.try_clone()?, self.fuse.connection()?, control, self.device_owner())
     }
 
     /// The file system, to unmount it.

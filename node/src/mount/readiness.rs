@@ -1,13 +1,17 @@
 //! Keeps a mount with the option `resume` ready for a crash: follows its LUNs and the volume's settings, and updates the note in the mirror.
 
+use super::mirroring;
 use super::threads::spawn;
-use crate::cluster::host::{RouterInput, Witness};
+use crate::cluster::host::RouterInput;
+use crate::commands::control::{Control, Socket};
 use crate::error::NodeError;
 use crate::state::MountState;
 use crate::state::resumption::{NotedLun, REFUSED_FLUSH, Resumption};
-use luna_cluster::{Footprint, Input, StopCause};
+use luna_cluster::Input;
 use luna_control::paste;
+use luna_control::resume::{BOOT_FIXED_KERNEL, ResumeMode, has_resend_fixes};
 use luna_format::cluster::{FENCE_WATCHDOG, RESUME_KEY, RESUME_LEVEL};
+use luna_fs::fuse::restart::SavedSession;
 use luna_fs::fuse::{FuseMount, resend};
 use luna_lun::LunSpec;
 use std::sync::atomic::Ordering;
@@ -18,20 +22,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the first such mount of a volume waits for its setting, so that a VM that starts next is covered.
 const MAX_SETTING_WAIT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
-
-impl Witness for Weak<MountState> {
-    fn note_footprint(&self, footprint: Footprint) {
-        if let Some(resumption) = self.upgrade().as_ref().and_then(|mount| mount.resumption.get()) {
-            resumption.update(|note| note.footprint = Some(footprint));
-        }
-    }
-
-    fn note_loss(&self, cause: StopCause, reason: &str) {
-        let Some(mount) = self.upgrade() else { return };
-        mount.loss.get_or_init(|| (cause, reason.to_owned()));
-        mount.exit_if_resumable();
-    }
-}
+/// Each attempt to create the mirror may pause the VMs, so the delay between two doubles up to this.
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(60);
 
 /// Call it before this host joins.
 pub(super) fn watch_membership(mount: &Arc<MountState>) {
@@ -40,75 +32,134 @@ pub(super) fn watch_membership(mount: &Arc<MountState>) {
     }
 }
 
-/// From now on, this process exits rather than report the loss of the volume. Call it before the first request is served.
+/// Continues with the mirror of the previous daemon, if there is one. Call it before the first request is served.
 pub(super) fn begin(mount: &Arc<MountState>) {
     let Some((supervision, fs)) = mount.options.supervision.as_ref().zip(mount.fs()) else { return };
     luna_sys::request_buffers::populate_in_advance();
     let _ = mount.disks.inherited_owner.set(supervision.device_owner);
-    let _ = mount.resumption.set(Resumption::new(supervision.clone()));
-    let witness = Arc::downgrade(mount);
-    // The note must name this daemon's journal before the ring counts its batches.
-    mount.host.inspect(|core, _, _| core.footprint().into_iter().for_each(|footprint| witness.note_footprint(footprint)));
-    mount.exit_if_resumable();
-    fs.use_mirror(Arc::clone(&supervision.mirror));
-    // Every other cause is stated before a request can fail for it.
-    resend::before_reporting_loss(Box::new(move |reason| witness.note_loss(StopCause::IoFailed, reason)));
+    if let Some(mirror) = &supervision.mirror {
+        mirroring::install(mount, fs, supervision, mirror);
+    }
 }
 
-/// Writes the note, and starts the thread that keeps it current.
-pub(super) fn follow(mount: &Arc<MountState>, fuse: &FuseMount) -> Result<(), NodeError> {
-    let Some(resumption) = mount.resumption.get() else { return Ok(()) };
-    resumption.update(|note| {
-        note.volume = mount.volume_id;
-        note.session = fuse.save_for_crash();
-    });
+/// Makes the mount ready if that is possible, and starts the thread that keeps it so.
+pub(super) fn follow(mount: &Arc<MountState>, fuse: &Arc<FuseMount>, control: &Control) -> Result<(), NodeError> {
+    if mount.resume_status().is_none() {
+        return Ok(());
+    }
+    let mut readiness = Readiness {
+        mount: Arc::clone(mount),
+        fuse: Arc::downgrade(fuse),
+        control: Arc::downgrade(&control.socket),
+        session: fuse.save_for_crash(),
+        retry_at: Instant::now(),
+        retry_delay: CHECK_INTERVAL,
+    };
     let begun = Instant::now();
-    while !check(mount, resumption) && begun.elapsed() < MAX_SETTING_WAIT {
+    while !readiness.check() && begun.elapsed() < MAX_SETTING_WAIT {
         std::thread::sleep(POLL_INTERVAL);
     }
-    if let Some(obstacle) = resumption.status().obstacle {
+    if let Some(obstacle) = mount.resume_status().filter(|status| !status.is_automatic).and_then(|status| status.obstacle) {
         (mount.options.report)(&format!("warning: the option 'resume' has no effect yet: {obstacle}"));
     }
-    let mount = Arc::clone(mount);
     spawn("luna-readiness", move || {
-        while let Some(resumption) = mount.resumption.get().filter(|_| !mount.stop.load(Ordering::Acquire)) {
-            check(&mount, resumption);
+        while !readiness.mount.stop.load(Ordering::Acquire) {
+            readiness.check();
             std::thread::sleep(CHECK_INTERVAL);
         }
     })
 }
 
-pub(super) fn present_luns(mount: &MountState) -> Vec<NotedLun> {
-    mount.luns.save().into_iter().map(|lun| NotedLun { instance: luna_lun::server_instance(&lun.address), address: lun.address }).collect()
+fn present_luns(mount: &MountState) -> Vec<NotedLun> {
+    mount.luns.save().into_iter().map(|lun| NotedLun::at(lun.address)).collect()
 }
 
-/// Returns `false` while it waits for the volume's setting.
-fn check(mount: &MountState, resumption: &Resumption) -> bool {
-    let luns = present_luns(mount);
-    let obstacle = find_obstacle(mount, resumption, &luns);
-    // Only a setting from before this host's eviction makes its rivals leave their marks.
-    let since = mount.host.inspect(|core, _, _| core.writer_epoch().map(|_| core.resumable_since()));
-    let awaits_setting = obstacle.is_none() && since.is_none();
-    if awaits_setting {
-        mount.host.post(RouterInput::Cluster(Input::Set { key: RESUME_KEY, value: 1 }));
-    }
-    // A flush succeeds only if the previous instance of a server has lost none of this host's writes.
-    let is_flushed = || mount.volume().is_some_and(|volume| volume.disk.flush().is_ok());
-    if resumption.read(|note| note.luns != luns) && is_flushed() {
-        resumption.update(|note| note.luns = luns);
-    }
-    resumption.update(|note| {
-        note.obstacle = obstacle;
-        note.resumable_since = since.unwrap_or(note.resumable_since);
-        note.heartbeat_ms = mount.host.last_heartbeat_ms();
-    });
-    !awaits_setting
+struct Readiness {
+    mount: Arc<MountState>,
+    fuse: Weak<FuseMount>,
+    control: Weak<Socket>,
+    /// `None` if the kernel cannot resend requests.
+    session: Option<SavedSession>,
+    retry_at: Instant,
+    retry_delay: Duration,
 }
 
-fn find_obstacle(mount: &MountState, resumption: &Resumption, luns: &[NotedLun]) -> Option<String> {
+impl Readiness {
+    /// Returns `false` while it waits for something that should soon happen.
+    fn check(&mut self) -> bool {
+        let obstacle = find_obstacle(&self.mount, self.session.is_some());
+        match (self.mount.resumption.get(), obstacle) {
+            (Some(resumption), obstacle) => self.update_note(resumption, obstacle),
+            (None, Some(obstacle)) => {
+                self.explain(obstacle);
+                true
+            }
+            (None, None) => self.create_mirror() && self.check(),
+        }
+    }
+
+    fn explain(&self, obstacle: String) {
+        if self.mount.resume_obstacle.lock().replace(obstacle.clone()).as_ref() != Some(&obstacle) {
+            self.mount.options.supervision.iter().for_each(|supervision| supervision.supervisor.explain(&obstacle));
+        }
+    }
+
+    fn create_mirror(&mut self) -> bool {
+        let Some(supervision) = self.mount.options.supervision.as_ref().filter(|_| Instant::now() >= self.retry_at) else { return false };
+        let Some((fuse, control)) = self.fuse.upgrade().zip(self.control.upgrade()) else { return false };
+        let Err(delay) = mirroring::create(&self.mount, supervision, &fuse, &control) else { return true };
+        self.explain(delay.to_string());
+        self.retry_at = Instant::now() + self.retry_delay;
+        self.retry_delay = (2 * self.retry_delay).min(MAX_RETRY_DELAY);
+        false
+    }
+
+    /// Returns `false` while it waits for the volume's setting.
+    fn update_note(&self, resumption: &Resumption, obstacle: Option<String>) -> bool {
+        let mount = &self.mount;
+        let Some(volume) = mount.volume() else { return false };
+        // Only a setting from before this host's eviction makes its rivals leave their marks.
+        let since = mount.host.inspect(|core, _, _| core.writer_epoch().map(|_| core.resumable_since()));
+        let awaits_setting = obstacle.is_none() && since.is_none();
+        if awaits_setting {
+            mount.host.post(RouterInput::Cluster(Input::Set { key: RESUME_KEY, value: 1 }));
+        }
+        let noted = resumption.read(|note| note.luns.clone());
+        let luns = present_luns(mount);
+        // A flush succeeds only if the previous instance of a server has lost none of this host's writes.
+        let may_note_luns = noted == luns || volume.disk.flush().is_ok();
+        // A new mirror lacks the changes from before it.
+        let is_complete = resumption.read(|note| note.session.is_some()) || volume.sync_all().is_ok();
+        let unmirrored_inodes = resumption.mirror.unmirrored_inodes() as u64;
+        resumption.update(|note| {
+            // A LUN may have been added during the flush.
+            if may_note_luns && note.luns == noted {
+                note.luns = luns;
+                note.session = self.session.clone().filter(|_| is_complete);
+            }
+            note.volume = mount.volume_id;
+            note.obstacle = obstacle;
+            note.resumable_since = since.unwrap_or(note.resumable_since);
+            note.heartbeat_ms = mount.host.last_heartbeat_ms();
+            note.unmirrored_inodes = unmirrored_inodes;
+        });
+        !awaits_setting
+    }
+}
+
+fn find_obstacle(mount: &MountState, can_resend: bool) -> Option<String> {
     let (settings, members) = mount.host.inspect(|core, _, _| (*core.settings(), core.member_reports()));
-    if resumption.read(|note| note.session.is_none()) {
-        return Some("this kernel cannot resend FUSE requests; boot Linux 6.9 or later".into());
+    let luns = present_luns(mount);
+    let dir = paste::word(&mount.options.dir.to_string_lossy());
+    if mount.options.read_only {
+        return Some("the mount is read-only; unmount the volume and mount it read-write".into());
+    }
+    if !can_resend {
+        return Some(format!("this kernel cannot resend FUSE requests; {BOOT_FIXED_KERNEL}"));
+    }
+    let kernel = resend::kernel_release();
+    if mount.options.resume == ResumeMode::Auto && mount.resumption.get().is_none() && !has_resend_fixes(&kernel) {
+        return Some(format!("Linux {kernel} is not known to resend FUSE requests safely; {BOOT_FIXED_KERNEL}"));
     }
     if let Some(lun) = luns.iter().find(|lun| lun.instance.is_none() && !matches!(lun.address.parse(), Ok(LunSpec::Path(_)))) {
         return Some(format!("the NBD server of {} cannot prove that it has kept its write cache; use 'luna serve'", lun.address));
@@ -119,7 +170,10 @@ fn find_obstacle(mount: &MountState, resumption: &Resumption, luns: &[NotedLun])
     if mount.options.fence_cmd.is_some() || settings.fence == FENCE_WATCHDOG {
         return Some("fence_cmd and fence=watchdog power off a host whose daemon has failed; fence with reservations alone".into());
     }
-    let raise = format!("run: luna tune {} level={RESUME_LEVEL}", paste::word(&mount.options.dir.to_string_lossy()));
+    if mount.options.supervision.is_none() {
+        return Some(format!("the supervisor runs an earlier release; run: luna restart {dir} -o resume"));
+    }
+    let raise = format!("run: luna tune {dir} level={RESUME_LEVEL}");
     (settings.level < RESUME_LEVEL).then(|| match members.iter().find(|(.., level)| *level < RESUME_LEVEL) {
         Some((host, ..)) => format!("{host} runs an earlier release; upgrade all hosts, then {raise}"),
         None => format!("the volume has feature level {}; {raise}", settings.level.max(1)),

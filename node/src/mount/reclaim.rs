@@ -22,6 +22,7 @@ use luna_format::{Ino, VolumeId};
 use luna_fs::file::Mirror;
 use luna_fs::fuse::FuseMount;
 use luna_fs::mount::{Fs, LossCause, LostFile, ReclaimError, Reclaimed};
+use luna_lun::LunSpec;
 use luna_lun::span::Span;
 use std::io;
 use std::os::fd::OwnedFd;
@@ -50,12 +51,19 @@ pub struct Interrupted<'a> {
     pub since_ms: u64,
     /// Until then, the supervisor would not replace a crashed daemon.
     pub crash_is_fatal_until_ms: u64,
+    /// Searches the block devices of this host for a volume.
+    pub find_volume: fn(&VolumeId) -> Result<String, String>,
     /// Gets the files that are not resumed and may be disks of VMs.
     pub commit: &'a dyn Fn(&[Ino]) -> io::Result<()>,
 }
 
 fn takeover_error(source: io::Error) -> NodeError {
     NodeError::System { what: "cannot take over the mount", source }
+}
+
+fn holds_original(lun: &LunSpec, volume: VolumeId) -> bool {
+    let found = luna_label::luns::open(lun).ok().and_then(|disk| luna_label::devices::volume_lun(&*disk));
+    found.is_some_and(|found| found.volume == volume) && !luna_label::devices::origin(lun).is_copy()
 }
 
 impl Interrupted<'_> {
@@ -68,9 +76,20 @@ impl Interrupted<'_> {
         if let Some(refusal) = note.refusal(&self.mirror) {
             return Err(refused(&refusal));
         }
-        let mut luns = note.luns.iter().map(|lun| lun.address.parse());
-        options.lun = luns.next().ok_or_else(|| refused("the previous daemon has named no LUN"))??;
-        options.more_luns = luns.collect::<Result<_, _>>()?;
+        if note.supervisor_pid.is_some_and(|pid| pid != std::os::unix::process::parent_id()) {
+            return Err(refused("the supervisor has exited"));
+        }
+        let noted = note.luns.iter().map(|lun| lun.address.parse()).collect::<Result<Vec<LunSpec>, _>>()?;
+        let (mut luns, absent): (Vec<_>, Vec<_>) = noted.into_iter().partition(|lun| holds_original(lun, note.volume));
+        // A block device may return under another name. The label of any LUN leads to the others.
+        let (renamed, unreachable): (Vec<_>, Vec<_>) =
+            absent.into_iter().partition(|lun| matches!(lun, LunSpec::Path(path) if !path.is_file()));
+        if luns.is_empty() && !renamed.is_empty() {
+            luns.push((self.find_volume)(&note.volume).map_err(NodeError::Refused)?.parse()?);
+        }
+        let mut luns = luns.into_iter().chain(unreachable);
+        options.lun = luns.next().ok_or_else(|| refused("the previous daemon has named no LUN"))?;
+        options.more_luns = luns.collect();
         Ok(())
     }
 
@@ -99,7 +118,12 @@ impl Interrupted<'_> {
         continuity::require(mount, &fs.volume, &note)?;
         reclaimed.lost.sort_by_key(|file| !file.is_disk);
         // A VM may depend on any file, such as an ISO image, but not on a log that was rotated away.
-        let may_be_disk = |file: &&LostFile| file.is_disk || !matches!(file.cause, LossCause::Deleted);
+        let may_be_disk = |file: &&LostFile| match file.cause {
+            LossCause::Deleted => file.is_disk,
+            // That VM is found through its first image, and this one may be shared with another VM.
+            LossCause::OtherImage => false,
+            _ => true,
+        };
         let lost_disks: Vec<Ino> = reclaimed.lost.iter().filter(may_be_disk).map(|file| file.ino).collect();
 
         (self.commit)(&lost_disks).map_err(takeover_error)?;
@@ -124,7 +148,13 @@ impl Interrupted<'_> {
 
     fn record(&self, mount: &MountState, reclaimed: &Reclaimed) {
         let Some(resumption) = mount.resumption.get() else { return };
-        let list = |lost: &LostFile| resume::LostFile { ino: lost.ino, file: unnamed(lost), cause: lost.cause.to_string(), is_open: true };
+        let list = |lost: &LostFile| resume::LostFile {
+            ino: lost.ino,
+            file: unnamed(lost),
+            cause: lost.cause.to_string(),
+            is_open: true,
+            has_lost_lock: lost.has_lost_lock(),
+        };
         let pause_ms = resumption.update(|note| {
             note.crash_is_fatal_until_ms = self.crash_is_fatal_until_ms;
             let stalled_since = Some(std::mem::take(&mut note.heartbeat_ms)).filter(|ms| ms + MIN_STALL_MS < self.since_ms);
@@ -137,6 +167,7 @@ impl Interrupted<'_> {
                 resumed_files: reclaimed.resumed.len() as u64,
                 lost_files: reclaimed.lost.len() as u64,
                 redone_changes: reclaimed.redone_entries as u64,
+                stale_inodes: Some(note.unmirrored_inodes).filter(|count| *count > 0),
             });
             note.lost_files.retain(|old| self.mirror.has_failed_handle(old.ino) && reclaimed.lost.iter().all(|new| new.ino != old.ino));
             note.lost_files.splice(..0, reclaimed.lost.iter().map(list));

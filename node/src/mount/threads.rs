@@ -3,7 +3,9 @@
 use crate::error::NodeError;
 use crate::state::MountState;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::time::{Duration, Instant};
+
+const POLL_INTERVAL: Duration = Duration::from_micros(500);
 
 /// Interval of the router's ticks, and of short waits.
 pub(super) const TICK: Duration = Duration::from_millis(20);
@@ -17,4 +19,22 @@ pub(super) fn stop_threads(mount: &MountState) {
     mount.stop.store(true, Ordering::Release);
     mount.peers.stop();
     mount.host.stop();
+}
+
+/// Asks for `result` until there is one, or `limit` has passed.
+pub(super) fn poll_within<T>(limit: Duration, mut result: impl FnMut() -> Option<T>) -> Option<T> {
+    let begun = Instant::now();
+    loop {
+        match result() {
+            None if begun.elapsed() < limit => std::thread::sleep(POLL_INTERVAL),
+            result => return result,
+        }
+    }
+}
+
+/// `work` continues after the time limit, so it must be harmless while the mount runs.
+pub(super) fn finish_within<T: Send + 'static>(limit: Duration, work: impl FnOnce() -> T + Send + 'static) -> std::io::Result<Option<T>> {
+    let (sender, result) = std::sync::mpsc::channel();
+    std::thread::Builder::new().name("luna-pause".into()).spawn(move || sender.send(work()))?;
+    Ok(result.recv_timeout(limit).ok())
 }

@@ -33,6 +33,7 @@ use crate::state::lun_migration::LunMigration;
 use crate::state::restarts::Restarts;
 use crate::takeover::Takeovers;
 use luna_cluster::{Input, KnownSize, StopCause};
+use luna_control::resume::{Resume, ResumeMode};
 use luna_dlm::PosixClient;
 use luna_format::superblock::Superblock;
 use luna_format::{Incarnation, Slot, VolumeId};
@@ -91,8 +92,10 @@ pub(crate) struct MountState {
     pub(crate) running: OnceLock<RunningFs>,
     pub(crate) stop: AtomicBool,
     pub(crate) restarts: Restarts,
-    /// Set with the mount option `resume`, before the first request is served.
+    /// Set once the mount has a mirror.
     pub(crate) resumption: OnceLock<resumption::Resumption>,
+    /// Why it has none, although the mount options ask for `resume`.
+    pub(crate) resume_obstacle: Mutex<Option<String>>,
     /// The first cause for which this host has lost the volume, and its description. Only a mount with the option `resume` has it.
     pub(crate) loss: OnceLock<(StopCause, String)>,
     pub(crate) departure: Departure,
@@ -105,6 +108,16 @@ impl MountState {
         if let Some((resumption, (cause, reason))) = self.resumption.get().zip(self.loss.get()) {
             resumption.exit_if_possible(*cause, reason, self.host.last_heartbeat_ms());
         }
+    }
+
+    /// `None` without the mount option `resume`.
+    pub(crate) fn resume_status(&self) -> Option<Resume> {
+        let without_mirror = || {
+            let obstacle = self.resume_obstacle.lock().clone().unwrap_or_else(|| "the mount is starting; wait a moment".into());
+            (self.options.resume != ResumeMode::Off).then(|| Resume { obstacle: Some(obstacle), ..Resume::default() })
+        };
+        let status = self.resumption.get().map(resumption::Resumption::status).or_else(without_mirror)?;
+        Some(Resume { is_automatic: self.options.resume == ResumeMode::Auto, ..status })
     }
 
     /// From now on, a crash or an eviction ends the mount.

@@ -4,7 +4,7 @@
 //! - Once an application has got an error because this host has lost the volume, nothing is resumed any more.
 //! - A daemon exits for another one only after a cause that [`is_harmless`] lists.
 
-use crate::options::Supervision;
+use crate::options::Supervisor;
 use luna_cluster::{Footprint, StopCause};
 use luna_control::resume::{Interruption, LostFile, Resume};
 use luna_format::VolumeId;
@@ -12,6 +12,7 @@ use luna_fs::file::Mirror;
 use luna_fs::fuse::restart::SavedSession;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
+use std::sync::Arc;
 
 pub(crate) const REFUSED_FLUSH: &str = "the LUN could not store all completed writes";
 
@@ -28,6 +29,12 @@ pub(crate) struct NotedLun {
     pub(crate) instance: Option<String>,
 }
 
+impl NotedLun {
+    pub(crate) fn at(address: String) -> Self {
+        Self { instance: luna_lun::server_instance(&address), address }
+    }
+}
+
 /// Why a daemon has exited by itself.
 #[derive(Clone, Deserialize, Serialize)]
 pub(crate) struct Eviction {
@@ -41,6 +48,7 @@ pub(crate) struct Eviction {
 #[serde(default)]
 pub(crate) struct Note {
     pub(crate) volume: VolumeId,
+    /// A LUN is noted before this host writes to it.
     pub(crate) luns: Vec<NotedLun>,
     /// As in the membership log, while this host was a member.
     pub(crate) resumable_since: u64,
@@ -55,6 +63,9 @@ pub(crate) struct Note {
     /// A recent heartbeat, which shows whether the daemon had stalled before it was killed.
     pub(crate) heartbeat_ms: u64,
     pub(crate) crash_is_fatal_until_ms: u64,
+    pub(crate) unmirrored_inodes: u64,
+    /// A supervisor of release 0.4.0 that has been superseded would take the exit of the newer one for a crash of its daemon.
+    pub(crate) supervisor_pid: Option<u32>,
     pub(crate) last: Option<Interruption>,
     pub(crate) lost_files: Vec<LostFile>,
 }
@@ -74,13 +85,14 @@ impl Note {
 }
 
 pub(crate) struct Resumption {
-    supervision: Supervision,
+    pub(crate) mirror: Arc<Mirror>,
+    supervisor: Arc<dyn Supervisor>,
     note: Mutex<Note>,
 }
 
 impl Resumption {
-    pub(crate) fn new(supervision: Supervision) -> Self {
-        Self { note: Mutex::new(Note::read(&supervision.mirror)), supervision }
+    pub(crate) fn new(mirror: Arc<Mirror>, supervisor: Arc<dyn Supervisor>) -> Self {
+        Self { note: Mutex::new(Note::read(&mirror)), mirror, supervisor }
     }
 
     pub(crate) fn read<T>(&self, read: impl FnOnce(&Note) -> T) -> T {
@@ -90,8 +102,16 @@ impl Resumption {
     pub(crate) fn update<T>(&self, change: impl FnOnce(&mut Note) -> T) -> T {
         let mut note = self.note.lock();
         let result = change(&mut note);
-        self.supervision.mirror.set_note(&serde_json::to_vec(&*note).unwrap_or_default());
+        self.mirror.set_note(&serde_json::to_vec(&*note).unwrap_or_default());
         result
+    }
+
+    pub(crate) fn note_new_lun(&self, address: String) {
+        self.update(|note| {
+            if note.luns.iter().all(|known| known.address != address) {
+                note.luns.push(NotedLun::at(address));
+            }
+        });
     }
 
     /// Never blocks, and takes no lock of the cluster or the file system.
@@ -103,19 +123,26 @@ impl Resumption {
             note.eviction.get_or_insert_with(|| Eviction { reason: reason.to_owned(), last_heartbeat_ms });
             let refused_flush = || luna_lun::has_refused_flush().then(|| REFUSED_FLUSH.to_owned());
             let harmful_cause = (!is_harmless(cause)).then(|| reason.to_owned());
-            note.end = harmful_cause.or_else(|| note.refusal(&self.supervision.mirror)).or_else(refused_flush);
+            note.end = harmful_cause.or_else(|| note.refusal(&self.mirror)).or_else(refused_flush);
             note.end.clone()
         });
-        let Some(refusal) = refusal else { (self.supervision.exit)() };
+        let Some(refusal) = refusal else { self.supervisor.exit() };
         tracing::error!(refusal, "the open files of this host cannot be resumed");
     }
 
     pub(crate) fn status(&self) -> Resume {
-        let mirror = &self.supervision.mirror;
+        let mirror = &self.mirror;
         let note = self.note.lock();
         let lost_files = note.lost_files.iter().map(|file| LostFile { is_open: mirror.has_failed_handle(file.ino), ..file.clone() });
         let crash_is_fatal_for_seconds = note.crash_is_fatal_until_ms.saturating_sub(luna_lun::boottime_ms()).div_ceil(1000);
-        Resume { obstacle: note.refusal(mirror), crash_is_fatal_for_seconds, last: note.last.clone(), lost_files: lost_files.collect() }
+        Resume {
+            is_automatic: false,
+            unmirrored_inodes: mirror.unmirrored_inodes() as u64,
+            obstacle: note.refusal(mirror),
+            crash_is_fatal_for_seconds,
+            last: note.last.clone(),
+            lost_files: lost_files.collect(),
+        }
     }
 }
 

@@ -1,12 +1,13 @@
 //! The messages between a supervisor and its daemons.
 //!
 //! Invariants:
-//! - A supervisor is never upgraded, so every later release must keep speaking this protocol. The saved state is opaque to it.
+//! - A supervisor may be of any other release, so every release must keep speaking this protocol. The saved state is opaque to it.
 //! - Both sides ignore unknown messages, except in release 0.3.0, where one ends the mount. A daemon therefore sends newer messages only
 //!   if [`PROTOCOL_VARIABLE`] is set, and a supervisor only in reply to one. Those of the mount option `resume` are exempt, because 0.3.0
 //!   refuses that option.
 
 use luna_node::Descriptors;
+use luna_sys::mapper::Number;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::retry_on_intr;
 use rustix::net::{self, AddressFamily, RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags};
@@ -27,7 +28,7 @@ pub(super) const STATE: &str = "state";
 pub(super) const METRICS: &str = "metrics";
 pub(super) const ON_EVICT: &str = "on_evict";
 pub(super) const MIRROR: &str = "mirror";
-/// The channel to the first daemon of a mount with the option `resume`.
+/// The channel to the daemon that a new supervisor takes over.
 pub(super) const DAEMON: &str = "daemon";
 
 /// The exit status of a daemon that has lost the volume, and leaves its requests to the next one.
@@ -35,7 +36,12 @@ pub(super) const EXIT_EVICTED: i32 = 75;
 
 /// A supervisor passes [`PROTOCOL_VERSION`] to its daemons in this environment variable. That of release 0.3.0 does not set it.
 pub(super) const PROTOCOL_VARIABLE: &str = "LUNA_SUPERVISOR_PROTOCOL";
-pub(super) const PROTOCOL_VERSION: &str = "2";
+pub(super) const PROTOCOL_VERSION: &str = "3";
+
+/// Whether the supervisor of this daemon knows the messages of protocol version 3.
+pub(super) fn has_current_supervisor() -> bool {
+    std::env::var(PROTOCOL_VARIABLE).ok().and_then(|version| version.parse::<u32>().ok()) >= Some(3)
+}
 
 /// The kernel's `SCM_MAX_FD`.
 const MAX_DESCRIPTORS: usize = 253;
@@ -76,6 +82,32 @@ pub(super) struct Incident {
     pub(super) cause: String,
     pub(super) since_ms: u64,
     pub(super) crash_is_fatal_until_ms: u64,
+    /// Without it, the supervisor owns the devices of attached images. Since protocol version 3.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) device_owner: Option<Number>,
+}
+
+/// What a supervisor knows about a mount that it would resume.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[serde(default)]
+pub(super) struct Rescue {
+    pub(super) arguments: Vec<OsString>,
+    pub(super) device_owner: Number,
+    /// When the recent ones occurred, in milliseconds since boot.
+    pub(super) crashes: Vec<u64>,
+    pub(super) evictions: Vec<u64>,
+}
+
+/// What a process passes to the supervisor that it becomes, beside a running daemon.
+#[derive(Debug, Default, Deserialize, Serialize)]
+#[serde(default)]
+pub(super) struct Succession {
+    pub(super) daemon: i32,
+    pub(super) rescue: Option<Rescue>,
+    /// Why there is no `rescue`.
+    pub(super) obstacle: Option<String>,
+    /// For the `luna restart` that waits on [`CLIENT`].
+    pub(super) reply: String,
 }
 
 #[derive(Debug, Deserialize, Serialize)]
@@ -100,12 +132,20 @@ pub(super) enum Message {
     Mount,
     /// Why mounting takes long.
     Waits(String),
-    /// The reply to [`Self::Mount`], with the descriptors to keep. It asks for [`Self::Committed`].
+    /// The reply to [`Self::Mount`]. It asks for [`Self::Committed`].
     Mounted { device: String, lun: String },
-    /// From the process that has started that daemon to the supervisor that it becomes.
+    /// Release 0.4.0 sends this to itself instead of [`Self::Succeed`].
     Supervise { daemon: i32, arguments: Vec<OsString> },
     /// To the daemon after a crash, an eviction or a failed restart, instead of [`Self::Resume`].
     Reclaim(Incident),
+    /// A daemon has a mirror, and sends the descriptors to keep. This and the following are part of protocol version 3.
+    Resumable(Rescue),
+    /// Why it has none.
+    NotResumable(String),
+    /// The executable of this daemon can replace the supervisor.
+    CanSupervise,
+    /// From a process to the supervisor that it becomes, which may be of a later release.
+    Succeed(Succession),
     /// Stands for any message of a later release.
     #[serde(skip)]
     Unknown,

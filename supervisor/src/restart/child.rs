@@ -1,10 +1,11 @@
 //! A daemon, as its supervisor sees it.
 
-use super::channel::{Channel, Message, PROTOCOL_VARIABLE, PROTOCOL_VERSION};
+use super::channel::{Channel, Message, PROTOCOL_VARIABLE, PROTOCOL_VERSION, Rescue};
 use anyhow::{Context, Result, bail};
 use luna_client::daemon::SUCCESSOR_FLAG;
 use luna_client::processes::is_alive;
 use luna_node::Descriptors;
+use parking_lot::Mutex;
 use rustix::process::{Pid, Signal, WaitOptions, kill_process, waitpid};
 use std::ffi::OsString;
 use std::fs::File;
@@ -25,6 +26,15 @@ pub(super) struct Daemon {
     pub(super) channel: Channel,
     /// Its executable.
     pub(super) program: File,
+    pub(super) announced: Mutex<Announced>,
+}
+
+/// What a daemon may say at any time.
+#[derive(Default)]
+pub(super) struct Announced {
+    pub(super) rescue: Option<(Rescue, Descriptors)>,
+    pub(super) obstacle: Option<String>,
+    pub(super) can_supervise: bool,
 }
 
 /// The command that runs this open executable, whatever has become of its name.
@@ -50,21 +60,27 @@ impl Daemon {
         if let Some(log) = log {
             command.stderr(log);
         }
-        Ok(Self { pid: Pid::from_child(&command.spawn()?), channel, program })
+        Ok(Self { pid: Pid::from_child(&command.spawn()?), channel, program, announced: Mutex::default() })
     }
 
     pub(super) fn id(&self) -> u32 {
         self.pid.as_raw_nonzero().get().cast_unsigned()
     }
 
-    /// `None` once the daemon has exited.
+    /// `None` once the daemon has exited. An announcement is stored, and is returned as an unknown message.
     pub(super) fn next_message(&self) -> Option<(Message, Descriptors)> {
         while !self.channel.wait(LIVENESS_INTERVAL) {
             if !is_alive(self.id()) && !self.channel.wait(Duration::ZERO) {
                 return None;
             }
         }
-        self.channel.receive().ok()
+        match self.channel.receive().ok()? {
+            (Message::Resumable(rescue), kept) => self.announced.lock().rescue = Some((rescue, kept)),
+            (Message::NotResumable(obstacle), _) => self.announced.lock().obstacle = Some(obstacle),
+            (Message::CanSupervise, _) => self.announced.lock().can_supervise = true,
+            other => return Some(other),
+        }
+        Some((Message::Unknown, Descriptors::default()))
     }
 
     /// Lets the daemon serve, and returns its version.

@@ -2,7 +2,8 @@
 //!
 //! At its first restart, a daemon becomes the [`supervisor`] by executing itself. So systemd, the guard, the `on_evict` runner and the devices of
 //! attached images keep the process that they know. With `resume`, that process becomes the supervisor right after the mount
-//! ([`first_daemon`]). Any other mount has no supervisor. All later daemons are its children.
+//! ([`first_daemon`]). Any other mount has no supervisor. All later daemons are its children, and it executes the program of each
+//! new release itself.
 
 mod channel;
 pub mod check;
@@ -10,5 +11,6 @@ mod child;
 pub mod first_daemon;
 pub mod predecessor;
 mod rescue;
+mod succession;
 pub mod successor;
 pub mod supervisor;

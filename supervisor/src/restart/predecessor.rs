@@ -1,9 +1,9 @@
 //! The running daemon's side of a restart: checks the new executable, and exits with its state.
 
-use super::channel::{CLIENT, Channel, METRICS, Message, NEW_PROGRAM, OLD_PROGRAM, ON_EVICT, Order, STATE};
+use super::channel::{CLIENT, Channel, METRICS, MIRROR, Message, NEW_PROGRAM, OLD_PROGRAM, ON_EVICT, Order, STATE, has_current_supervisor};
 use super::child::OWN_PROGRAM;
-use super::{check, supervisor};
-use crate::{log, signals};
+use super::{check, succession};
+use crate::log;
 use anyhow::{Context, Result, ensure};
 use luna_client::escape::escaped;
 use luna_client::failure::one_line;
@@ -11,16 +11,13 @@ use luna_control::names::STATE_FILE;
 use luna_node::Descriptors;
 use luna_node::MountedHost;
 use luna_node::mount::restart::{RestartRequest, Restarter, SavedMount};
-use nix::sys::signal::{SigSet, SigmaskHow};
 use rustix::fs::{MemfdFlags, memfd_create};
 use std::convert::Infallible;
 use std::ffi::OsString;
 use std::fs::File;
 use std::io::{self, Write};
 use std::net::TcpListener;
-use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::sync::mpsc::{self, Receiver};
 
 /// What a daemon passes on besides its mount.
@@ -46,6 +43,8 @@ pub struct Process {
     pub on_evict: Option<File>,
     /// `None` unless a supervisor has started this daemon.
     pub supervisor: Option<Channel>,
+    /// The mirror that this daemon has got from its supervisor.
+    pub mirror: Option<File>,
 }
 
 enum Event {
@@ -75,6 +74,9 @@ impl Restartable {
     /// Waits for the unmount. Call it from the main thread: if another one called exec, the guard would take the daemon for dead.
     pub fn wait(self) -> Result<()> {
         if let Some(supervisor) = &self.process.supervisor {
+            if has_current_supervisor() {
+                supervisor.send(&Message::CanSupervise)?;
+            }
             supervisor.send(&Message::Serving { version: self.process.version.into() })?;
         }
         loop {
@@ -93,14 +95,14 @@ impl Restartable {
 
     fn restart(&self, request: &RestartRequest) -> Result<Infallible> {
         let program = self.open_program(&request.program)?;
-        let question = check::Question::new(self.restarter.requirements()?, &self.process.arguments);
+        let question = check::Question::new(self.restarter.requirements()?, &self.process.arguments_for(request));
         check::ask(&program, &question).with_context(|| format!("{} cannot take over", escaped(&request.program)))?;
         let log = self.process.log.as_deref().map(log::open).transpose()?;
         tracing::info!(program = %request.program.display(), "restarting the daemon");
         let exit = |saved: &SavedMount, mut descriptors: Descriptors| {
             descriptors.put(CLIENT, request.client.try_clone()?);
             descriptors.put(NEW_PROGRAM, program.try_clone()?);
-            self.process.exit(saved, descriptors, log.as_ref())
+            self.process.exit(request, saved, descriptors, log.as_ref())
         };
         Ok(self.restarter.hand_over(&exit)?)
     }
@@ -124,16 +126,35 @@ impl Process {
         Ok(())
     }
 
-    fn exit(&self, saved: &SavedMount, mut descriptors: Descriptors, log: Option<&File>) -> io::Result<Infallible> {
+    fn arguments_for(&self, request: &RestartRequest) -> Vec<OsString> {
+        let added = request.resume_option.into_iter().flat_map(|option| ["-o".into(), option.into()]);
+        self.arguments.iter().cloned().chain(added).collect()
+    }
+
+    fn exit(
+        &self,
+        request: &RestartRequest,
+        saved: &SavedMount,
+        mut descriptors: Descriptors,
+        log: Option<&File>,
+    ) -> io::Result<Infallible> {
         let mut state = File::from(memfd_create(STATE_FILE, MemfdFlags::CLOEXEC)?);
         state.write_all(&saved.encode()?)?;
         descriptors.put(STATE, state);
         descriptors.put(OLD_PROGRAM, File::open(OWN_PROGRAM)?);
         self.pass_on(&mut descriptors)?;
-        let order = Order { arguments: self.arguments.clone(), previous_version: self.version.into(), paused_at_ms: saved.paused_at_ms };
-        if let Some(supervisor) = &self.supervisor {
+        let order =
+            Order { arguments: self.arguments_for(request), previous_version: self.version.into(), paused_at_ms: saved.paused_at_ms };
+        // An earlier supervisor can neither take a new mirror nor replace itself, so this process becomes a second one below it.
+        let needs_new_supervisor = request.resume_option.is_some() && !has_current_supervisor();
+        if let Some(supervisor) = self.supervisor.as_ref().filter(|_| !needs_new_supervisor) {
             supervisor.send_with(&Message::HandOver(order), &descriptors)?;
             signal_hook::low_level::exit(0);
+        }
+        // This copy survives the exec, because the earlier supervisor would take the end of the channel for a crash.
+        let _earlier_supervisor = self.supervisor.as_ref().map(|channel| rustix::io::dup(&channel.0)).transpose()?;
+        if let Some(mirror) = &self.mirror {
+            descriptors.put(MIRROR, mirror.try_clone()?);
         }
         let (ours, theirs) = Channel::pair()?;
         ours.send_with(&Message::HandOver(order), &descriptors)?;
@@ -141,25 +162,14 @@ impl Process {
     }
 
     pub(super) fn become_supervisor(&self, channel: Channel, log: Option<&File>) -> io::Result<Infallible> {
-        let mut command = Command::new(OWN_PROGRAM);
-        command.arg0("luna").arg(supervisor::COMMAND).arg(&self.dir).stdin(channel.0);
-        command.args(signals::log_writers().iter().map(|pid| format!("--log-writer={pid}")));
+        let mut command = succession::command(OWN_PROGRAM, &self.dir, self.guard_pid, channel);
         command.args(self.metrics_pid.map(|pid| format!("--metrics-server={pid}")));
-        command.args(self.guard_pid.map(|pid| format!("--guard={pid}")));
         if !self.is_in_foreground {
             command.env_remove("NOTIFY_SOCKET");
         }
         if let Some(log) = log {
             command.stderr(log.try_clone()?);
         }
-        // exec resets the handlers, so signals must wait until the supervisor has its own.
-        let mask = SigSet::all().thread_swap_mask(SigmaskHow::SIG_BLOCK)?;
-        // The supervisor and the successor keep the daemon's priority, because they must start within the lease on a busy host.
-        let error = command.exec();
-        // The failed call has reset SIGPIPE, and has left the descriptors in stdin.
-        luna_client::signals::disarm([libc::SIGPIPE])?;
-        mask.thread_set_mask()?;
-        Channel::from_stdin()?;
-        Err(error)
+        succession::exec(command)
     }
 }

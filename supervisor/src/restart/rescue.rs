@@ -4,7 +4,7 @@
 //! - A daemon starts only when the one before it was reaped, and no attached image of that one reaches the LUN any more.
 //! - Every wait has a time limit. After an error, the supervisor exits, and the mount ends as it does without the option.
 
-use super::channel::{EXIT_EVICTED, Incident, MIRROR, Message, ON_EVICT};
+use super::channel::{EXIT_EVICTED, Incident, MIRROR, Message, ON_EVICT, Rescue};
 use super::child::{Daemon, LIVENESS_INTERVAL};
 use anyhow::{Context, Result, bail, ensure};
 use luna_client::processes::is_alive;
@@ -15,7 +15,7 @@ use luna_sys::mapper::stale;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{MemfdFlags, memfd_create};
 use rustix::process::Signal;
-use std::ffi::OsString;
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::os::fd::OwnedFd;
 use std::process::ExitStatus;
@@ -35,11 +35,8 @@ const MAX_EVICTIONS: usize = 10;
 
 /// What the supervisor keeps for the next daemon.
 pub(super) struct Rescuer {
-    arguments: Vec<OsString>,
-    kept: Descriptors,
-    /// When the recent ones occurred, in milliseconds since boot.
-    crashes: Vec<u64>,
-    evictions: Vec<u64>,
+    pub(super) state: Rescue,
+    pub(super) kept: Descriptors,
 }
 
 /// The time without a daemon.
@@ -50,9 +47,22 @@ struct Gap {
     _marker: OwnedFd,
 }
 
+/// Logs why the mount ends.
+pub(super) fn give_up(cause: anyhow::Error) -> anyhow::Error {
+    let error = cause.context("the open files cannot be resumed");
+    let reason = luna_client::failure::one_line(&error);
+    tracing::error!(reason, "this host has lost the volume; stop its VMs, unmount the volume and mount it again");
+    error
+}
+
 impl Rescuer {
-    pub(super) fn new(arguments: Vec<OsString>, kept: Descriptors) -> Self {
-        Self { arguments, kept, crashes: Vec::new(), evictions: Vec::new() }
+    /// Follows what a daemon has announced. A restart does not reset the count of failures.
+    pub(super) fn follow(rescuer: &mut Option<Self>, daemon: &Daemon) {
+        let Some((state, kept)) = daemon.announced.lock().rescue.take() else { return };
+        match rescuer {
+            Some(rescuer) => rescuer.state.arguments = state.arguments,
+            None => *rescuer = Some(Self { state, kept }),
+        }
     }
 
     fn descriptor(&self, name: &str) -> Result<&OwnedFd> {
@@ -92,9 +102,8 @@ impl Rescuer {
     }
 
     fn report(&self, rescued: Result<Daemon>) -> Result<Daemon> {
-        rescued.context("the open files cannot be resumed").inspect_err(|error| {
+        rescued.map_err(give_up).inspect_err(|error| {
             let reason = luna_client::failure::one_line(error);
-            tracing::error!(reason, "this host has lost the volume; stop its VMs, unmount the volume and mount it again");
             if let Some(Ok(pipe)) = self.kept.0.get(ON_EVICT).map(OwnedFd::try_clone) {
                 crate::on_evict::report_loss(&pipe.into(), &reason);
             }
@@ -115,10 +124,11 @@ impl Rescuer {
     }
 
     fn stop_attached_images(&self, gap: &Gap) -> Result<()> {
-        let owner = stale::owner_of_process(std::process::id());
+        // Below an earlier supervisor these differ, and a daemon of release 0.4.0 would use the second.
+        let owners = BTreeSet::from([self.state.device_owner, stale::owner_of_process(std::process::id())]);
         loop {
             // Writes on the loop path wait for the next daemon, which fails them. Only then can their devices be removed.
-            if stale::cut_off_from_lun(owner).is_ok() {
+            if owners.iter().all(|owner| stale::cut_off_from_lun(*owner).is_ok()) {
                 return Ok(());
             }
             self.require_time(gap, "attached images still have I/O in flight")?;
@@ -149,9 +159,9 @@ impl Rescuer {
     /// Returns the cause in words, or fails if it has occurred too often.
     fn count(&mut self, status: ExitStatus) -> Result<&'static str> {
         let (history, limit, cause) = if status.code() == Some(EXIT_EVICTED) {
-            (&mut self.evictions, MAX_EVICTIONS, "an eviction")
+            (&mut self.state.evictions, MAX_EVICTIONS, "an eviction")
         } else {
-            (&mut self.crashes, MAX_CRASHES, "a crash of the daemon")
+            (&mut self.state.crashes, MAX_CRASHES, "a crash of the daemon")
         };
         tracing::warn!(%status, "the mount was interrupted by {cause}");
         let now_ms = luna_lun::boottime_ms();
@@ -165,9 +175,14 @@ impl Rescuer {
     fn start_next(&mut self, program: &File, cause: &str, gap: &Gap) -> Result<Daemon> {
         let mut obstacle = "the new daemon is still waiting for the LUN or for the other hosts".to_owned();
         loop {
-            let crash_is_fatal_until_ms = self.crashes.last().map_or(0, |at_ms| at_ms + HISTORY_MS);
-            let order = Message::Reclaim(Incident { cause: cause.to_owned(), since_ms: gap.since_ms, crash_is_fatal_until_ms });
-            let daemon = Daemon::spawn(program, &self.arguments, (&order, &self.kept), None)?;
+            let crash_is_fatal_until_ms = self.state.crashes.last().map_or(0, |at_ms| at_ms + HISTORY_MS);
+            let order = Message::Reclaim(Incident {
+                cause: cause.to_owned(),
+                since_ms: gap.since_ms,
+                crash_is_fatal_until_ms,
+                device_owner: Some(self.state.device_owner),
+            });
+            let daemon = Daemon::spawn(program, &self.state.arguments, (&order, &self.kept), None)?;
             match self.wait_for_verdict(&daemon, gap, &obstacle)? {
                 Some(Message::Ready) if daemon.commit().is_ok() => return Ok(daemon),
                 Some(Message::Failed { reason, may_be_outage: true }) => {

@@ -1,17 +1,25 @@
 //! The side of a daemon that a supervisor has started.
 
-use super::channel::{Channel, EXIT_EVICTED, Incident, METRICS, MIRROR, Message, ON_EVICT, PROTOCOL_VARIABLE, STATE, TimeLimits};
+use super::channel::{
+    Channel, EXIT_EVICTED, Incident, METRICS, MIRROR, Message, ON_EVICT, PROTOCOL_VARIABLE, Rescue, STATE, TimeLimits,
+    has_current_supervisor,
+};
 use super::predecessor::Process;
 use crate::on_evict;
 use anyhow::{Context, Result};
+use luna_client::luns::find;
+use luna_control::resume::ResumeMode;
 use luna_node::mount::reclaim::Interrupted;
 use luna_node::mount::restart::{Activity, CONTROL, FUSE, Progress, SavedMount, resume};
-use luna_node::options::Supervision;
+use luna_node::options::{Supervision, Supervisor};
 use luna_node::{Descriptors, Mirror, MountOptions, MountedHost, NodeError};
-use luna_sys::mapper::stale;
+use luna_sys::mapper::{Number, stale};
+use std::ffi::OsString;
 use std::fs::File;
 use std::io;
+use std::os::fd::OwnedFd;
 use std::os::unix::fs::FileExt;
+use std::os::unix::net::UnixListener;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
@@ -34,12 +42,13 @@ pub fn take_over(mut options: MountOptions, more_luns: &[String], process: &mut 
     let (order, mut descriptors) = channel.receive_known().context("there is no supervisor")?;
     process.metrics = descriptors.take(METRICS);
     process.on_evict = descriptors.take(ON_EVICT);
-    let started = descriptors.take(MIRROR).as_ref().map(supervision).transpose().and_then(|supervision| {
+    process.mirror = descriptors.take(MIRROR);
+    let started = supervision(&channel, &order, options.resume, process).and_then(|supervision| {
         options.supervision = supervision;
         match &order {
             Message::Mount => mount_first(&channel, options, more_luns),
             Message::Reclaim(incident) => reclaim(&channel, options, incident, descriptors, process),
-            _ => continue_restart(&channel, options, descriptors),
+            _ => continue_restart(&channel, options, descriptors, process),
         }
     });
     if let Err(error) = &started {
@@ -53,12 +62,53 @@ pub fn take_over(mut options: MountOptions, more_luns: &[String], process: &mut 
     started
 }
 
-fn supervision(mirror: &File) -> Result<Supervision> {
-    Ok(Supervision {
-        mirror: Arc::new(Mirror::open(mirror)?),
-        device_owner: stale::owner_of_process(std::os::unix::process::parent_id()),
-        exit: || signal_hook::low_level::exit(EXIT_EVICTED),
-    })
+/// The supervisor, as its daemon sees it.
+#[derive(Debug)]
+struct Parent {
+    channel: Channel,
+    arguments: Vec<OsString>,
+    /// What the next daemon needs from this process, besides its mount.
+    passed_on: Descriptors,
+}
+
+impl Supervisor for Parent {
+    fn keep(&self, mirror: File, connection: OwnedFd, control: UnixListener, device_owner: Number) -> io::Result<()> {
+        let mut kept = Descriptors::default();
+        for (name, descriptor) in &self.passed_on.0 {
+            kept.put(name, descriptor.try_clone()?);
+        }
+        kept.put(MIRROR, mirror);
+        kept.put(FUSE, connection);
+        kept.put(CONTROL, control);
+        self.channel.send_with(&Message::Resumable(Rescue { arguments: self.arguments.clone(), device_owner, ..Rescue::default() }), &kept)
+    }
+
+    fn explain(&self, obstacle: &str) {
+        let _ = self.channel.send(&Message::NotResumable(obstacle.to_owned()));
+    }
+
+    fn exit(&self) -> ! {
+        signal_hook::low_level::exit(EXIT_EVICTED)
+    }
+}
+
+fn supervision(channel: &Channel, order: &Message, mode: ResumeMode, process: &Process) -> Result<Option<Supervision>> {
+    let may_create_mirror = mode != ResumeMode::Off && has_current_supervisor();
+    if process.mirror.is_none() && !may_create_mirror {
+        return Ok(None);
+    }
+    let mut parent =
+        Parent { channel: Channel(channel.0.try_clone()?), arguments: process.arguments.clone(), passed_on: Descriptors::default() };
+    process.pass_on(&mut parent.passed_on)?;
+    let device_owner = match order {
+        Message::Reclaim(Incident { device_owner: Some(owner), .. }) => *owner,
+        _ => stale::owner_of_process(std::os::unix::process::parent_id()),
+    };
+    Ok(Some(Supervision {
+        mirror: process.mirror.as_ref().map(Mirror::open).transpose()?.map(Arc::new),
+        supervisor: Arc::new(parent),
+        device_owner,
+    }))
 }
 
 fn await_commit(channel: &Channel) -> io::Result<()> {
@@ -71,10 +121,9 @@ fn await_commit(channel: &Channel) -> io::Result<()> {
 fn mount_first(channel: &Channel, mut options: MountOptions, more_luns: &[String]) -> Result<MountedHost> {
     let _ = REPORTS.set(Channel(channel.0.try_clone()?));
     options.report = |reason| REPORTS.get().into_iter().for_each(|channel| drop(channel.send(&Message::Waits(reason.to_owned()))));
-    options.more_luns = more_luns.iter().map(|lun| Ok(luna_client::luns::find::lun(lun)?.parse()?)).collect::<Result<_>>()?;
+    options.more_luns = more_luns.iter().map(|lun| Ok(find::lun(lun)?.parse()?)).collect::<Result<_>>()?;
     let host = luna_node::mount(options)?;
-    channel
-        .send_with(&Message::Mounted { device: host.file_system().device().into(), lun: host.lun().to_string() }, &host.connections()?)?;
+    channel.send(&Message::Mounted { device: host.file_system().device().into(), lun: host.lun().to_string() })?;
     await_commit(channel)?;
     Ok(host)
 }
@@ -91,12 +140,13 @@ fn reclaim(
         channel.send(&Message::Ready).and_then(|()| await_commit(channel))
     };
     let interrupted = Interrupted {
-        mirror: Arc::clone(&options.supervision.as_ref().context("the supervisor has no mirror")?.mirror),
+        mirror: options.supervision.as_ref().and_then(|supervision| supervision.mirror.clone()).context("the supervisor has no mirror")?,
         connection: descriptors.require(FUSE)?,
         listener: descriptors.require(CONTROL)?,
         cause: incident.cause.clone(),
         since_ms: incident.since_ms,
         crash_is_fatal_until_ms: incident.crash_is_fatal_until_ms,
+        find_volume: |id| find::lun(&format!("UUID={}", find::uuid(id))).map_err(|error| luna_client::failure::one_line(&error)),
         commit: &commit,
     };
     Ok(luna_node::mount::mount_again(options, &interrupted)?)
@@ -132,7 +182,7 @@ fn report_progress(supervisor: &Channel, progress: &Progress, finished: &Receive
     }
 }
 
-fn continue_restart(channel: &Channel, options: MountOptions, mut descriptors: Descriptors) -> Result<MountedHost> {
+fn continue_restart(channel: &Channel, options: MountOptions, mut descriptors: Descriptors, process: &Process) -> Result<MountedHost> {
     let progress = Arc::new(Progress::default());
     let watched = Arc::clone(&progress);
     let (_working, finished) = mpsc::channel::<()>();
@@ -143,5 +193,8 @@ fn continue_restart(channel: &Channel, options: MountOptions, mut descriptors: D
     state.read_exact_at(&mut bytes, 0)?;
     let saved = SavedMount::decode(&bytes).context("cannot read the saved state")?;
     let commit = || channel.send(&Message::Ready).and_then(|()| await_commit(channel));
-    Ok(resume(options, saved, &mut descriptors, &progress, commit)?)
+    let host = resume(options, saved, &mut descriptors, &progress, commit)?;
+    // The supervisor may be new, and the mount options may have changed.
+    process.mirror.iter().try_for_each(|mirror| host.pass_to_supervisor(mirror))?;
+    Ok(host)
 }

@@ -5,9 +5,10 @@
 //! - After a commit, the saved state is never used again. If that daemon dies and `rescue` cannot replace it, the supervisor exits, and the
 //!   guard and the `on_evict` runner act as after any crash.
 
-use super::channel::{CLIENT, Channel, DAEMON, Message, NEW_PROGRAM, OLD_PROGRAM, Order, TimeLimits};
-use super::child::{Daemon, LIVENESS_INTERVAL, OWN_PROGRAM};
-use super::rescue::Rescuer;
+use super::channel::{CLIENT, Channel, Message, NEW_PROGRAM, OLD_PROGRAM, Order, TimeLimits};
+use super::child::{Daemon, LIVENESS_INTERVAL};
+use super::rescue::{Rescuer, give_up};
+use super::succession::{self, Reply, Supervised};
 use crate::log::{self, LogFile};
 use crate::{oom, signals, systemd};
 use anyhow::{Context, Result, anyhow, bail, ensure};
@@ -20,7 +21,7 @@ use nix::sys::signal::SigSet;
 use parking_lot::{Condvar, Mutex};
 use rustix::process::{Pid, Signal, WaitOptions, kill_process, waitpid};
 use std::fs::File;
-use std::io::{self, Write};
+use std::io;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -35,6 +36,7 @@ static SERVING: Mutex<Option<Pid>> = Mutex::new(None);
 static IS_SERVING: Condvar = Condvar::new();
 /// A daemon was told to stop. If it has a successor nevertheless, it exited before it could act on that.
 static MUST_STOP: AtomicBool = AtomicBool::new(false);
+static HAS_STOP_SIGNAL: AtomicBool = AtomicBool::new(false);
 
 /// Arguments of the supervisor.
 #[derive(Debug, clap::Args)]
@@ -64,26 +66,22 @@ impl<E: ToString> From<E> for Failure {
     }
 }
 
-/// Runs as the supervisor. stdin has the last message of the daemon that this process was.
+/// Runs as the supervisor. stdin has the last message of the daemon or supervisor that this process was.
 pub fn run(args: &SupervisorArgs) -> Result<()> {
-    let (message, mut descriptors) = Channel::from_stdin()?.receive().map_err(|_| anyhow!(NOT_FOR_USERS))?;
+    let (message, descriptors) = Channel::from_stdin()?.receive().map_err(|_| anyhow!(NOT_FOR_USERS))?;
     rustix::thread::set_name(c"luna")?;
     let _log = log::start(None, ("LUNA_MOUNT", &args.dir));
     oom::protect();
     forward_signals(args)?;
     end_child(args.metrics_server);
-    let (mut daemon, mut rescuer) = match message {
-        Message::HandOver(order) => (replace(&order, descriptors, None)?, None),
-        Message::Supervise { daemon, arguments } => {
-            let channel = Channel(descriptors.require(DAEMON)?);
-            let daemon = Daemon { pid: Pid::from_raw(daemon).context(NOT_FOR_USERS)?, channel, program: File::open(OWN_PROGRAM)? };
-            (daemon, Some(Rescuer::new(arguments, descriptors)))
-        }
+    let mut supervised = match message {
+        Message::HandOver(order) => replace(&order, descriptors, None)?,
+        Message::Succeed(saved) => Supervised::restore(saved, descriptors)?,
         _ => bail!(NOT_FOR_USERS),
     };
     systemd::report(&args.dir);
-    while let Some(next) = supervise(&daemon, rescuer.as_mut())? {
-        daemon = next;
+    while let Some(next) = supervise(supervised, args)? {
+        supervised = next;
     }
     systemd::report_unmounted();
     // The guard stays while attached images could not be stopped.
@@ -101,6 +99,7 @@ fn forward_signals(args: &SupervisorArgs) -> io::Result<()> {
     args.log_writer.iter().copied().for_each(signals::share_log_with_pid);
     signals::act_as_daemon(LogFile::of_stderr())?;
     on_signal(STOP.into_iter().chain([libc::SIGHUP]), |signal| {
+        HAS_STOP_SIGNAL.fetch_or(signal != libc::SIGHUP, Ordering::SeqCst);
         let mut serving = SERVING.lock();
         IS_SERVING.wait_while(&mut serving, |daemon| daemon.is_none());
         MUST_STOP.fetch_or(signal != libc::SIGHUP, Ordering::SeqCst);
@@ -112,14 +111,18 @@ fn forward_signals(args: &SupervisorArgs) -> io::Result<()> {
 }
 
 /// Waits for the end of a daemon that serves. Returns the next one, or `None` after an unmount.
-fn supervise(daemon: &Daemon, rescuer: Option<&mut Rescuer>) -> Result<Option<Daemon>> {
+fn supervise(mut supervised: Supervised, args: &SupervisorArgs) -> Result<Option<Supervised>> {
     if MUST_STOP.swap(false, Ordering::SeqCst) {
-        daemon.signal(Signal::TERM);
+        supervised.daemon.signal(Signal::TERM);
     }
-    *SERVING.lock() = Some(daemon.pid);
+    *SERVING.lock() = Some(supervised.daemon.pid);
     IS_SERVING.notify_all();
+    follow_upgrade(&mut supervised, args);
+    let Supervised { daemon, mut rescuer, reply } = supervised;
+    reply.into_iter().for_each(Reply::send);
     let last = std::iter::from_fn(|| daemon.next_message()).find(|(message, _)| matches!(message, Message::HandOver(_)));
     *SERVING.lock() = None;
+    Rescuer::follow(&mut rescuer, &daemon);
     if let Some((Message::HandOver(order), descriptors)) = last {
         if let Some(socket) = descriptors.0.get(CONTROL) {
             // Commands take the process that has last called listen(2) for the daemon, and a reaped one for a crash.
@@ -128,19 +131,36 @@ fn supervise(daemon: &Daemon, rescuer: Option<&mut Rescuer>) -> Result<Option<Da
         daemon.reap()?;
         return replace(&order, descriptors, rescuer).map(Some);
     }
-    if let Some(rescuer) = rescuer.filter(|rescuer| rescuer.is_connected()) {
-        return rescuer.after_exit(daemon).map(Some);
+    if let Some(mut rescuer) = rescuer.take_if(|rescuer| rescuer.is_connected()) {
+        return Ok(Some(Supervised { daemon: rescuer.after_exit(&daemon)?, rescuer: Some(rescuer), reply: None }));
     }
+    let obstacle = daemon.announced.lock().obstacle.take().filter(|_| rescuer.is_none());
+    match (require_success(&daemon), obstacle) {
+        (Err(error), Some(obstacle)) => Err(give_up(anyhow!("{error}, and {obstacle}"))),
+        (result, _) => result.map(|()| None),
+    }
+}
+
+fn require_success(daemon: &Daemon) -> Result<()> {
     // A killed daemon may be impossible to reap until the guard has aborted its connection.
     ensure!(daemon.channel.wait(LIVENESS_INTERVAL), "the daemon has crashed or was killed");
     let status = daemon.reap()?;
     ensure!(status.success(), "the daemon has exited ({status})");
-    Ok(None)
+    Ok(())
 }
 
-/// Starts the next daemon, and replies to `luna restart`.
-fn replace(order: &Order, mut descriptors: Descriptors, rescuer: Option<&mut Rescuer>) -> Result<Daemon> {
-    let mut client: File = descriptors.require(CLIENT)?;
+/// Executes the program of the daemon, which has just proven itself. Returns if there is no need for that, or if it fails.
+fn follow_upgrade(supervised: &mut Supervised, args: &SupervisorArgs) {
+    // The exec would lose a signal that has not been forwarded yet.
+    let Some(executable) = supervised.other_executable().filter(|_| !HAS_STOP_SIGNAL.load(Ordering::SeqCst)) else { return };
+    let command = |channel| succession::command(&executable, &args.dir, args.guard.map(i32::cast_unsigned), channel);
+    let Err(error) = supervised.save().map(command).and_then(succession::exec);
+    tracing::warn!(%error, "the supervisor keeps running its previous version");
+}
+
+/// Starts the next daemon for `luna restart`.
+fn replace(order: &Order, mut descriptors: Descriptors, mut rescuer: Option<Rescuer>) -> Result<Supervised> {
+    let client = descriptors.require(CLIENT)?;
     let old_program = descriptors.require(OLD_PROGRAM)?;
     rescuer.iter().try_for_each(|rescuer| rescuer.pass_on(&mut descriptors))?;
     let mut committed = None;
@@ -153,7 +173,7 @@ fn replace(order: &Order, mut descriptors: Descriptors, rescuer: Option<&mut Res
             }
         });
     let replaced = replaced.or_else(|error| {
-        let Some(rescuer) = rescuer else { return Err(error) };
+        let Some(rescuer) = &mut rescuer else { return Err(error) };
         let daemon = match committed {
             Some(crashed) => rescuer.after_exit(&Daemon { program: old_program, ..crashed }),
             None => rescuer.after_failed_restart(&old_program, order.paused_at_ms),
@@ -162,14 +182,15 @@ fn replace(order: &Order, mut descriptors: Descriptors, rescuer: Option<&mut Res
             reply::failure(format!("{error:#}; the previous version has joined again, and 'luna status' lists any files that it lost"));
         Ok((daemon.context(error)?, line))
     });
-    let line = match &replaced {
-        Ok((_, line)) => line.clone(),
-        Err(error) => reply::failure(format!(
-            "the restart has failed, and this host has lost the volume: {error:#}; stop its VMs, unmount the volume and mount it again"
-        )),
-    };
-    let _ = client.write_all(line.as_bytes());
-    replaced.map(|(daemon, _)| daemon).context("the restart has failed")
+    match replaced {
+        Ok((daemon, line)) => Ok(Supervised { daemon, rescuer, reply: Some(Reply { client, line }) }),
+        Err(error) => {
+            let advice = "stop its VMs, unmount the volume and mount it again";
+            let line = reply::failure(format!("the restart has failed, and this host has lost the volume: {error:#}; {advice}"));
+            Reply { client, line }.send();
+            Err(error.context("the restart has failed"))
+        }
+    }
 }
 
 /// Returns a daemon that is ready to commit, and why it is not the new one.

@@ -22,7 +22,7 @@ fn hosts_share_a_namespace_and_a_killed_one_is_fenced() -> Result {
 
 #[test]
 fn a_guest_survives_a_crash_and_an_eviction_by_reservation() -> Result {
-    case(2, "resume", &[])
+    shared_case(2, "resume", &[])
 }
 
 #[test]

@@ -317,3 +317,8 @@ fn a_machine_that_leaves_vmware_outlives_its_host_at_each_step_of_the_switch() -
 fn a_lost_volume_comes_back_from_an_nfs_share_twice_in_a_row() -> Result {
     case(1, "drill", &[("SAN_size", "256M")])
 }
+
+#[test]
+fn a_guest_survives_crashes_and_evictions_with_failed_paths() -> Result {
+    case(2, "resume", &[("SAN_rounds", "4")])
+}

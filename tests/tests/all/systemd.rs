@@ -104,6 +104,7 @@ fn a_shutdown_stops_guests_then_mounts_then_the_network() -> Result {
     let checks = checks.as_deref().unwrap_or_default();
     let has = |line: &str| checks.lines().any(|l| l.starts_with(line));
     ensure!(has("StatusText=member, 1 host, ") && has("verified"), "{}", all());
+    ensure!(has("ManagedOOMPreference=omit"), "the scope of a daemon: {}", all());
     ensure!(has("scheduled") && has("refused"), "luna-snapshot@.service: {}", all());
     ensure!(has("replicated") && has("sender verified"), "{}", all());
     let sender = shared.read("sender").with_context(all)?;

@@ -1,6 +1,7 @@
 //! Parses the options of `mount -o`.
 
 use anyhow::{Context, Result, bail, ensure};
+use luna_control::resume::ResumeMode;
 use luna_node::options::CacheBudget;
 use luna_sys::lane::MAX_LANES;
 use std::{net::SocketAddr, path::Path, path::PathBuf};
@@ -111,8 +112,8 @@ pub struct Settings {
     pub trust_lun: bool,
     /// `quick_evict`: recover this host quickly after a power loss, at the price of not surviving short outages.
     pub quick_evict: bool,
-    /// `resume`: open files survive a crash of the daemon and an eviction.
-    pub resume: bool,
+    /// `resume`, `resume=auto`, `noresume`: whether open files survive a crash of the daemon and an eviction.
+    pub resume: ResumeMode,
     /// `preempt_abort=`: whether to fence with PREEMPT AND ABORT; `None` is `auto`.
     pub preempt_abort: Option<bool>,
     /// `fence_qmp=`: the control socket of the `qemu-storage-daemon` that serves the LUN.
@@ -159,6 +160,10 @@ pub fn supported_security_options(settings: &Settings, warn: fn(&str)) -> Vec<St
 impl Settings {
     /// Applies a single option.
     pub fn apply(&mut self, word: &str) -> Result<()> {
+        if let Some(mode) = ResumeMode::of_option(word) {
+            self.resume = mode;
+            return Ok(());
+        }
         match word.split_once('=').map(|(key, value)| (key, unquoted(value))) {
             Some(("lun", v)) if self.more_luns.iter().any(|known| known == v) => {}
             Some(("lun", v)) => self.more_luns.push(v.into()),
@@ -189,7 +194,6 @@ impl Settings {
             None => match word {
                 "ro" => self.read_only = true,
                 "standalone" => self.standalone = true,
-                "resume" => self.resume = true,
                 "quick_evict" => self.quick_evict = true,
                 "trust_lun" => self.trust_lun = true,
                 "discard" => self.discard = Some(true),

@@ -112,13 +112,19 @@ pub fn ask_with_timeout<T: DeserializeOwned + Default>(dir: &Path, command: &Com
         }
         Err(AskError::Failed(error)) => Err(reported_error(dir, &error)),
         // A dying successor may still hold the socket.
-        Err(AskError::Empty) if matches!(command, Command::Restart(_)) => {
+        Err(AskError::Empty) if matches!(command, Command::Restart(_) | Command::RestartResuming(..)) => {
             bail!("the daemon of {} has exited during the restart; see 'luna status'", escaped(dir))
         }
         Err(e @ (AskError::Empty | AskError::NotJson(_))) => {
             if matches!(e, AskError::Empty) {
-                // fails if the daemon has exited
+                // fails if the daemon has exited, unless its supervisor keeps the socket
                 connect(dir)?;
+                if peer_pid(&stream).is_some_and(|pid| is_supervisor(pid) || !processes::is_alive(pid.cast_unsigned())) {
+                    bail!(
+                        "the daemon of {} has exited during the command, which may have taken effect; see 'luna status', and try again",
+                        escaped(dir)
+                    );
+                }
             }
             bail!("the daemon of {} does not know the command '{command}'", escaped(dir))
         }

@@ -94,6 +94,11 @@ impl Mirror {
         self.word(Word::LastHandle).fetch_add(1, SeqCst) + 1
     }
 
+    /// Notes a handle that was opened before the mirror existed.
+    pub(crate) fn reserve_handle_number(&self, number: u64) {
+        self.word(Word::LastHandle).fetch_max(number, SeqCst);
+    }
+
     /// Whether the kernel may have inodes that only an earlier daemon knew.
     pub(crate) fn has_resumed(&self) -> bool {
         self.word(Word::HasResumed).load(SeqCst) != 0
@@ -106,6 +111,11 @@ impl Mirror {
     /// Whether a handle or a file lock has not fitted, so that nothing can be resumed.
     pub fn has_overflowed(&self) -> bool {
         self.table.lock().has_overflowed()
+    }
+
+    /// The number of inodes that the kernel knows, and that would be stale after a crash.
+    pub fn unmirrored_inodes(&self) -> usize {
+        self.table.lock().unmirrored_count()
     }
 
     /// Whether an application still has a handle of this file that was not resumed.

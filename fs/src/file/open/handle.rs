@@ -80,6 +80,10 @@ pub struct OpenFile {
     pub(crate) is_disk: AtomicBool,
     /// The process that has taken QEMU's image locks through this handle, or 0.
     pub(crate) qemu_pid: AtomicU32,
+    /// The mirror says that nothing was written or cached through this handle.
+    pub(crate) is_unused: AtomicBool,
+    /// It was resumed without its name, which was that of a lock file of services.
+    pub(crate) was_standing_by: AtomicBool,
 }
 
 impl OpenFile {
@@ -143,11 +147,6 @@ impl HandleTable {
         files.filter_map(|file| Some((file.ino(), file.name.lock().clone()?))).collect()
     }
 
-    /// Like [`Self::filter_map`], for one handle.
-    pub(crate) fn examine<T>(&self, fh: u64, examine: impl FnOnce(&OpenFile) -> Option<T>) -> Option<T> {
-        examine(self.slots.read().files.get(&fh)?)
-    }
-
     /// Examines the open files without keeping a reference, which would delay their close.
     pub(crate) fn filter_map<T>(&self, examine: impl Fn(&OpenFile) -> Option<T>) -> Vec<T> {
         self.slots.read().files.values().filter_map(|file| examine(file)).collect()
@@ -161,7 +160,7 @@ impl HandleTable {
     }
 
     /// All open files, with their handle numbers.
-    pub(in crate::file) fn all(&self) -> Vec<(u64, Arc<OpenFile>)> {
+    pub(crate) fn all(&self) -> Vec<(u64, Arc<OpenFile>)> {
         self.slots.read().files.clone().into_iter().collect()
     }
 

@@ -13,6 +13,7 @@ use crate::disks::placement::is_moving;
 use crate::error::NodeError;
 use crate::fencing::fencer::FenceCapability;
 use crate::mount::MountedHost;
+use crate::mount::threads::{finish_within, poll_within};
 use crate::state::MountState;
 use crate::state::health::{full_luns, silent_luns};
 use crate::state::restarts::RestartRequest;
@@ -28,7 +29,7 @@ use rustix::fs::{MemfdFlags, memfd_create};
 use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::io;
-use std::sync::{Arc, Weak, mpsc};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 /// The time limit for each step before the pause.
@@ -38,7 +39,6 @@ const MAX_LATENCY: Duration = Duration::from_millis(400);
 /// A busy mount is tried again for this long. Applications run for the delay in between.
 const RETRY_TIME: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_millis(500);
-const POLL_INTERVAL: Duration = Duration::from_micros(500);
 
 /// Ends this process, or returns why it cannot. It must not use the mount.
 type Exit<'a> = &'a dyn Fn(&SavedMount, Descriptors) -> io::Result<Infallible>;
@@ -294,24 +294,14 @@ fn retry_while_busy<T>(attempt: impl Fn() -> Result<T, RestartError>) -> Result<
     }
 }
 
-fn wait_for<T>(what: &'static str, limit: Duration, mut result: impl FnMut() -> Option<T>) -> Result<T, RestartError> {
-    let begun = Instant::now();
-    loop {
-        match result() {
-            Some(value) => return Ok(value),
-            None if begun.elapsed() >= limit => return Err(RestartError::Busy(what)),
-            None => std::thread::sleep(POLL_INTERVAL),
-        }
-    }
+fn wait_for<T>(what: &'static str, limit: Duration, result: impl FnMut() -> Option<T>) -> Result<T, RestartError> {
+    poll_within(limit, result).ok_or(RestartError::Busy(what))
 }
 
-/// `work` continues after the time limit, so it must be harmless while the mount runs.
 fn run_within<T: Send + 'static>(
     what: &'static str,
     limit: Duration,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, RestartError> {
-    let (sender, result) = mpsc::channel();
-    std::thread::Builder::new().name("luna-restart".into()).spawn(move || sender.send(work()))?;
-    result.recv_timeout(limit).map_err(|_| RestartError::Busy(what))
+    finish_within(limit, work)?.ok_or(RestartError::Busy(what))
 }

@@ -82,7 +82,7 @@ pub fn resume(
     start_background(&mount)?;
     attach::watch_inherited(&mount).map_err(|error| NodeError::Refused(error.to_string()))?;
     let control = Control::serve(fuse.device(), listener, commands(&mount)).map_err(takeover_error)?;
-    readiness::follow(&mount, &fuse)?;
+    readiness::follow(&mount, &fuse, &control)?;
     start_protection(&mount);
     Ok(MountedHost { mount, fuse, left, control, luns })
 }

@@ -86,8 +86,13 @@ pub(super) fn status() -> Value {
 
 /// The part of the status that only a mount with the option `resume` has.
 pub(super) fn resume() -> Value {
-    let last = Some(Interruption::default());
-    let resume = Resume { obstacle: Some(String::new()), last, lost_files: vec![LostFile::default()], ..Resume::default() };
+    let last = Some(Interruption { stale_inodes: Some(1), ..Interruption::default() });
+    let resume = Resume {
+        obstacle: Some(String::new()),
+        last,
+        lost_files: vec![LostFile { has_lost_lock: true, ..LostFile::default() }],
+        ..Resume::default()
+    };
     json!({ "resume": json!(Status { resume: Some(resume), ..Status::default() })["resume"] })
 }
 

@@ -2,6 +2,7 @@
 
 mod controls;
 mod encryption;
+mod interruptions;
 mod listing;
 mod losses;
 mod manual;

@@ -3,6 +3,7 @@
 use luna_tests::Result;
 use luna_tests::judge::{self, Judge};
 use luna_tests::machine::{Machine, Machines, layers};
+use std::path::PathBuf;
 
 pub(super) const SYSTEM_DISK: &str = "/srv/vms/web/system.raw";
 pub(super) const DATA_DISK: &str = "/srv/vms/web/data.raw";
@@ -14,12 +15,18 @@ pub(super) fn sh(host: &Machine, script: &str) -> Result<String> {
     Ok(output.ok(&format!("{}: {script}", host.name))?.out)
 }
 
+/// `None` if the test must be skipped.
+pub(super) fn packages() -> Option<PathBuf> {
+    let layer = layers().pop().map(|(_, layer)| layer).filter(|layer| layer.join("usr/bin/swtpm").exists());
+    if layer.is_none() {
+        luna_prerequisite::missing("libvirt, OVMF and swtpm in target/hosts", "run 'tests/setup.sh test-all' as root");
+    }
+    layer
+}
+
 /// Runs a test on sites with these numbers of hosts, and then checks their volumes.
 pub(super) fn with_sites(host_counts: &[usize], test: impl FnOnce(&Machines) -> Result) -> Result {
-    let Some((_, layer)) = layers().pop().filter(|(_, layer)| layer.join("usr/bin/swtpm").exists()) else {
-        luna_prerequisite::missing("libvirt, OVMF and swtpm in target/hosts", "run 'tests/setup.sh test-all' as root");
-        return Ok(());
-    };
+    let Some(layer) = packages() else { return Ok(()) };
     let machines = Machines::start_sites(host_counts, &layer)?;
     for host in &machines.all {
         // As under systemd. Otherwise a running QEMU, which has a mount namespace of its own, would not see a new mount.

@@ -1,7 +1,6 @@
 //! A busy host hangs and is evicted, and a rival takes some of its images before it returns.
 
-use super::kit::{UNLIMITED, hold_gap, mount_again, resuming, survive, wait_for_recovery};
-use crate::on_evict::Process;
+use super::kit::{Application, UNLIMITED, hold_gap, mount_again, resuming, survive, wait_for_recovery};
 use crate::restart::kit::{LIMIT, log_of, two_hosts};
 use anyhow::ensure;
 use luna_tests::io::{Aligned, direct, expect};
@@ -16,6 +15,7 @@ use std::time::Duration;
 
 const BLOCK: u64 = 4096;
 const RIVAL_SEED: u64 = 1 << 40;
+const LOCK_AS_WRITER: &str = "import fcntl, struct; fcntl.fcntl(0, fcntl.F_OFD_SETLK, struct.pack('hhqqq', fcntl.F_RDLCK, 0, 101, 1, 0))";
 
 /// What the rival does with an image.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,7 +45,8 @@ impl Image {
     fn create(cluster: &Cluster, name: String, deed: Deed) -> Result<Self> {
         let file = direct(&cluster.path(0, &name))?;
         file.set_len(1 << 30)?;
-        ensure!(file_lock(&file, Mode::Shared, (101, 1))?);
+        // The images that one process has locked would count as one VM, and fail together.
+        ensure!(std::process::Command::new("python3").args(["-c", LOCK_AS_WRITER]).stdin(file.try_clone()?).status()?.success());
         Ok(Self {
             ino: file.metadata()?.ino(),
             rivals_handle: direct(&cluster.path(1, &name))?,
@@ -173,8 +174,8 @@ fn on_evict_stops_only_the_vm_whose_image_is_lost() -> Result {
     let program = cluster.dir.join("stop-vms");
     std::os::unix::fs::symlink(luna_bin(), &program)?;
     mount_again(&cluster, &format!("resume,on_evict={}", program.display()), &[])?;
-    let mut kept = Process::vm(&cluster.path(0, "kept.raw"))?;
-    let mut taken = Process::vm(&cluster.path(0, "taken.raw"))?;
+    let mut kept = Application::vm(&cluster, &["kept.raw"])?;
+    let mut taken = Application::vm(&cluster, &["taken.raw"])?;
     let take = || wait_for_recovery(&cluster).and_then(|()| direct(&cluster.path(1, "taken.raw"))).map(drop);
     survive(&cluster, || hold_gap(&cluster, take))?;
     wait_until("the program has run", LIMIT, || log_of(&cluster, 0).contains("the on_evict program has finished"))?;

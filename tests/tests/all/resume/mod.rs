@@ -1,8 +1,11 @@
 //! The mount option `resume`: applications keep their files after a crash of the daemon or an eviction.
 
+mod enabling;
 mod evictions;
 mod guests;
 mod kit;
 mod limits;
+mod lost_locks;
+mod luns;
 mod reverts;
 mod state;

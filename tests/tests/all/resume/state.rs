@@ -1,11 +1,12 @@
 //! What applications and administrators find after a new daemon has taken over.
 
-use super::kit::{UNLIMITED, crash, hold_gap, resuming, survive, wait_for_recovery};
+use super::kit::{UNLIMITED, crash, hold_gap, output_of, resuming, survive, wait_for_recovery};
 use crate::restart::kit::{HeldRestart, Image, LIMIT, expect_failure, restart, restart_with, two_hosts};
 use anyhow::ensure;
 use luna_tests::io::direct;
 use luna_tests::posix::{Mode, file_lock};
 use luna_tests::{Result, Setup, luna_bin, wait_until};
+use rustix::fs::OFlags;
 use rustix::process::Signal;
 use std::fs::{self, File, Permissions};
 use std::io::Write;
@@ -46,8 +47,7 @@ fn names_attributes_locks_and_closed_files_survive() -> Result {
 #[test]
 fn a_lost_file_is_reported_until_it_is_closed_and_shows_no_old_pages() -> Result {
     let cluster = resuming("re-report", two_hosts(), &[])?;
-    let output =
-        |command: &str| cluster.luna(&[command, &cluster.hosts[0].dir.to_string_lossy()]).map(|output| output.out).unwrap_or_default();
+    let output = |command: &str| output_of(&cluster, command);
     ensure!(output("doctor").contains("open files would survive"), "{}", output("doctor"));
     fs::write(cluster.path(1, "base.raw"), [1; 8192])?;
     let reader = File::open(cluster.path(0, "base.raw"))?;
@@ -126,5 +126,27 @@ fn the_only_host_recovers_itself() -> Result {
     crash(&cluster)?;
     image.check_data()?;
     drop(image);
+    cluster.finish()
+}
+
+/// A bind mount refers to its file in the same way.
+#[test]
+fn a_path_handle_survives_unless_its_file_was_replaced() -> Result {
+    let cluster = resuming("re-path", two_hosts(), &[])?;
+    let open = |name: &str| {
+        fs::write(cluster.path(0, name), "old")?;
+        Result::Ok(rustix::fs::open(cluster.path(0, name), OFlags::PATH | OFlags::CLOEXEC, rustix::fs::Mode::empty())?)
+    };
+    let handles = [open("kept")?, open("changed")?, open("replaced")?];
+    let read_all = || handles.each_ref().map(|handle| fs::read_to_string(format!("/proc/self/fd/{}", handle.as_raw_fd())).ok());
+    ensure!(read_all().iter().all(Option::is_some));
+    let change = || {
+        wait_for_recovery(&cluster)?;
+        fs::remove_file(cluster.path(1, "replaced"))?;
+        Ok(["changed", "replaced"].iter().try_for_each(|name| fs::write(cluster.path(1, name), "newer"))?)
+    };
+    survive(&cluster, || hold_gap(&cluster, change))?;
+    wait_until("the handles show the present files", LIMIT, || read_all() == [Some("old".into()), Some("newer".into()), None])?;
+    drop(handles);
     cluster.finish()
 }

@@ -100,6 +100,7 @@ pub(super) fn failing_lines() -> Vec<Finding> {
 
 fn finding(state: State, dir: &str, number: u32, reason: &str) -> Finding {
     Finding {
+        is_noteworthy: false,
         check: "fstab",
         state,
         subject: dir.into(),

@@ -13,6 +13,7 @@ use crate::version::VERSION;
 use anyhow::{Context, Result, bail, ensure};
 use luna_client::paste::path;
 use luna_client::{earlier_sockets, hidden_files, mount_copies, mounts, runtime_dir, signals};
+use luna_control::resume::{ResumeMode, has_resend_fixes};
 use luna_lun::LunSpec;
 use luna_node::mount::{standalone, writable::require_writable};
 use luna_node::{FuseMount, MountOptions, MountedHost, NodeError};
@@ -257,7 +258,7 @@ fn fallback_cause(error: &NodeError) -> Option<&'static str> {
 fn mount(args: &MountArgs, settings: &Settings, report: fn(&str)) -> Result<Mounted> {
     raise_limits();
     let options = mount_options(args, settings, report)?;
-    if settings.resume && (settings.read_only || settings.standalone) {
+    if settings.resume == ResumeMode::On && (settings.read_only || settings.standalone) {
         report("warning: the option 'resume' has no effect on a read-only mount");
     }
     if !settings.standalone {
@@ -291,6 +292,7 @@ fn mount_options(args: &MountArgs, settings: &Settings, report: fn(&str)) -> Res
     }
     options.read_only = settings.read_only;
     options.report = report;
+    options.resume = if settings.read_only && settings.resume == ResumeMode::On { ResumeMode::Off } else { settings.resume };
     options.discard = settings.discard;
     options.sync = settings.sync;
     options.dirsync = settings.dirsync;
@@ -331,7 +333,7 @@ fn mount_as_member(args: &MountArgs, settings: &Settings, options: MountOptions)
         on_evict: runner.as_ref().map(on_evict::Runner::pipe).transpose()?,
         ..Process::default()
     };
-    if settings.resume && !settings.read_only {
+    if needs_supervisor(settings) {
         return match FirstDaemon::mount(&process, options.report) {
             Ok(daemon) => serve_supervised(daemon, process, runner.as_ref()),
             Err(error) => give_up(args, error, process, runner),
@@ -347,6 +349,15 @@ fn mount_as_member(args: &MountArgs, settings: &Settings, options: MountOptions)
     }
     systemd::mark_as_network(&args.dir);
     serve_member(host, process, guard)
+}
+
+/// The other obstacles to `resume` can go away while the volume is mounted, or are only known to the daemon.
+fn needs_supervisor(settings: &Settings) -> bool {
+    match settings.resume {
+        ResumeMode::Off => false,
+        ResumeMode::Auto => !settings.read_only && settings.fence_cmd.is_none() && has_resend_fixes(&luna_node::resend::kernel_release()),
+        ResumeMode::On => !settings.read_only,
+    }
 }
 
 fn give_up(args: &MountArgs, error: anyhow::Error, process: Process, runner: Option<on_evict::Runner>) -> Result<Mounted> {

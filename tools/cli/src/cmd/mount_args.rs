@@ -3,6 +3,7 @@
 use crate::mount_options::{self, Settings};
 use anyhow::Result;
 use clap::Parser;
+use luna_control::resume::ResumeMode;
 use std::ffi::{OsStr, OsString};
 use std::os::unix::{ffi::OsStrExt, fs::MetadataExt};
 use std::path::PathBuf;
@@ -34,6 +35,8 @@ const MOUNT_HELP: &str = "Mount options:
   lun=LUN            Another LUN of the volume, if it is not found automatically; may be repeated
   resume             Keep VMs running after a daemon crash or an eviction, unless another host
                      has used their images meanwhile. Needs Linux 6.9 and feature level 9
+  resume=auto        The same wherever it is known to work safely, and no warning elsewhere;
+                     'luna doctor' explains the decision (default: noresume)
   on_evict=PROGRAM   Program to run when this host has lost the volume for good. It receives the
                      mount point and the reason. /usr/libexec/luna/stop-vms kills the VMs that use
                      the volume, so that HA restarts them, and mounts it again from /etc/fstab
@@ -127,12 +130,14 @@ impl MountArgs {
     /// The command line of a daemon with these arguments and their settings.
     pub fn for_daemon(&self, settings: &Settings) -> Result<Vec<OsString>> {
         let mut words: Vec<OsString> = vec!["mount".into(), "--daemon".into(), (&self.lun).into(), (&self.dir).into()];
+        let others = self.options.iter().map(String::as_str).filter(|option| ResumeMode::of_option(option).is_none());
+        let options: Vec<&str> = others.chain(settings.resume.daemon_option()).collect();
         let flags = [
             ("--name", settings.name.as_ref().map(OsString::from)),
             ("--listen", settings.listen.as_ref().map(OsString::from)),
             // A remount compares its options with the command line of the daemon.
             ("--log", self.log.as_deref().map(luna_client::mounts::absolute).transpose()?.map(OsString::from)),
-            ("-o", (!self.options.is_empty()).then(|| self.options.join(",").into())),
+            ("-o", (!options.is_empty()).then(|| options.join(",").into())),
         ];
         words.extend(flags.into_iter().filter_map(|(flag, value)| Some([flag.into(), value?])).flatten());
         Ok(words)

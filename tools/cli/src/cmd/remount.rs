@@ -36,6 +36,11 @@ pub fn run(args: &MountArgs) -> Result<()> {
     for option in &options {
         let before = daemon_settings(&wanted);
         wanted.apply(option)?;
+        let turns_on_resume = wanted.resume != before.resume && wanted.resume.daemon_option().is_some();
+        ensure!(
+            !turns_on_resume,
+            "cannot remount {shown}: the option '{option}' differs from the running mount; run: luna restart {shown} -o {option}"
+        );
         ensure!(
             daemon_settings(&wanted) == before,
             "cannot remount {shown}: the option '{option}' differs from the running mount; to change it, unmount the volume and mount it again"

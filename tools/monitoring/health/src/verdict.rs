@@ -477,10 +477,15 @@ fn resume(status: &Status, _target: &str) -> Vec<Problem> {
     let lost = resume.lost_files.iter().filter(|lost| lost.is_open).map(|lost| Problem {
         kind: Kind::NotResumed,
         health: Health::Degraded,
-        why: format!("{} was not resumed ({}), so its process on this host gets I/O errors", word(&lost.file), lost.cause),
+        why: format!(
+            "{} was not resumed ({}), so its process on this host gets I/O errors{}",
+            word(&lost.file),
+            lost.cause,
+            if lost.has_lost_lock { " for all files, because it has lost its lock" } else { "" }
+        ),
         action: "stop that VM or process here; before you start it again, check that it is not running on another host".into(),
     });
-    let unready = resume.obstacle.iter().map(|obstacle| {
+    let unready = resume.obstacle.iter().filter(|_| !resume.is_automatic).map(|obstacle| {
         let (cause, action) = obstacle.split_once("; ").unwrap_or((obstacle, "unmount the volume and mount it again"));
         let why = format!("the mount option resume has no effect, because {cause}");
         Problem { kind: Kind::CannotResume, health: Health::Degraded, why, action: action.into() }

@@ -11,7 +11,11 @@ pub(super) fn rows(resume: &Resume) -> Vec<(&'static str, String)> {
         0 => "ready: open files survive a daemon crash or an eviction".to_owned(),
         seconds => format!("ready for an eviction, but another crash within {seconds} s would end the mount"),
     };
-    let mut rows = vec![("resume", readiness)];
+    let is_silent = resume.is_automatic && resume.obstacle.is_some();
+    let mut rows = Vec::from_iter((!is_silent).then_some(("resume", readiness)));
+    if resume.unmirrored_inodes > 0 {
+        rows.push(("", format!("no room to track {} closed files; a bind mount of one would become stale", resume.unmirrored_inodes)));
+    }
     if let Some(last) = &resume.last {
         let now = std::time::UNIX_EPOCH.elapsed().unwrap_or_default();
         let age = approximate(now.as_secs().saturating_sub(last.at_ms / 1000));
@@ -21,6 +25,9 @@ pub(super) fn rows(resume: &Resume) -> Vec<(&'static str, String)> {
             open => format!("{} of {open} files continued", last.resumed_files),
         };
         rows.push(("resumed", format!("{age} ago, after {}; I/O was paused for {seconds:.1} s, and {files}", last.cause)));
+        rows.extend(
+            last.stale_inodes.map(|count| ("", format!("{count} closed files were not tracked; renew any bind mount that is stale"))),
+        );
     }
     rows.extend(resume.lost_files.iter().map(|lost| ("", format!("not resumed: {} ({})", word(&lost.file), lost.cause))));
     rows

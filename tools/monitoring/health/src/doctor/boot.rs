@@ -184,7 +184,7 @@ pub(super) fn boot_mount(scene: &Scene) -> Vec<Finding> {
                 _ => "LABEL=NAME".into(),
             };
             let [device, escaped_dir] = [&device, &dir].map(|field| field.replace(' ', "\\040"));
-            let resume = if scene.status().resume.is_some() { "resume," } else { "" };
+            let resume = scene.status().resume.as_ref().map_or("", |resume| if resume.is_automatic { "resume=auto," } else { "resume," });
             let advice = format!("add this line to /etc/fstab: {device} {escaped_dir} luna {resume}{RECOMMENDED_OPTIONS} 0 0");
             vec![finding(State::Warn, &dir, "nothing mounts this volume at boot", "its VMs cannot start after a reboot", advice)]
         }

@@ -9,6 +9,7 @@ use luna_client::absence::Absence;
 use luna_client::limited;
 use luna_client::manual::page;
 use luna_client::size::human;
+use luna_control::resume::{BOOT_FIXED_KERNEL, Resume, has_resend_fixes};
 use luna_control::state::{HostState, Link, MemberState};
 use luna_control::status::Member;
 use luna_format::cluster::FENCE_WATCHDOG;
@@ -60,20 +61,32 @@ pub(super) fn state(scene: &Scene) -> Vec<Finding> {
     verdict::without_links(scene.status(), &dir).into_iter().filter(|p| p.kind != verdict::Kind::CannotResume).map(one).collect()
 }
 
-pub(super) const CAN_RESUME: &str = "open files would survive a daemon crash or an eviction";
+const CAN_RESUME: &str = "open files would survive a daemon crash or an eviction";
 
 pub(super) fn resume(scene: &Scene) -> Vec<Finding> {
     let dir = dir(scene);
     let problem = verdict::without_links(scene.status(), &dir).into_iter().find(|p| p.kind == verdict::Kind::CannotResume);
-    vec![match (problem, &scene.status().resume) {
+    let kernel = rustix::system::uname().release().to_string_lossy().into_owned();
+    let found = match (problem, &scene.status().resume) {
         (Some(problem), _) => finding(State::Warn, &dir, problem.why, "a daemon crash or an eviction would stop its VMs", problem.action),
+        (None, Some(Resume { is_automatic: true, obstacle: Some(obstacle), .. })) => {
+            finding(State::Ok, &dir, format!("resume=auto leaves resuming off: {obstacle}"), "", "")
+        }
         (None, Some(resume)) if resume.crash_is_fatal_for_seconds > 0 => {
             let why = format!("another crash within {} s would stop its VMs", resume.crash_is_fatal_for_seconds);
             finding(State::Warn, &dir, "the daemon has crashed recently", &why, "look for the cause in the log of the mount")
         }
+        (None, Some(_)) if !has_resend_fixes(&kernel) => {
+            let why =
+                "without the fixes f8fce75fedf7 and ed9c881f3b49, killing a process while the mount resumes can corrupt kernel memory";
+            finding(State::Warn, &dir, format!("{CAN_RESUME}, but Linux {kernel} may lack fixes for that"), why, BOOT_FIXED_KERNEL)
+        }
+        (None, Some(resume)) if resume.is_automatic => finding(State::Ok, &dir, format!("resume=auto is on: {CAN_RESUME}"), "", ""),
         (None, Some(resume)) => finding(State::Ok, &dir, resume.obstacle.as_deref().unwrap_or(CAN_RESUME), "", ""),
         (None, None) => finding(State::Ok, &dir, "the mount option resume is not set", "", ""),
-    }]
+    };
+    let is_noteworthy = scene.status().resume.is_some() && scene.status().reason.is_empty();
+    vec![Finding { is_noteworthy, ..found }]
 }
 
 /// On a SAN disk the LUN itself must reject the writes of a failed host.

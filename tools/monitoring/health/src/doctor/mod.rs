@@ -184,8 +184,9 @@ pub fn examine(target: Option<&Path>, held_volumes: Vec<HeldVolume>, failing_lin
 /// One line for each finding, or one in total.
 pub fn lines(all: &[Finding]) -> String {
     let found: Vec<&Finding> = all.iter().filter(|f| f.state != State::Ok).collect();
-    let can_resume = all.iter().filter(|f| f.found == cluster::CAN_RESUME);
-    let assurances = can_resume.map(|f| luna_format::retained::printable(format!("ok    resume: {}: {}", f.subject, f.found).as_bytes()));
+    let noteworthy = all.iter().filter(|f| f.is_noteworthy && f.state == State::Ok);
+    let assurances =
+        noteworthy.map(|f| luna_format::retained::printable(format!("ok    {}: {}: {}", f.check, f.subject, f.found).as_bytes()));
     let summary = found.is_empty().then(|| format!("{} checks, no problems found", all.len()));
     assurances.chain(found.into_iter().map(line)).chain(summary).map(|text| text + "\n").collect()
 }

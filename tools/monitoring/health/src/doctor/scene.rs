@@ -38,11 +38,14 @@ pub struct Finding {
     /// A command, or what to change.
     #[serde(rename = "do")]
     pub advice: String,
+    /// It is printed even if it is no problem.
+    #[serde(skip)]
+    pub is_noteworthy: bool,
 }
 
 /// What a check reports, without its own name.
 pub(super) fn finding(state: State, subject: &str, found: impl Into<String>, why: &str, advice: impl Into<String>) -> Finding {
-    Finding { check: "", state, subject: subject.into(), found: found.into(), why: why.into(), advice: advice.into() }
+    Finding { check: "", state, subject: subject.into(), found: found.into(), why: why.into(), advice: advice.into(), is_noteworthy: false }
 }
 
 /// What the checks read.

@@ -1,6 +1,8 @@
 #!/bin/bash
 # With the mount option resume, a guest survives a crash and an eviction that are fenced by reservation. An attached image does not.
-#   SAN_rounds=10 nvme.sh run -n 2 -s 2G cases/resume.sh
+# From the third round on, the crash occurs with one path cut, and the eviction follows the loss of both.
+#   SAN_rounds=10 san.sh run -n 2 -s 2G cases/resume.sh
+# Needs the newer kernel.
 # shellcheck disable=SC1091,SC2034,SC2154,SC2317
 . check
 . disks
@@ -22,16 +24,18 @@ for ((round = 1; round <= ${SAN_rounds:-2} && !failed; round++)); do
     is "snapshot $round" "\[0\]" luna snapshot /mnt/h1/vm.raw --name "$round"
     sleep 1
     if ((round % 2)); then
+        ((round < 3)) || san cut h1 a
         signal_daemon KILL
     else
-        signal_daemon STOP
-        is "  the other host evicts a hung one to read its image" "\[0\]" timeout 200 dd if=/mnt/h2/vm.raw of=/dev/null bs=4096 count=1 status=none
+        if ((round < 3)); then signal_daemon STOP; else san cut h1 a; san cut h1 b; fi
+        is "  the other host evicts it to read its image" "\[0\]" timeout 200 dd if=/mnt/h2/vm.raw of=/dev/null bs=4096 count=1 status=none
         is "  and recovers it" "\[0\]" wait_for_events $round "h1 was recovered"
-        signal_daemon CONT
+        if ((round < 3)); then signal_daemon CONT; else san heal h1 a; san heal h1 b; fi
     fi
     is "  the mount answers again" "vm.raw" timeout 200 ls /mnt/h1
     is "  the host has resumed" "\[0\]" wait_for_events $round "h1 resumed after"
     is "  the LUN had fenced it" "\[0\]" has_events $round "h1 was fenced (the LUN rejects its writes"
+    ((round < 3 || round % 2 == 0)) || san heal h1 a
 done
 touch /run/stop
 wait $guest
