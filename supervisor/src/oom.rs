@@ -1,4 +1,4 @@
-//! Keeps the daemon of a mount running while the host is short of memory.
+//! Keeps the daemon of a mount running while the host is short of memory, or its system disk stalls.
 //!
 //! The kernel may have to write dirty pages through this daemon before it can free memory. If the daemon itself waited for free memory,
 //! both would wait forever. So its memory is never swapped out, its allocations never wait for a file system, and the OOM killer spares
@@ -26,6 +26,15 @@ pub fn protect() {
         if let Err(e) = result {
             tracing::info!(what, error = %e, "no permission to protect this daemon against low memory");
         }
+    }
+    lock_program();
+}
+
+/// Makes this process independent of the disk that holds its program. The code that handles a failure has never run before, so the kernel
+/// would otherwise have to read it at the worst moment, perhaps over the same paths that have just failed.
+pub fn lock_program() {
+    if let Err(error) = luna_sys::program_pages::lock() {
+        tracing::debug!(%error, "cannot lock the program in memory, so this process stops if the system disk stalls");
     }
 }
 

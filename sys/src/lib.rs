@@ -16,6 +16,7 @@ pub mod peer;
 mod poll_briefly;
 pub mod polling;
 pub mod priority;
+pub mod program_pages;
 pub mod request_buffers;
 pub mod shared_memory;
 mod signal;

@@ -269,6 +269,7 @@ fn mount(args: &MountArgs, settings: &Settings, report: fn(&str)) -> Result<Moun
         };
         report(&format!("{cause}, so this is a standalone mount: it joins no cluster and never writes"));
     }
+    luna_supervisor::oom::lock_program();
     let mounted = standalone::mount(&options).with_context(|| cannot_mount(args))?;
     let guard = luna_supervisor::guard::start(&args.dir, &options.lun);
     systemd::mark_as_network(&args.dir);
