@@ -111,6 +111,8 @@ pub(super) struct EntryState<W> {
     pub(super) contributed: Option<ValueBlock>,
     /// How often a local caller or another host had to wait.
     pub(super) contests: u64,
+    /// Another host has asked for the lock since this was last cleared.
+    pub(super) has_remote_request: bool,
 }
 
 /// One name in the table of the cache. `C` is the cache and `W` a waker: an entry keeps them, and can call neither.
@@ -254,6 +256,7 @@ impl<W> EntryState<W> {
             value: ValueBlock::default(),
             contributed: None,
             contests: 0,
+            has_remote_request: false,
         }
     }
 

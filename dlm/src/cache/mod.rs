@@ -468,6 +468,12 @@ impl LockCache {
         self.existing(name).map_or(0, |entry| entry.state.lock().contests)
     }
 
+    /// Whether another host has asked for this lock since the last call.
+    #[must_use]
+    pub fn take_remote_request(&self, name: &Name) -> bool {
+        self.existing(name).is_some_and(|entry| std::mem::take(&mut entry.state.lock().has_remote_request))
+    }
+
     /// See [`Hooks::expect_release`].
     pub fn expect_release(&self, name: &Name) {
         let hooks = Arc::clone(&self.hooks.read());
@@ -479,6 +485,7 @@ impl LockCache {
         self.counts.basts.fetch_add(1, Relaxed);
         self.update_entry(name, |state| {
             state.contests += 1;
+            state.has_remote_request = true;
             if polite {
                 state.polite = Some(state.polite.map_or(wanted, |other| other.join(wanted)));
             } else {

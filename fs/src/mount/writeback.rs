@@ -67,6 +67,7 @@ impl Fs {
         for n in self.inodes.all() {
             n.update_pin();
             self.io.write_old_appends(&n);
+            self.freeing().follow_announcement(n.ino);
             if n.must_sweep.load(Ordering::Acquire)
                 && let Some(inode) = self.inodes.get_used(n.ino)
             {

@@ -6,6 +6,7 @@
 //! (`metadata/sweep_marker.rs`).
 
 mod batch;
+mod delegation;
 mod progress;
 pub(super) mod queue;
 mod sweep;
@@ -17,7 +18,10 @@ use crate::error::FsError;
 use crate::file::open::open_inode::OpenInodeRef;
 use crate::metadata::cache::MAX_DIRTY_BLOCKS;
 use crate::metadata::orphan::Reaping;
+use crate::metadata::{inode, lock_names};
 use crate::volume::reaper::{self, Reaped};
+use delegation::Delegation;
+use luna_format::inode::{FLAG_SWEEP, Inode};
 use luna_format::pressure::MIN_FREE_PERCENT_FOR_PACED_FREEING;
 use luna_format::{BLOCK_U64, BlockNo, Ino};
 use progress::TurnEnd;
@@ -53,12 +57,14 @@ impl Fs {
 }
 
 impl Freeing<'_> {
-    /// The work that is left.
+    /// The work that is left, including what this host has left to others.
     pub fn backlog(&self) -> FreeingBacklog {
-        let jobs = &self.fs.freeing.lock().jobs;
+        let queue = self.fs.freeing.lock();
+        let own_blocks = queue.jobs.values().map(|job| job.remaining_blocks);
+        let delegated_blocks = queue.delegations.values().map(Delegation::remaining_blocks);
         FreeingBacklog {
-            files: jobs.len() as u64,
-            bytes: jobs.values().fold(0, |sum: u64, job| sum.saturating_add(job.remaining_blocks.saturating_mul(BLOCK_U64))),
+            files: (queue.jobs.len() + queue.delegations.len()) as u64,
+            bytes: own_blocks.chain(delegated_blocks).fold(0, u64::saturating_add).saturating_mul(BLOCK_U64),
         }
     }
 
@@ -67,12 +73,71 @@ impl Freeing<'_> {
         self.add(inode, |_| ());
     }
 
-    /// A host that has the image open sweeps it itself, because its guest needs the same lock. May wait for other hosts.
+    /// A host that has the image open sweeps it itself, because its guest needs the same lock. The request for the open lock announces the
+    /// work to that host. May wait for other hosts.
     pub(super) fn sweep_unless_open_elsewhere(&self, inode: OpenInodeRef, marker: Option<Ino>) -> Result<(), FsError> {
-        if self.fs.is_open_elsewhere(inode.ino)? != Some(true) {
+        if self.fs.is_open_elsewhere(inode.ino)? == Some(true) {
+            self.fs.freeing.lock().delegate(inode.ino, marker);
+        } else {
             self.add(inode, |job| job.markers.extend(marker));
         }
         Ok(())
+    }
+
+    /// Called once a second for each inode in use: looks for a sweep if another host has asked whether the file is open here.
+    pub(super) fn follow_announcement(&self, ino: Ino) {
+        if self.fs.volume.is_read_only() || !self.fs.volume.locks.take_remote_request(&lock_names::open(ino)) {
+            return;
+        }
+        let fs = Arc::clone(self.fs);
+        self.fs.pool.spawn_background(move || {
+            // After an error, the other host takes the sweep back.
+            if let Ok(Some(_)) = fs.freeing().unswept(ino)
+                && let Some(inode) = fs.inodes.get_used(ino)
+            {
+                fs.freeing().sweep_soon(inode);
+            }
+        });
+    }
+
+    /// The fields of a version, if it needs a sweep. May wait for other hosts.
+    fn unswept(&self, ino: Ino) -> Result<Option<Inode>, FsError> {
+        match self.fs.run_reading([ino], |tx| inode::get(tx, ino)) {
+            Err(FsError::Stale) => Ok(None),
+            fields => Ok(Some(fields?).filter(|fields| fields.flags & FLAG_SWEEP != 0)),
+        }
+    }
+
+    fn check_delegation(&self, ino: Ino) {
+        let volume = &self.fs.volume;
+        let Ok(Some(fields)) = self.unswept(ino) else {
+            // A marker whose sweep is unfinished stays, and leads back here.
+            let ended = self.fs.freeing.lock().delegations.remove(&ino);
+            return ended.into_iter().flat_map(|delegation| delegation.markers).for_each(|marker| _ = reaper::reap(volume, marker));
+        };
+        let now = volume.monotonic();
+        let is_neglected = self.fs.freeing.lock().delegations.get_mut(&ino).is_some_and(|delegation| {
+            delegation.end_check(fields, now);
+            delegation.is_neglected()
+        });
+        if is_neglected {
+            self.sweep_soon(self.fs.inodes.get_or_insert(ino, &volume.locks));
+        }
+    }
+
+    fn start_due_checks(&self) {
+        let now = self.fs.volume.monotonic();
+        let mut queue = self.fs.freeing.lock();
+        let due: Vec<Ino> =
+            queue.delegations.iter_mut().filter_map(|(ino, delegation)| delegation.begin_check(now).then_some(*ino)).collect();
+        drop(queue);
+        if !due.is_empty() {
+            let fs = Arc::clone(self.fs);
+            self.fs.pool.spawn_background(move || {
+                let freeing = fs.freeing();
+                due.into_iter().take_while(|_| !freeing.is_stopping()).for_each(|ino| freeing.check_delegation(ino));
+            });
+        }
     }
 
     pub(super) fn continue_reaping(&self, ino: Ino, progress: Reaping) {
@@ -103,6 +168,7 @@ impl Freeing<'_> {
     /// Called once a second: continues the jobs that had to wait.
     pub(crate) fn resume(&self) {
         self.fs.freeing.lock().jobs.values_mut().for_each(|job| job.is_postponed = false);
+        self.start_due_checks();
         self.start_worker();
     }
 
@@ -196,7 +262,10 @@ impl Freeing<'_> {
         let ino = turn.inode.ino;
         let now = volume.monotonic();
         let finished = self.fs.freeing.lock().end_turn(turn, end, now);
-        if let Some(job) = finished.filter(|_| end == TurnEnd::Done) {
+        let Some(job) = finished else { return };
+        if end == TurnEnd::Yielded {
+            self.fs.freeing.lock().delegate(ino, job.markers);
+        } else {
             volume.retention().note_swept(ino);
             // The reaper tries again after a failure, and reports it.
             job.markers.into_iter().for_each(|marker| _ = reaper::reap(volume, marker));

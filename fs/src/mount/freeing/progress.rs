@@ -26,10 +26,15 @@ pub(super) struct Sweep {
     pub(super) was_disturbed: bool,
 }
 
+/// The blocks that a sweep of this version will free, as far as its counter shows them.
+pub(super) fn unfreed_blocks(fields: &Inode) -> u64 {
+    fields.inherited.min(0).unsigned_abs()
+}
+
 impl Sweep {
     /// Exact if the version has no origin. Otherwise, only the current batch has been counted.
     pub(super) fn remaining_blocks(&self) -> u64 {
-        let by_counter = self.fields.map_or(0, |fields| fields.inherited.min(0).unsigned_abs());
+        let by_counter = self.fields.as_ref().map_or(0, unfreed_blocks);
         by_counter.max(self.cursor.as_ref().map_or(0, |cursor| cursor.listed_blocks))
     }
 

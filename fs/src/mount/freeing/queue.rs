@@ -2,6 +2,7 @@
 //!
 //! Invariant: one worker has a job at a time, and only the current worker gets further turns.
 
+use super::delegation::Delegation;
 use super::progress::{Sweep, TurnEnd};
 use crate::file::open::open_inode::OpenInodeRef;
 use crate::metadata::orphan::Reaping;
@@ -52,6 +53,7 @@ pub(super) struct Turn {
 #[derive(Default)]
 pub(crate) struct Queue {
     pub(super) jobs: BTreeMap<Ino, Job>,
+    pub(super) delegations: BTreeMap<Ino, Delegation>,
     started_workers: u64,
     current_worker: u64,
     /// When that worker last asked for a turn; `None` once it has exited.
@@ -73,9 +75,21 @@ impl Queue {
             remaining_blocks: 0,
             quota: None,
         });
+        job.markers.extend(self.delegations.remove(&inode.ino).into_iter().flat_map(|delegation| delegation.markers));
         job.is_requested = true;
         job.is_postponed = false;
         job
+    }
+
+    /// Leaves a sweep to another host, unless this one is working on it.
+    pub(super) fn delegate(&mut self, ino: Ino, markers: impl IntoIterator<Item = Ino>) {
+        match self.jobs.get_mut(&ino) {
+            Some(job) => {
+                job.is_requested = true;
+                job.markers.extend(markers);
+            }
+            None => self.delegations.entry(ino).or_default().markers.extend(markers),
+        }
     }
 
     /// The number of a worker that the caller must start.
