@@ -55,6 +55,20 @@ impl<T> Answer<T> {
         self.take_or_tell(threads, Duration::MAX, &mut || {})
     }
 
+    /// Like [`Self::take`], but gives up after `timeout`.
+    pub fn take_within(&self, threads: Option<&dyn Threads>, timeout: Duration) -> Option<T> {
+        if let Some(threads) = threads {
+            threads.wait_at_most(timeout, &|| self.value.lock().is_some());
+            return self.value.lock().take();
+        }
+        let mut value = self.value.lock();
+        if let Some(callback) = ON_WAIT.get().filter(|_| value.is_none()) {
+            callback();
+        }
+        self.ready_signal.wait_while_for(&mut value, |value| value.is_none(), timeout);
+        value.take()
+    }
+
     /// Like [`Self::take`], but calls `on_timeout` once if there is no result after `timeout`, and keeps waiting. With `threads`, a
     /// `timeout` of zero always calls it.
     pub fn take_or_tell(&self, threads: Option<&dyn Threads>, timeout: Duration, on_timeout: &mut dyn FnMut()) -> T {

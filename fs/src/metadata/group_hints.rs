@@ -19,6 +19,7 @@ use luna_format::ag::{AgHeader, SEGMENT_BLOCKS};
 use luna_format::{Block, HEADER_BYTES};
 use std::collections::BTreeMap;
 use std::ops::Range;
+use std::sync::Weak;
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 /// Searches for gaps remember their position for each power of two up to a segment.
@@ -278,6 +279,8 @@ fn to_u32(n: u64) -> u32 {
 pub struct Hints {
     groups: Vec<GroupHint>,
     index: GroupIndex<COLUMNS>,
+    /// The groups whose lock was not granted in time. Each value is alive for as long as that request is pending.
+    overdue: BTreeMap<u64, Weak<()>>,
     /// The lengths that searches have not found lately: in gaps, and anywhere outside the reserve.
     pub(crate) scarce_gaps: Scarcity,
     pub(crate) scarce_runs: Scarcity,
@@ -464,6 +467,20 @@ impl Hints {
         if self.get(ag).is_cached != is_cached {
             self.change(ag, |hint| hint.is_cached = is_cached);
         }
+    }
+
+    /// The lock of the group was not granted in time, so its holder or its master may be silent.
+    pub(crate) fn note_overdue(&mut self, ag: u64, request: Weak<()>) {
+        self.overdue.retain(|_, request| request.strong_count() > 0);
+        self.overdue.insert(ag, request);
+    }
+
+    pub(crate) fn overdue_groups(&self) -> impl Iterator<Item = u64> {
+        self.overdue.keys().copied().filter(|ag| self.is_overdue(*ag))
+    }
+
+    pub(crate) fn is_overdue(&self, ag: u64) -> bool {
+        self.overdue.get(&ag).is_some_and(|request| request.strong_count() > 0)
     }
 
     pub(crate) fn is_lock_lost(&self, ag: u64) -> bool {

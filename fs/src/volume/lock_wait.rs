@@ -1,4 +1,4 @@
-//! Waits for a cluster lock on behalf of a request that may be abandoned.
+//! Waits for a cluster lock on behalf of a request that may be abandoned, or that may not need the lock.
 //!
 //! Invariant: an abandoned request frees its worker thread. Otherwise a monitor that kills and repeats a command while a host hangs would use
 //! up the workers, which all other files need too.
@@ -6,7 +6,9 @@
 use super::Volume;
 use super::ticket::Ticket;
 use crate::error::FsError;
-use luna_dlm::{Hold, LockError, Mode, Name};
+use crate::metadata::lock_names;
+use luna_dlm::{Answer, Hold, LockError, Mode, Name, Threads, Urgency};
+use std::sync::Arc;
 use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::time::Duration;
 
@@ -16,6 +18,29 @@ const ABANDONMENT_POLL: Duration = Duration::from_millis(250);
 type Waker = Box<dyn FnOnce(Result<Hold, LockError>) + Send>;
 
 impl Volume {
+    /// Waits for an allocation group for a limited time, and has no host evicted for it. After `None`, the allocator avoids the group until
+    /// it is granted.
+    pub(super) fn hold_group_within(&self, ag: u64, timeout: Duration) -> Result<Option<Hold>, FsError> {
+        if self.meta.lock().hints.is_overdue(ag) {
+            return Ok(None);
+        }
+        let answer = Arc::new(Answer::default());
+        let theirs = Arc::clone(&answer);
+        let request = Arc::new(());
+        let pending = Arc::downgrade(&request);
+        let waker = move |hold| {
+            drop(request);
+            theirs.give(hold);
+        };
+        Urgency::Optional.apply(|| self.locks.want(&lock_names::group(ag), Mode::Ex, Box::new(waker)));
+        let threads = self.runtime.as_deref().map(|runtime| runtime as &dyn Threads);
+        let granted = self.waits.lock.time(|| answer.take_within(threads, timeout));
+        if granted.is_none() {
+            self.meta.lock().hints.note_overdue(ag, pending);
+        }
+        granted.transpose().map_err(|error| FsError::Withdrawn(error.to_string()))
+    }
+
     /// Waits for a lock, unless the request is abandoned first.
     pub(crate) fn hold_for(&self, ticket: &Ticket, name: &Name, mode: Mode) -> Result<Hold, FsError> {
         if ticket.may_be_abandoned() {

@@ -6,6 +6,7 @@
 //!
 //! Invariants:
 //! - While an operation waits for a lock, it holds only locks that sort before it. Otherwise two hosts can deadlock.
+//! - An operation waits without a limit for an allocation group only after it has run without that group, and has asked for it again.
 //! - No thread waits or does I/O under the metadata mutex.
 //! - A transaction is in the open journal batch before another thread can see its changes. Otherwise a later batch
 //!   could depend on changes that a crash has lost.
@@ -20,7 +21,7 @@ use crate::metadata::alloc::add_pending_free;
 use crate::metadata::cache::{MetadataCache, PendingFree, needs_writeback};
 use crate::metadata::transaction::{LockModes, Staged, Tx};
 use crate::metadata::{lock_names, quota};
-use luna_dlm::{Hold, Mode, Name};
+use luna_dlm::{Hold, Mode, Name, Urgency};
 use luna_format::inode::Inode;
 use luna_format::{Block, HEADER_BYTES, Kind, Stamp};
 use luna_journal::{Image, JournalError, Sequence};
@@ -173,6 +174,7 @@ impl Volume {
     ) -> Result<RunResult<()>, FsError> {
         let mut held = Held::new();
         let mut unneeded = Vec::new();
+        let mut passed_over = BTreeSet::new();
         let mut survey = None;
         let mut waited = false;
         let mut ahead = Vec::new();
@@ -186,7 +188,7 @@ impl Volume {
                 return Ok(RunResult::WouldWait);
             }
             self.count_run(attempt);
-            if !self.acquire_locks(needs, &mut held, wait, ticket)? {
+            if !self.acquire_locks(needs, &mut held, &mut passed_over, wait, ticket)? {
                 return Ok(RunResult::WouldWait);
             }
             let lock_modes = all_lock_modes(&held, given);
@@ -350,20 +352,32 @@ impl Volume {
 
     /// Acquires all locks in `needs`, in lock order. Returns `false` if that would wait and `wait` is not [`Wait::Yes`]. Fails if the
     /// request was abandoned.
-    fn acquire_locks(&self, needs: &Needs, held: &mut Held, wait: Wait, ticket: &Ticket) -> Result<bool, FsError> {
+    ///
+    /// A group that is not granted in time moves from `needs` to `passed_over`, because another group may do as well.
+    fn acquire_locks(
+        &self,
+        needs: &mut Needs,
+        held: &mut Held,
+        passed_over: &mut BTreeSet<u64>,
+        wait: Wait,
+        ticket: &Ticket,
+    ) -> Result<bool, FsError> {
         let mut backoff_timeout = self.backoff_timeout();
         let sb = self.sb();
         let rank = |name: &Name| lock_names::rank(&sb, name);
-        let mut ordered: Vec<_> = needs.iter().collect();
+        let mut ordered: Vec<_> = needs.iter().map(|(name, mode)| (*name, *mode)).collect();
         ordered.sort_by_key(|(name, _)| rank(name));
         'again: loop {
-            for &(name, mode) in &ordered {
+            for (position, (name, mode)) in ordered.iter().enumerate() {
                 if held.get(name).is_some_and(|(m, _)| m.covers(*mode)) {
                     continue;
                 }
                 // Drop our weaker hold first, or the upgrade waits for it forever.
                 held.remove(name);
-                if let Some(hold) = self.try_acquire(name, *mode, wait) {
+                let optional_group = group_of(name).filter(|ag| *mode == Mode::Ex && !passed_over.contains(ag));
+                let try_acquire = || self.try_acquire(name, *mode, wait);
+                let granted = if optional_group.is_some() { Urgency::Optional.apply(try_acquire) } else { try_acquire() };
+                if let Some(hold) = granted {
                     held.insert(*name, (hold.mode(), hold));
                     continue;
                 }
@@ -372,6 +386,17 @@ impl Volume {
                 }
                 // Deadlock rule: before waiting, drop all locks that sort after this one.
                 held.retain(|other, _| rank(other) < rank(name));
+                if let Some(ag) = optional_group {
+                    if let Some(hold) = self.hold_group_within(ag, LOCK_BACKOFF_TIMEOUT)? {
+                        held.insert(*name, (hold.mode(), hold));
+                        continue;
+                    }
+                    passed_over.insert(ag);
+                    needs.remove(name);
+                    ordered.remove(position);
+                    held.clear();
+                    continue 'again;
+                }
                 let count = held.len();
                 let hold = if ticket.may_be_abandoned() {
                     self.waits.lock.time(|| self.wait_unless_abandoned((name, *mode), held, backoff_timeout, ticket))?
@@ -529,7 +554,12 @@ fn is_longer(meta: &mut MetadataCache, block: u64, new: &Staged) -> bool {
 
 /// Removes all groups from `needs`. The next run needs other groups, and a search may have added thousands of them.
 pub(crate) fn forget_groups(needs: &mut Needs) {
-    needs.retain(|name, _| !matches!(lock_names::split(name), Some((lock_names::Class::Group, _))));
+    needs.retain(|name, _| group_of(name).is_none());
+}
+
+/// The allocation group that this lock protects, if any.
+fn group_of(name: &Name) -> Option<u64> {
+    lock_names::split(name).and_then(|(class, ag)| matches!(class, lock_names::Class::Group).then_some(ag))
 }
 
 /// The modes of the locks that an operation has taken, and of those that its caller holds.

@@ -16,6 +16,7 @@
 //!   pauses after repeated failures (`scarcity`).
 //! - While the LUN is full, only groups with free metadata blocks are searched for metadata, and none that was never used. So a host does not
 //!   take the locks of thousands of groups in vain.
+//! - A group whose lock is overdue is searched only if no other one has space, because waiting for it may cost a silent host its VMs.
 //! - A searched group without free blocks is unlocked again, so that an operation does not hold thousands of locks.
 
 #[cfg(test)]
@@ -480,12 +481,21 @@ fn search_volume<T>(
         }
         Ok(found)
     };
+    // A group may be granted at any moment, so this list must be older than the searches that skip it.
+    let overdue: Vec<u64> = tx.meta.hints.overdue_groups().collect();
     let mut seen = BTreeSet::new();
     if let Some(found) = search_near(tx, first, request, &mut seen, &mut take)? {
         return Ok(found);
     }
     if let Some(found) = search_all(tx, request, &mut seen, &mut take)? {
         return Ok(found);
+    }
+    for ag in overdue {
+        if tx.meta.hints.may_satisfy(ag, request, tx.meta.is_lun_full)
+            && let Some(found) = take(tx, ag)?
+        {
+            return Ok(found);
+        }
     }
     // The driver now makes blocks usable that this host has freed, and runs a survey for blocks that other hosts have
     // freed.
@@ -515,6 +525,7 @@ fn search_among<T>(
 ) -> Step<Option<T>> {
     for ag in groups {
         if tx.meta.hints.may_satisfy(ag, request, tx.meta.is_lun_full)
+            && !tx.meta.hints.is_overdue(ag)
             && seen.insert(ag)
             && let Some(found) = take(tx, ag)?
         {
@@ -529,8 +540,14 @@ fn search_all<T>(
     tx: &mut Tx<'_>,
     request: SpaceRequest,
     seen: &mut BTreeSet<u64>,
-    take: impl FnMut(&mut Tx<'_>, u64) -> Step<Option<T>>,
+    mut take: impl FnMut(&mut Tx<'_>, u64) -> Step<Option<T>>,
 ) -> Step<Option<T>> {
+    // The host that delays one group may delay any other that this host does not have yet.
+    let has_overdue_group = tx.meta.hints.overdue_groups().next().is_some();
+    let locked = [false, true].map(|lost| Selection { lost, only_cached: true });
+    if has_overdue_group && let Some(found) = search_selected(tx, locked, request, seen, &mut take)? {
+        return Ok(Some(found));
+    }
     search_selected(tx, [false, true].map(|lost| Selection { lost, only_cached: false }), request, seen, take)
 }
 
@@ -548,7 +565,8 @@ fn search_selected<T>(
         let mut from = range.start;
         while let Some(ag) = tx.meta.hints.next_candidate(from..range.end, request, selection, tx.meta.is_lun_full) {
             from = ag + 1;
-            if seen.insert(ag)
+            if !tx.meta.hints.is_overdue(ag)
+                && seen.insert(ag)
                 && let Some(found) = take(tx, ag)?
             {
                 return Ok(Some(found));
