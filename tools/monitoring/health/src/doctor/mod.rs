@@ -101,6 +101,7 @@ const CHECKS: &[Check] = &[
     check("fragmentation", Group::Mount, fragmentation::check),
     check("boot-mount", Group::Mount, boot::boot_mount),
     check("on-evict", Group::Mount, boot::on_evict),
+    check("proxmox-ha", Group::Mount, proxmox::high_availability),
 ];
 
 impl Scene {

@@ -158,3 +158,14 @@ fn the_lvm_filter_must_reject_every_name_of_an_attached_image() {
         }
     }
 }
+
+#[test]
+fn a_failover_time_that_outlasts_proxmox_ha_is_reported() {
+    for (files, failover_ms, is_reported) in [(&[PROXMOX][..], 180_000, true), (&[PROXMOX], 90_000, false), (&[], 180_000, false)] {
+        let mut status = status();
+        status["timing"] = json!({ "lease": 45_000, "failover": failover_ms });
+        let (_root, scene) = scene(files, status);
+        let warning = scene.run(&ALL).into_iter().find(|finding| finding.check == "proxmox-ha" && finding.state == State::Warn);
+        assert_eq!(warning.map(|finding| finding.advice.ends_with("failover=90s")), is_reported.then_some(true), "{failover_ms}");
+    }
+}

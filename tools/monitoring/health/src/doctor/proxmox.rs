@@ -4,12 +4,14 @@
 
 use super::scene::{Finding, HOST, Scene, State, finding};
 use luna_client::manual::page;
-use luna_client::mounts;
+use luna_client::{mounts, paste};
 use std::path::Path;
 
 const PLUGIN: &str = "usr/share/perl5/PVE/Storage/Custom/LunaPlugin.pm";
 /// The first Linux version in which a file that is opened for direct I/O by FUSE can be mapped shared, as swtpm does with its state.
 const MIN_KERNEL_FOR_TPM: [u32; 2] = [6, 6];
+/// HA starts the guests of a failed node after 120 s, and Luna needs some of that time to fence and recover the node.
+const MAX_EVICTION_MS_FOR_HA: u64 = 90_000;
 
 /// A section of `storage.cfg` with the type `luna`.
 #[derive(Default)]
@@ -98,4 +100,22 @@ pub(super) fn kernel(scene: &Scene) -> Vec<Finding> {
     let why = "VMs whose TPM state is on a Luna volume, such as Windows 11, cannot start";
     let advice = "boot Linux 6.6 or later, or keep TPM state on another storage";
     vec![finding(State::Warn, HOST, format!("it runs Linux {release}"), why, advice)]
+}
+
+/// A failed node must be recovered before HA starts its guests elsewhere.
+pub(super) fn high_availability(scene: &Scene) -> Vec<Finding> {
+    let Some(mount) = scene.mount.as_ref().filter(|_| is_node(scene)) else { return Vec::new() };
+    let timing = &scene.status().timing;
+    let limit_seconds = MAX_EVICTION_MS_FOR_HA / 1000;
+    let too_long = |(setting, ms): (&str, u64)| {
+        let found = format!("{setting} is {} s, so a failed node may keep its images locked for that long", ms / 1000);
+        let why = "Proxmox VE HA restarts the guests of a failed node after about two minutes, and those starts may time out";
+        let advice = format!("if HA manages guests on this volume, run: luna tune {} {setting}={limit_seconds}s", paste::path(&mount.dir));
+        finding(State::Warn, &mount.dir.display().to_string(), found, why, advice)
+    };
+    [("lease", timing.lease), ("failover", timing.failover)]
+        .into_iter()
+        .filter(|(_, ms)| *ms > MAX_EVICTION_MS_FOR_HA)
+        .map(too_long)
+        .collect()
 }
