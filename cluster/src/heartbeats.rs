@@ -3,6 +3,7 @@
 //! Invariants:
 //! - Silence counts only up to the last *successful* read of the heartbeats. So a host that cannot read the LUN
 //!   suspects no other host.
+//! - Silence does not count while the heartbeats of this member fail, because the LUN may be write-protected for all hosts.
 //! - Silence starts when a change was seen, which is never before it was written. So it is never overestimated.
 
 mod suspicion;
@@ -99,6 +100,8 @@ pub(crate) struct HeartbeatMonitor {
     /// When the last read completed.
     read_done_ms: Ms,
     own_outage_end_ms: Option<Ms>,
+    /// Since when the heartbeat writes of this member have been failing.
+    pub(crate) unwritable_since_ms: Option<Ms>,
     /// Lease, margin and period from the last heartbeat of each slot's owner. A later claim on the slot does not change
     /// them.
     announced: BTreeMap<Slot, AnnouncedTiming>,
@@ -122,6 +125,8 @@ impl HeartbeatMonitor {
         // other.
         let known = self.read_ms.max(self.digest_ms);
         let unobserved = if self.read_ms == 0 { 0 } else { issued.saturating_sub(known).saturating_sub(max_read_gap_ms(period_ms)) };
+        let excused_from_ms = self.unwritable_since_ms.map(|since_ms| self.read_ms.max(since_ms + max_read_gap_ms(period_ms)));
+        let unobserved = unobserved.max(excused_from_ms.map_or(0, |from_ms| issued.saturating_sub(from_ms)));
         for x in self.slots.values_mut().filter(|_| unobserved > 0) {
             x.changed_ms = (x.changed_ms + unobserved).min(now);
             x.owner_ms = (x.owner_ms + unobserved).min(now);
@@ -129,7 +134,8 @@ impl HeartbeatMonitor {
         if unobserved > 0 {
             self.links.forget_mute();
         }
-        if self.read_done_ms > 0 && now > self.read_done_ms.max(self.digest_ms) + OUTAGE_BEATS * period_ms {
+        let last_healthy_ms = self.read_done_ms.max(self.digest_ms).min(self.unwritable_since_ms.unwrap_or(Ms::MAX));
+        if self.read_done_ms > 0 && now > last_healthy_ms + OUTAGE_BEATS * period_ms {
             self.own_outage_end_ms = Some(now);
         }
         self.read_done_ms = now;

@@ -420,6 +420,8 @@ pub struct SilentLun {
     pub ms: u64,
     /// Programs get errors after this time. `None`: they wait without a limit, or the daemon is older.
     pub errors_in_ms: Option<u64>,
+    /// It responds, but refuses all writes.
+    pub write_protected: bool,
 }
 
 #[cfg(test)]

@@ -11,17 +11,23 @@
 //! (at most P, see "Lease arithmetic" in `docs/internals/recovery.md`). The clock is CLOCK_BOOTTIME, because it runs while the machine is suspended.
 //! Heartbeats bypass the gate: a paused host needs them to renew its lease.
 
+mod heartbeats;
 mod queue;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
 
 use crate::chunks::{DISCARD_CHUNK, for_each_chunk};
 use crate::latency::{Latency, LunTimes};
 use crate::{Disk, Durability, Geometry, LunError, Result};
+use heartbeats::Heartbeats;
 use luna_sys::lane;
+
+/// The delay before a write is repeated that the LUN has refused.
+const REFUSAL_RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// Milliseconds of CLOCK_BOOTTIME.
 pub fn boottime_ms() -> u64 {
@@ -48,6 +54,7 @@ pub struct LeaseGate {
     waiting: Mutex<Waiting>,
     changed: Condvar,
     times: Arc<LunTimes>,
+    heartbeats: Mutex<Heartbeats>,
 }
 
 impl LeaseGate {
@@ -83,6 +90,16 @@ impl LeaseGate {
         self.is_closed_forever.store(true, Ordering::Release);
         self.until_ms.store(0, Ordering::Release);
         self.wake(&Err(self.error()));
+    }
+
+    /// A heartbeat write of this host has ended. While those fail, the writes that the LUN refuses are repeated.
+    pub fn note_heartbeat(&self, is_written: bool) {
+        self.heartbeats.lock().note(is_written);
+    }
+
+    /// Whether the last heartbeat write has failed, although an earlier one succeeded.
+    pub fn are_heartbeats_failing(&self) -> bool {
+        self.heartbeats.lock().are_failing()
     }
 
     /// How long the requests took that have passed this gate.
@@ -223,10 +240,26 @@ impl GuardedDisk {
         Err(LunError::Gone("the lease or the slot claim of this host has expired".into()))
     }
 
+    /// Sends a write through the gate, and repeats it for as long as the LUN may be write-protected.
+    fn send_write(&self, request: impl Fn() -> Result<()>) -> Result<()> {
+        let mut first_refusal = None;
+        loop {
+            self.check_gate()?;
+            let Err(error) = request() else { return Ok(()) };
+            let heartbeats = *self.gate.heartbeats.lock();
+            let is_excused = heartbeats.excuse_refusal(*first_refusal.get_or_insert(heartbeats));
+            if !self.waits || !is_excused || !error.may_be_write_protected(&*self.inner) {
+                return Err(error);
+            }
+            lane::waits_for_disk();
+            std::thread::sleep(REFUSAL_RETRY_DELAY);
+        }
+    }
+
     /// Discards or zeroes a range. A disk needs several system calls for a long one, and each of them needs the lease.
     fn clear(&self, offset: u64, len: u64, request: impl Fn(u64, u64) -> Result<()>) -> Result<()> {
         let _counted = self.count_request();
-        for_each_chunk(offset, len, DISCARD_CHUNK, |at, count| self.check_gate().and_then(|()| request(at, count)))
+        for_each_chunk(offset, len, DISCARD_CHUNK, |at, count| self.send_write(|| request(at, count)))
     }
 }
 
@@ -251,7 +284,7 @@ impl Disk for GuardedDisk {
         self.in_flight.load(Ordering::Acquire) == 0 && self.inner.is_drained()
     }
 
-    fn max_outage(&self) -> Option<std::time::Duration> {
+    fn max_outage(&self) -> Option<Duration> {
         self.inner.max_outage()
     }
 
@@ -279,22 +312,19 @@ impl Disk for GuardedDisk {
 
     fn write_at(&self, buf: &[u8], offset: u64, durability: Durability) -> Result<()> {
         let _counted = self.count_request();
-        self.check_gate()?;
-        self.writes(durability).time(|| self.inner.write_at(buf, offset, durability))?;
+        self.send_write(|| self.writes(durability).time(|| self.inner.write_at(buf, offset, durability)))?;
         if durability == Durability::Fua { self.check_gate() } else { Ok(()) }
     }
 
     fn write_vectored_at(&self, bufs: &[&[u8]], offset: u64, durability: Durability) -> Result<()> {
         let _counted = self.count_request();
-        self.check_gate()?;
-        self.writes(durability).time(|| self.inner.write_vectored_at(bufs, offset, durability))?;
+        self.send_write(|| self.writes(durability).time(|| self.inner.write_vectored_at(bufs, offset, durability)))?;
         if durability == Durability::Fua { self.check_gate() } else { Ok(()) }
     }
 
     fn write_and_flush(&self, bufs: &[&[u8]], offset: u64) -> Result<()> {
         let _counted = self.count_request();
-        self.check_gate()?;
-        self.gate.times.flush.time(|| self.inner.write_and_flush(bufs, offset))?;
+        self.send_write(|| self.gate.times.flush.time(|| self.inner.write_and_flush(bufs, offset)))?;
         self.check_gate()
     }
 

@@ -16,6 +16,7 @@
 //! * A write is sent again over a new connection only if [`OpenOptions::resend_ok`] allows it.
 //! * An NBD server that does not come back fails all requests after a limited time.
 //! * With a lease gate, a write for which the target has no space waits until it has.
+//! * With a lease gate, a write that a write-protected LUN has refused is repeated.
 //!
 //! This crate knows no volumes, slots or locks, and caches nothing. It does not decide which host may write; it only fences the
 //! hosts that the caller names.
@@ -65,7 +66,7 @@ pub use open::open;
 pub use opened::Lun;
 pub use options::{LunIdentity, OpenOptions, ResendHook};
 pub use queue::{DataQueue, InlineQueue, Receivers, may_wait_for};
-pub use refused::{has_refused_flush, server_instance};
+pub use refused::{has_refused_flush, is_export_read_only, server_instance};
 pub use reminder::Reminder;
 pub use reserve::{Reservation, WritePermit};
 pub use space::{Parts, Shortage, given_back};
@@ -147,9 +148,31 @@ impl LunError {
         *op != "flush" && matches!(source.raw_os_error(), Some(libc::ENOSPC | libc::EDQUOT))
     }
 
+    /// Whether the target has said that it accepts no writes. A fence never looks like this: it is a reservation conflict, or a refused
+    /// connection. Nor does a flush, which may have lost data whatever its error is.
+    pub fn is_write_protected(&self) -> bool {
+        self.cause_of_failed_write().is_some_and(syscall::is_write_protected)
+    }
+
+    /// Like [`Self::is_write_protected`], but includes the errors of a block device that have other causes too. The kernel reports DATA PROTECT
+    /// as `EREMOTEIO`, a read-only NVMe range as `ENODATA`, and a protected namespace or backing file as `EIO`.
+    pub(crate) fn may_be_write_protected(&self, disk: &dyn Disk) -> bool {
+        match self.cause_of_failed_write().and_then(io::Error::raw_os_error) {
+            Some(libc::EREMOTEIO | libc::ENODATA | libc::EIO) => disk.ends_failed_requests(),
+            _ => self.is_write_protected(),
+        }
+    }
+
+    fn cause_of_failed_write(&self) -> Option<&io::Error> {
+        match self {
+            Self::Io { op: "write" | "write zeroes" | "discard", source, .. } => Some(source),
+            _ => None,
+        }
+    }
+
     /// Whether nothing of the request that failed can take effect later. Some or all of it may have taken effect already.
     pub fn is_over(&self) -> bool {
-        self.is_no_space() || matches!(self, Self::Unsent(_) | Self::Aborted(_))
+        self.is_no_space() || self.is_write_protected() || matches!(self, Self::Unsent(_) | Self::Aborted(_))
     }
 
     /// A copy of this error (`io::Error` has no `Clone`). One broken connection fails many requests.

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use parking_lot::{Mutex, RwLock};
 
@@ -15,6 +15,8 @@ pub(crate) struct Refused {
     pub(crate) open_questions: RwLock<()>,
     /// See [`server_instance`].
     pub(crate) instance: Mutex<Option<String>>,
+    /// See [`is_export_read_only`].
+    pub(crate) is_read_only: AtomicBool,
 }
 
 static REFUSED: Mutex<BTreeMap<PathBuf, Arc<Refused>>> = Mutex::new(BTreeMap::new());
@@ -32,4 +34,9 @@ pub fn has_refused_flush() -> bool {
 /// The instance token that `luna serve` has last offered at this address. It changes when the server may have lost its cache.
 pub fn server_instance(address: &str) -> Option<String> {
     refused_flushes(Path::new(address)).instance.lock().clone()
+}
+
+/// Whether the NBD server at this address has offered only a read-only export when a writer last reached it.
+pub fn is_export_read_only(address: &str) -> bool {
+    refused_flushes(Path::new(address)).is_read_only.load(Ordering::Relaxed)
 }

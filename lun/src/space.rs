@@ -273,7 +273,7 @@ impl Disk for PatientDisk {
     }
 }
 
-/// A write of a data queue for which the LUN had no space.
+/// A write of a data queue for which the LUN had no space, or that it refused while it was write-protected.
 pub(crate) struct Refused {
     pub(crate) offset: u64,
     pub(crate) data: Vec<u8>,
@@ -311,6 +311,11 @@ impl Line {
     /// Takes over a write. It completes when there is space for it.
     pub(crate) fn wait(self: &Arc<Self>, write: Refused) {
         self.shortage.report(&*self.disk);
+        self.retry(write);
+    }
+
+    /// Takes over a write that was refused for any reason. If the LUN is write-protected, the lease gate repeats it.
+    pub(crate) fn retry(self: &Arc<Self>, write: Refused) {
         let mut state = self.state.lock();
         state.writes.push_back(write);
         if state.has_thread {

@@ -49,9 +49,14 @@ pub fn is_no_space(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::ENOSPC | libc::EDQUOT | libc::EFBIG))
 }
 
-/// The error of a failed flush. A write without space has changed nothing, but a flush without space has lost writes, like any other.
+/// Whether a write was refused because its file or device is read-only at the moment.
+pub fn is_write_protected(error: &io::Error) -> bool {
+    matches!(error.raw_os_error(), Some(libc::EPERM | libc::EROFS | libc::EACCES))
+}
+
+/// The error of a failed flush. A write without space or permission has changed nothing, but such a flush has lost writes, like any other.
 pub fn flush_error(error: io::Error) -> io::Error {
-    if is_no_space(&error) { io::Error::from_raw_os_error(libc::EIO) } else { error }
+    if is_no_space(&error) || is_write_protected(&error) { io::Error::from_raw_os_error(libc::EIO) } else { error }
 }
 
 /// Frees a range so that it reads as zeroes: punches a hole into a file; zeroes a device, with unmap if it supports that.

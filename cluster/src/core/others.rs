@@ -58,6 +58,7 @@ impl Core {
                 blocks.to_mut()[slot] = Block::zeroed();
             }
         }
+        self.monitor.unwritable_since_ms = self.beats_fail_since.filter(|_| self.phase == Phase::Member);
         let changed = self.monitor.update(&self.cfg.layout, &blocks, issued, self.now, self.cfg.timing.beat_ms);
         self.beats_read_ms = Some(issued);
         let is_copy = |b: &Beat| b.nonce == self.cfg.nonce && self.own_beats.is_foreign(b);

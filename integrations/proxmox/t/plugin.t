@@ -60,6 +60,7 @@ subtest 'which states of the daemon take the storage offline' => sub {
         qq({$member,"problems":[{"kind":"being-fenced"},{"kind":"low-space"}]}) => qr/^\z/,
         qq({$member,"silent_luns":[{"lun":"/dev/sdb","ms":2500}]}) => qr!offline: /dev/sdb has not answered for 2 s!,
         qq({$member,"reason":"journal error"}) => qr/offline: this host has stopped using the volume: journal error/,
+        '{"state":"member","problems":[{"kind":"write-protected","why":"WHY","do":"ACTION"}]}' => qr/is offline: WHY; ACTION\n\z/,
         '{"state":"paused","problems":[{"kind":"lun-away","why":"WHY","do":"ACTION"}]}' => qr/^storage 'vms' is offline: WHY; ACTION\n\z/,
         '{"state":"paused"}' => qr/offline: the state of this host is 'paused'/,
         '{"state":"member"}' => qr/offline: the volume is still being mounted/,

@@ -7,7 +7,7 @@
 //! | errno | meaning | action |
 //! |---|---|---|
 //! | `EBADE` | reservation conflict | `Reservation::examine` finds the reason |
-//! | `ENODATA`, `EILSEQ`, `EREMOTEIO` | bad block or rejected command | return the error |
+//! | `ENODATA`, `EILSEQ`, `EREMOTEIO` | bad block or rejected command | return the error; the lease gate repeats a write if the LUN is write-protected |
 //! | `ENOSPC` | the array has no space for this thin LUN | return the error: the callers wait ([`crate::space`]) |
 //! | any other | failed path, timeout, unspecified I/O error | wait while the LUN is unreachable; else retry, then return the error |
 //! | any of the last three, from a flush | the target could not store its write cache | return the error, unless the LUN is unreachable |

@@ -367,6 +367,9 @@ impl Inner {
             if matches!(pending, Pending::Flush { .. } | Pending::Write { force: Force::Flush, .. }) {
                 self.target.note_refused(&error);
             }
+            if error.is_write_protected() {
+                return self.retry_later(pending, error);
+            }
             return if error.is_no_space() { self.keep(pending, error, conn) } else { pending.fail(error) };
         }
         match pending {
@@ -379,6 +382,17 @@ impl Inner {
                 done(if force == Force::Doubt { Err(self.target.note_full_cache()) } else { Ok(()) });
             }
             Pending::Flush { done, mark } => done(self.target.note_flushed(mark, stream)),
+        }
+    }
+
+    /// The export is write-protected. A write waits until that ends, if it may.
+    fn retry_later(&self, pending: Pending, error: LunError) {
+        match (pending, &self.line) {
+            (Pending::Write { offset, payload, force: force @ (Force::Nothing | Force::Flush), done }, Some(line)) => {
+                let durability = if force == Force::Flush { Durability::Fua } else { Durability::Plain };
+                line.retry(Refused { offset, data: Arc::unwrap_or_clone(payload), durability, done });
+            }
+            (other, _) => other.fail(error),
         }
     }
 

@@ -1,7 +1,7 @@
 //! The state of one NBD server that all connections of a LUN share, and the rules for reconnecting.
 //!
 //! **Invariants.**
-//! * A server that has another LUN counts as away. One that comes back too small, read-only or with fewer capabilities is refused.
+//! * A server that has another LUN, or comes back read-only, counts as away. One that comes back too small or with fewer capabilities is refused.
 //! * Attempts to reconnect have a time limit. After it, all requests fail at once with the same error, until the LUN is opened again.
 //! * Suppose a connection broke while completed writes were not flushed. If the server cannot prove that it kept its cache (`luna serve`
 //!   can), all later flushes fail, because the writes may be lost.
@@ -184,8 +184,14 @@ impl Target {
                 self.what, now.size_bytes
             )));
         }
-        let worse = (now.read_only && !then.read_only)
-            || (then.can_flush && !now.can_flush)
+        if !then.read_only {
+            self.refused.0.is_read_only.store(now.read_only, Ordering::Relaxed);
+            if now.read_only {
+                // This connection would stay read-only even after the export has become writable again.
+                return Err(LunError::io("connect", 0, std::io::Error::from_raw_os_error(libc::EROFS)));
+            }
+        }
+        let worse = (then.can_flush && !now.can_flush)
             || (then.multi_conn && !now.multi_conn)
             || now.max_io_bytes < then.max_io_bytes
             || (then.can_fua && !now.can_fua);

@@ -135,6 +135,8 @@ pub struct Span {
     /// Since when a synchronous write to each LUN is under way or has failed. 0: the last one was successful. Reads do not count: an array
     /// can go on to answer them when it takes no more data.
     silent_since: [AtomicU64; MAX_LUNS],
+    /// The LUNs that have refused their last synchronous write, although they respond (bit = number).
+    write_protected: AtomicU64,
 }
 
 impl Span {
@@ -156,6 +158,7 @@ impl Span {
             line: Arc::default(),
             blocked: BlockedWrites::default(),
             wait: OnceLock::new(),
+            write_protected: AtomicU64::new(0),
             silent_since: Default::default(),
         })
     }
@@ -247,6 +250,11 @@ impl Span {
         Duration::from_millis(if since == 0 { 0 } else { crate::boottime_ms().saturating_sub(since) })
     }
 
+    /// Whether this LUN has refused its last synchronous write, although it responds.
+    pub fn is_write_protected(&self, number: usize) -> bool {
+        self.write_protected.load(Ordering::Relaxed) >> number & 1 == 1
+    }
+
     /// Sends a synchronous write to a LUN, and notes whether the LUN completes it.
     fn ask(&self, era: &Era, number: usize, request: impl FnOnce(&Lun) -> Result<()>) -> Result<()> {
         let lun = era.lun(number)?;
@@ -257,6 +265,11 @@ impl Span {
         let result = request(lun);
         if result.is_ok() {
             since.store(0, Ordering::Relaxed);
+        }
+        if result.as_ref().is_err_and(|error| shows_write_protection(error, &*lun.disk)) {
+            self.write_protected.fetch_or(1 << number, Ordering::Relaxed);
+        } else if self.is_write_protected(number) {
+            self.write_protected.fetch_and(!(1 << number), Ordering::Relaxed);
         }
         result
     }
@@ -369,6 +382,12 @@ impl std::fmt::Debug for Span {
             .field("line", &self.line)
             .finish_non_exhaustive()
     }
+}
+
+/// A device without paths fails a write with the same error as some write-protected ones, but it fails reads too.
+fn shows_write_protection(error: &LunError, disk: &dyn Disk) -> bool {
+    let is_refusal = || error.may_be_write_protected(disk) && disk.read_at(&mut [0; BLOCK_BYTES as usize], 0).is_ok();
+    error.is_write_protected() || is_refusal()
 }
 
 impl Disk for Span {

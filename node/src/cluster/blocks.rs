@@ -138,7 +138,9 @@ pub fn serve_disk(host: &Arc<Host>, cluster_disk: &ClusterDisk, jobs: &Receiver<
                     cluster_disk.write_mark.around_unless(write, BlockError::is_over)
                 } else if cluster_disk.beats.contains(&block) {
                     // a host that does not reach all LUNs of the volume must not look alive: others would wait for what it cannot write
-                    disk.write_everywhere(&bytes.0, block * BLOCK_U64, durability).map_err(BlockError::Lun)
+                    let written = disk.write_everywhere(&bytes.0, block * BLOCK_U64, durability);
+                    host.gate().note_heartbeat(written.is_ok());
+                    written.map_err(BlockError::Lun)
                 } else {
                     disk.write_at(&bytes.0, block * BLOCK_U64, durability).map_err(BlockError::Lun)
                 };
@@ -178,7 +180,8 @@ fn write_register(
                 return Err(BlockError::LeaseExpired);
             }
         } else if let Err(e) = disk.write_at(&bytes.0, block * BLOCK_U64, durability) {
-            // the lease is valid, so heartbeats reach the LUN and only this block fails: give up, so that another host decides instead
+            fails_since.take_if(|_| host.gate().are_heartbeats_failing());
+            // if heartbeats reach the LUN, only this block fails: give up, so that another host decides instead
             let since = *fails_since.get_or_insert_with(now_ms);
             // a LUN that has no space, or was away, delays the other hosts, too
             let may_wait = if e.is_over() { keeps_register() } else { now_ms() <= since + REGISTER_MS && may_repeat() };

@@ -29,9 +29,11 @@ pub(crate) fn silent_luns(mount: &MountState) -> Vec<SilentLun> {
     // requests to a disk wait without a limit
     let is_disk = |n: usize| mount.luns.get(n).is_none_or(|lun| matches!(lun.spec, LunSpec::Path(_)));
     let show = |luns: &[usize], silent: Duration| {
-        let errors_in = (!luns.iter().all(|n| is_disk(*n))).then(|| AWAY.saturating_sub(silent).as_millis() as u64);
+        let refuses_writes = luns.iter().any(|n| beats.is_write_protected(*n));
+        let write_protected = refuses_writes || luns.iter().any(|n| luna_lun::is_export_read_only(&name(*n)));
+        let errors_in = (!refuses_writes && !luns.iter().all(|n| is_disk(*n))).then(|| AWAY.saturating_sub(silent).as_millis() as u64);
         let names: Vec<String> = luns.iter().map(|n| name(*n)).collect();
-        SilentLun { lun: Some(names.join(" or ")), ms: silent.as_millis() as u64, errors_in_ms: errors_in }
+        SilentLun { lun: Some(names.join(" or ")), ms: silent.as_millis() as u64, errors_in_ms: errors_in, write_protected }
     };
     let silent = numbers.iter().map(|n| (*n, beats.silent_for(*n))).filter(|(_, silent)| *silent > SILENT);
     let found: Vec<SilentLun> = silent.map(|(n, silent)| show(&[n], silent)).collect();

@@ -26,7 +26,7 @@ use parking_lot::Mutex;
 use rustix::fs::Advice;
 
 use crate::shared::{Losses, Shared};
-use luna_lun::syscall::{is_no_space, missed_error};
+use luna_lun::syscall::{is_no_space, is_write_protected, missed_error};
 
 impl Losses {
     pub(crate) fn new(path: PathBuf, file: &File) -> io::Result<Self> {
@@ -73,8 +73,8 @@ impl Shared {
                 (None, Ok(())) if losses.failures.load(Ordering::SeqCst) == before => return Ok(result),
                 // it ran while another request failed
                 (None, Ok(())) => continue,
-                // the write has found no space, so nothing was accepted
-                (None, Err(error)) if is_no_space(error) => return Ok(result),
+                // the write has found no space or was refused, so nothing was accepted
+                (None, Err(error)) if is_no_space(error) || is_write_protected(error) => return Ok(result),
                 (Some(error), _) | (None, Err(error)) => error,
             };
             losses.failures.fetch_add(1, Ordering::SeqCst);

@@ -23,7 +23,7 @@ pub(super) fn complete(real: &mut Value, sample: &Value) {
 }
 
 fn silent_lun() -> SilentLun {
-    SilentLun { lun: Some(String::new()), ms: 0, errors_in_ms: Some(0) }
+    SilentLun { lun: Some(String::new()), ms: 0, errors_in_ms: Some(0), write_protected: false }
 }
 
 fn times() -> Times {

@@ -54,6 +54,8 @@ pub enum Kind {
     Stopped,
     /// The LUN is unreachable, and I/O is paused.
     LunAway,
+    /// The LUN refuses all writes, and I/O is paused.
+    WriteProtected,
     /// Heartbeats are so late that the lease is about to expire.
     LunSlow,
     /// The storage behind a thin-provisioned LUN is full.
@@ -139,6 +141,7 @@ impl Kind {
         match self {
             Self::Stopped => "this host has stopped using the volume",
             Self::LunAway => "has been unreachable from this host for",
+            Self::WriteProtected => "has been write-protected for",
             Self::LunSlow => "I/O on this host will be paused",
             Self::StorageFull => "the backing storage is out of space for",
             Self::DamagedSlot => "is damaged, so no host can mount, unmount or be recovered",
@@ -185,6 +188,7 @@ impl Kind {
         match self {
             Self::Stopped => "This host has stopped",
             Self::LunAway | Self::LunSlow | Self::BypassStuck => "The LUN is unreachable",
+            Self::WriteProtected => "The LUN is write-protected",
             Self::Damage | Self::DamagedSlot => "The volume is damaged",
             Self::SocketLost => "The control socket is missing",
             Self::NotResumed => "A file was not resumed",
@@ -250,8 +254,7 @@ pub fn without_links(r: &Status, target: &str) -> Vec<Problem> {
     }
     let checks = [
         stopped,
-        paused,
-        late_heartbeats,
+        lun_outage,
         full,
         damaged_register,
         damage,
@@ -364,7 +367,19 @@ fn silent_lun(r: &Status) -> (&str, &str) {
     }
 }
 
-fn paused(r: &Status, _: &str) -> Vec<Problem> {
+fn lun_outage(status: &Status, _: &str) -> Vec<Problem> {
+    let protected = status.silent_luns.iter().find(|lun| lun.write_protected && status.state != HostState::Withdrawn);
+    let Some(protected) = protected else { return [paused(status), late_heartbeats(status)].concat() };
+    let lun = protected.lun.as_deref().filter(|_| status.volume.luns.len() > 1).unwrap_or("the LUN");
+    let mut why = format!("{lun} has been write-protected for {}; I/O is paused until it accepts writes again", outage(protected.ms));
+    if let Some(ms) = protected.errors_in_ms {
+        let _ = write!(why, ", and will fail in {}", outage(ms));
+    }
+    let action = "make the LUN writable for this host: check its access mode, its replication role and the free space of its pool";
+    problem(Kind::WriteProtected, Health::Degraded, why, action.into())
+}
+
+fn paused(r: &Status) -> Vec<Problem> {
     if r.state != HostState::Paused {
         return Vec::new();
     }
@@ -392,7 +407,7 @@ fn paused(r: &Status, _: &str) -> Vec<Problem> {
 }
 
 /// Heartbeats renew the lease every 0.4 s, so less than 30 % of it remains only if they are late.
-fn late_heartbeats(r: &Status, _: &str) -> Vec<Problem> {
+fn late_heartbeats(r: &Status) -> Vec<Problem> {
     let Some(lease) = r.lease.as_ref().filter(|l| r.state == HostState::Member && l.margin_ms * 10 < l.length_ms as i64 * 3) else {
         return Vec::new();
     };

@@ -36,6 +36,7 @@ fn each_problem_has_a_state_and_an_action() {
             "storage target",
         ),
         (json!({ "lease": { "margin_ms": 3000, "length_ms": 12000 } }), Health::Degraded, "the array"),
+        (json!({ "state": "paused", "silent_luns": [{ "ms": 9000, "write_protected": true }] }), Health::Degraded, "make the LUN writable"),
         (json!({ "full_luns": ["/dev/mapper/a"] }), Health::Degraded, "thin pool"),
         (json!({ "full_luns": ["nbd://b/lun"] }), Health::Degraded, "backing file system of the NBD server"),
         (json!({ "disks": [{ "file": "a.raw", "revoking_ms": 20 }] }), Health::Ok, ""),

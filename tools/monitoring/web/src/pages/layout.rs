@@ -76,7 +76,7 @@ fn casualties(summary: &Summary<'_>) -> Option<String> {
 }
 
 fn is_paused(summary: &Summary<'_>) -> bool {
-    summary.problems.iter().any(|problem| problem.kind == Kind::LunAway)
+    summary.problems.iter().any(|problem| matches!(problem.kind, Kind::LunAway | Kind::WriteProtected))
 }
 
 fn word(summary: &Summary<'_>) -> String {

@@ -73,7 +73,7 @@ sub assert_usable {
 sub why_unusable {
     my ($report) = @_;
 
-    my ($problem) = grep { ($_->{kind} // '') =~ m/^(?:stopped|lun-away)$/ } ($report->{problems} // [])->@*;
+    my ($problem) = grep { ($_->{kind} // '') =~ m/^(?:stopped|lun-away|write-protected)$/ } ($report->{problems} // [])->@*;
     return "$problem->{why}; $problem->{do}" if $problem;
     # Earlier releases report only the state.
     my $advice = "see 'luna status'";
