@@ -6,9 +6,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use parking_lot::{Condvar, Mutex};
+use parking_lot::Mutex;
 
 use super::{Op, Owner, PosixError, PosixLock, PosixResult, RangeTables, Space};
+use crate::cache::{Answer, Threads};
 use crate::name::Name;
 
 /// Identifies one operation of one client.
@@ -50,17 +51,11 @@ struct State {
     withdrawn: bool,
 }
 
-/// The result that [`PosixClient::run`] waits for.
-#[derive(Default)]
-struct Reply {
-    result: Mutex<Option<PosixResult>>,
-    ready: Condvar,
-}
-
 /// Byte-range locks for the processes of one host. The rules are at the top of this file.
 pub struct PosixClient {
     slot: u16,
     requester: Option<Arc<dyn PosixRequester>>,
+    threads: Option<Arc<dyn Threads>>,
     state: Mutex<State>,
 }
 
@@ -68,13 +63,19 @@ impl PosixClient {
     /// A client for the host in `slot`.
     #[must_use]
     pub fn new(slot: u16, requester: Arc<dyn PosixRequester>) -> Arc<Self> {
-        Arc::new(Self { slot, requester: Some(requester), state: Mutex::default() })
+        Arc::new(Self { slot, requester: Some(requester), threads: None, state: Mutex::default() })
+    }
+
+    /// Like [`Self::new`], for the simulator: callers wait through `threads`.
+    #[must_use]
+    pub fn with_threads(slot: u16, requester: Arc<dyn PosixRequester>, threads: Arc<dyn Threads>) -> Arc<Self> {
+        Arc::new(Self { slot, requester: Some(requester), threads: Some(threads), state: Mutex::default() })
     }
 
     /// A client for one host without a cluster.
     #[must_use]
     pub fn local() -> Arc<Self> {
-        Arc::new(Self { slot: 0, requester: None, state: Mutex::default() })
+        Arc::new(Self { slot: 0, requester: None, threads: None, state: Mutex::default() })
     }
 
     /// Notes a range that this host has kept through a restart, so that its owner can release it.
@@ -170,20 +171,10 @@ impl PosixClient {
     /// # Errors
     /// The error of the operation.
     pub fn run(&self, name: &Name, op: Op) -> PosixResult {
-        let reply = Arc::new(Reply::default());
-        let shared = Arc::clone(&reply);
-        let done = move |result| {
-            *shared.result.lock() = Some(result);
-            shared.ready.notify_one();
-        };
-        self.start(name, op, Box::new(done));
-        let mut answer = reply.result.lock();
-        loop {
-            if let Some(result) = answer.take() {
-                return result;
-            }
-            reply.ready.wait(&mut answer);
-        }
+        let answer = Arc::new(Answer::default());
+        let theirs = Arc::clone(&answer);
+        self.start(name, op, Box::new(move |result| theirs.give(result)));
+        answer.take(self.threads.as_deref())
     }
 
     /// `F_SETLK` (`wait` false) or `F_SETLKW`; `end` is inclusive.

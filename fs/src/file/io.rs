@@ -57,8 +57,6 @@ pub(crate) struct FileIo {
     pub(super) in_flight: AtomicU32,
     /// The threads that read `/dev/fuse`. Not set until the file system is mounted.
     pub(crate) lanes: OnceLock<Arc<Lanes>>,
-    /// Whether appended data is buffered.
-    pub(crate) buffers_appends: AtomicBool,
     /// The mount option `sync`: every change of a file is durable before its reply.
     pub(crate) is_synchronous: AtomicBool,
     /// Why appends must not be buffered now, as a set of [`PAUSED_HERE`], [`PAUSED_ELSEWHERE`] and [`FROZEN`].
@@ -102,7 +100,6 @@ impl FileIo {
             copies: Arc::default(),
             in_flight: AtomicU32::new(0),
             lanes: OnceLock::new(),
-            buffers_appends: AtomicBool::new(true),
             is_synchronous: AtomicBool::new(false),
             unbuffered_reasons: AtomicU32::new(0),
             gated_writes: Mutex::default(),

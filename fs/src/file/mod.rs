@@ -34,7 +34,7 @@ pub use attach::passthrough::Passthrough;
 pub use attach::region_counts::{RegionCount, RegionCounts};
 pub use counters::Counters;
 pub(crate) use io::FileIo;
-pub use mirror::Mirror;
+pub use mirror::{Capacity as MirrorCapacity, Mirror};
 pub(crate) use open::handle::HandleTable;
 pub use open::handle::{OpenFile, OpenMode};
 pub(crate) use open::losses::Losses;

@@ -25,7 +25,7 @@ use crate::mount::access::ContentChange;
 use crate::mount::quotas::QUOTA;
 use crate::mount::snapshots::{MAKE, TOKEN, is_report};
 use crate::op::{self, Attr, SetAttr};
-use crate::volume::Wait;
+use crate::volume::{Needs, Wait};
 use fuser::{
     AccessFlags, BsdFileFlags, CopyFileRangeFlags, Errno, FileHandle, Filesystem, FopenFlags, INodeNo, InitFlags, IoctlFlags, KernelConfig,
     LockOwner, OpenFlags, Owner, PollEvents, PollFlags, PollNotifier, RenameFlags, ReplyAttr, ReplyBmap, ReplyCreate, ReplyData,
@@ -186,11 +186,14 @@ impl Filesystem for FuseHandler {
             return self.fs.io.resize(inode, (size, kill_suid_gid), first, then, done);
         }
         let body = move |tx: &mut Tx<'_>| {
-            let a = op::setattr(tx, ino, &set, &cred)?;
-            known.check_generation(tx, ino).map(|()| fs.with_pending_writes(a))
+            let mut changed = fs.io.set_attributes(tx, ino, &set, &cred)?;
+            changed.attr = fs.with_pending_writes(changed.attr);
+            known.check_generation(tx, ino).map(|()| changed)
         };
-        let done = self.fs.io.after_journal(done);
-        request.run_op(body, move |_, got| done(got));
+        request.run_batch(Needs::new(), body, move |fs, got| match got {
+            Ok((changed, batch)) => fs.io.record_attributes(changed, batch, done),
+            Err(error) => done(Err(error)),
+        });
     }
 
     fn readlink(&self, req: &Request, ino: INodeNo, reply: ReplyData) {

@@ -9,13 +9,15 @@
 //!
 //! The cache does no I/O. `volume` reads blocks and writes them back.
 
+use crate::metadata::attribute_history::{AttributeHistory, Attributes};
 use crate::metadata::budget::CacheBudget;
 use crate::metadata::discards::DiscardBacklog;
 use crate::metadata::group_hints::Hints;
 use crate::metadata::lock_names::{self, Class};
 use crate::metadata::rule::DisabledRules;
 use luna_dlm::Name;
-use luna_format::{Block, BlockNo, Ino, Kind};
+use luna_format::inode::Inode;
+use luna_format::{Block, BlockNo, HEADER_BYTES, Ino, Kind};
 use luna_journal::Sequence;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::Range;
@@ -68,6 +70,12 @@ pub struct CachedBlock {
     used: u64,
     /// The tick under which a clean block is in `MetadataCache::by_use`.
     listed: u64,
+}
+
+impl CachedBlock {
+    fn inode(&self) -> Option<&Inode> {
+        self.image.view(HEADER_BYTES).filter(|_| self.kind == Kind::Inode)
+    }
 }
 
 /// The version that has found a cached node in the inherited part of its tree.
@@ -140,6 +148,10 @@ pub struct MetadataCache {
     /// The LUN is full, so the current transaction can use neither a new metadata segment nor a group that was never used.
     pub(crate) is_lun_full: bool,
     pub(crate) disabled: DisabledRules,
+    /// Only a mount with a mirror keeps it.
+    pub(crate) attribute_history: Option<AttributeHistory>,
+    /// Transactions leave the times of these inodes alone, because they repeat earlier writes (`file/mirror/redo.rs`).
+    pub(crate) inodes_keeping_times: BTreeSet<Ino>,
     /// Start times of the reads in flight, in `moment`.
     fetching: BTreeSet<u64>,
     /// Blocks evicted while a read was in flight, with the time. An older read must not restore them.
@@ -255,6 +267,11 @@ impl MetadataCache {
 
     /// Stores the new image from a transaction. The image is in journal batch `sequence`, for which an fsync must wait if `is_awaited`.
     pub fn update(&mut self, block: BlockNo, image: Arc<Block>, kind: Kind, lock: Name, sequence: Sequence, is_awaited: bool) {
+        if let Some(history) = &mut self.attribute_history
+            && let Some(old) = self.blocks.get(&block).and_then(CachedBlock::inode)
+        {
+            history.note_change(block, old, sequence);
+        }
         self.tick += 1;
         let freed = self.freed_dirty.remove(&block).map(|freed| freed.batches.first);
         let dirty = self.blocks.get(&block).and_then(|c| c.dirty);
@@ -272,6 +289,12 @@ impl MetadataCache {
                 listed: self.tick,
             },
         );
+    }
+
+    /// The attributes that a cached inode can have if a crash undoes the next transaction. `None` on a mount without a mirror.
+    pub(crate) fn attributes_after_crash(&self, ino: Ino) -> Option<[Attributes; 3]> {
+        let history = self.attribute_history.as_ref()?;
+        Some(history.possible_after_crash(ino, Attributes::of(self.blocks.get(&ino)?.inode()?)))
     }
 
     fn dirty_block(&self, block: BlockNo) -> Option<DirtyBlock> {

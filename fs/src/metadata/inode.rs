@@ -35,10 +35,16 @@ pub fn create(tx: &mut Tx<'_>, near: BlockNo, set: impl FnOnce(&mut Inode)) -> S
 /// Changes the fields of an inode in use. Needs EX.
 pub fn update<R>(tx: &mut Tx<'_>, ino: Ino, f: impl FnOnce(&mut Inode) -> R) -> Step<R> {
     tx.need(lock_names::inode(ino), luna_dlm::Mode::Ex)?;
-    get(tx, ino)?;
+    let old = get(tx, ino)?;
+    let keeps_times = tx.meta.inodes_keeping_times.contains(&ino);
     let block = tx.change(fetch_of(ino))?;
     let Some(fields) = block.view_mut::<Inode>(HEADER_BYTES) else { return Err(damaged(ino)) };
-    Ok(f(fields))
+    let result = f(fields);
+    if keeps_times {
+        fields.mtime_ns = old.mtime_ns;
+        fields.ctime_ns = old.ctime_ns;
+    }
+    Ok(result)
 }
 
 /// Records that the file is used by a writer in the current epoch. Needs EX only if the inode does not say so yet.

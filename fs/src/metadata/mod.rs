@@ -9,6 +9,7 @@
 
 pub mod acl;
 pub mod alloc;
+pub(crate) mod attribute_history;
 pub mod budget;
 pub mod cache;
 pub(crate) mod change_time;

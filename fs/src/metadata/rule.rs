@@ -69,6 +69,18 @@ pub enum Rule {
     MarkDurably,
     /// The ring has the overwrites of a file whose last change is not durable.
     RecordOverwrites,
+    /// A buffered append stays in the ring until its data has been written.
+    KeepBufferedEntries,
+    /// The ring has the writes with O_APPEND that were not buffered.
+    RecordUnbufferedAppends,
+    /// The ring has the changes of attributes that do not wait for the journal.
+    RecordAttributes,
+    /// Such a change waits for the journal unless its file has the current writer epoch.
+    RecordAttributesOnlyIfMarked,
+    /// A change of attributes is repeated only if no other host has changed the inode.
+    RedoOnlyUndoneAttributes,
+    /// A repeated write leaves the times of its file alone.
+    KeepTimesInRedo,
     /// A write that is not in the ring waits for the journal.
     JournalIfRingIsFull,
     /// An entry stays in the ring until it is durable.

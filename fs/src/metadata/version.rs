@@ -369,7 +369,11 @@ pub(crate) fn require_image(tx: &mut Tx<'_>, ino: Ino) -> Step<()> {
 /// `WouldBlock`: the tree is not written back.
 pub fn snapshot(tx: &mut Tx<'_>, ino: Ino, target: Ino) -> Step<()> {
     detach(tx, ino, target)?;
+    let ctime_ns = inode::get(tx, ino)?.ctime_ns;
     inherit(tx, ino, target)?;
+    // The image was only read. With a new change time, tar would report that it has changed, backups would read it again, and a host that
+    // resumes it would have to assume a change of its attributes.
+    inode::update(tx, ino, |i| i.ctime_ns = ctime_ns)?;
     // The image still has the same tree, so its cached extents stay valid.
     tx.effects.retain(|effect| *effect != content_replaced(ino));
     Ok(())

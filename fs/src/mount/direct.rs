@@ -1,13 +1,15 @@
 //! Blocking calls on open files, for code in this process, such as the simulator.
 //!
-//! Invariant: each call does what the FUSE handler does, and then waits for the result. Operations on names and attributes run through
+//! Invariant: each call does what the FUSE handler does, and then waits for the result. Operations on names run through
 //! [`Fs::run`] instead.
 
 use crate::error::FsError;
 use crate::file::{AttachedFile, OpenFile, OpenMode, WriteOptions};
 use crate::mount::Fs;
+use crate::op::{Attr, Cred, SetAttr};
 use crate::volume::{Ticket, Wait};
 use luna_dlm::Answer;
+use luna_dlm::posix::{Op, PosixResult};
 use luna_format::Ino;
 use std::sync::Arc;
 
@@ -15,6 +17,34 @@ impl Fs {
     /// open(2) of an existing file.
     pub fn open_wait(self: &Arc<Self>, ino: Ino, flags: i32) -> Result<Arc<OpenFile>, FsError> {
         self.open(ino, OpenMode::from_flags(flags), Wait::Yes)?.ok_or(FsError::WouldBlock)
+    }
+
+    /// The first attempt at open(2), which a FUSE thread makes. `None`: it would have to wait.
+    pub fn try_open(self: &Arc<Self>, ino: Ino, flags: i32) -> Result<Option<Arc<OpenFile>>, FsError> {
+        self.open(ino, OpenMode::from_flags(flags), Wait::No)
+    }
+
+    /// Like [`Self::open_wait`], but returns the number of a handle, which can be resumed.
+    pub fn open_handle(self: &Arc<Self>, ino: Ino, flags: i32) -> Result<u64, FsError> {
+        Ok(self.add_handle(self.open_wait(ino, flags)?, 0))
+    }
+
+    /// `None` if the handle is closed or was not resumed.
+    pub fn file_of_handle(&self, handle: u64) -> Option<Arc<OpenFile>> {
+        self.files.get(handle)
+    }
+
+    /// Takes, tests or releases a file lock, as fcntl(2) does.
+    pub fn lock_file(self: &Arc<Self>, file: &OpenFile, handle: u64, op: Op) -> PosixResult {
+        let answer = Arc::new(Answer::default());
+        let theirs = Arc::clone(&answer);
+        self.start_file_lock(&file.inode, handle, op, Box::new(move |result| theirs.give(result)));
+        answer.take(self.volume.threads())
+    }
+
+    /// Whether a file is open on this host, or the work of its last close is still going on.
+    pub fn is_in_use(&self, ino: Ino) -> bool {
+        self.inodes.find(ino).is_some()
     }
 
     /// close(2).
@@ -63,6 +93,15 @@ impl Fs {
     pub fn ftruncate(&self, file: &OpenFile, size: u64) -> Result<(), FsError> {
         self.io.truncate(&file.inode, size, false, Wait::Yes)?.ok_or(FsError::WouldBlock)?;
         self.io.empty_ring()
+    }
+
+    /// chmod(2), chown(2) and utimensat(2).
+    pub fn set_attributes(&self, ino: Ino, set: &SetAttr, cred: &Cred) -> Result<Attr, FsError> {
+        let (changed, batch) = self.volume.run_seq(|tx| self.io.set_attributes(tx, ino, set, cred))?;
+        let answer = Arc::new(Answer::default());
+        let theirs = Arc::clone(&answer);
+        self.io.record_attributes(changed, batch, move |result| theirs.give(result));
+        answer.take(self.volume.threads())
     }
 
     /// fallocate(2).

@@ -13,7 +13,7 @@ impl Fs {
     pub fn use_mirror(&self, mirror: Arc<Mirror>) {
         mirror.ring.clear_inherited();
         crate::file::populate_zeroes();
-        self.write_through();
+        self.volume.meta.lock().attribute_history.get_or_insert_default();
         self.sync_names();
         let _ = self.io.mirror.set(mirror);
         self.io.follow_writer_epoch();
@@ -38,7 +38,7 @@ impl Fs {
     }
 
     /// Closes a handle, which may have failed or been closed before.
-    pub(crate) fn close_handle(self: &Arc<Self>, ino: Ino, number: u64) {
+    pub fn close_handle(self: &Arc<Self>, ino: Ino, number: u64) {
         if let Some(mirror) = self.io.mirror.get() {
             mirror.table.lock().remove(ino, |entry| match entry {
                 Entry::Handle(handle) => handle.number == number,

@@ -27,8 +27,6 @@ mod quota_use;
 pub(crate) mod quotas;
 mod reclaim;
 mod restart;
-#[cfg(test)]
-mod resume_tests;
 pub(crate) mod snapshots;
 #[cfg(test)]
 mod tests;
@@ -405,14 +403,8 @@ impl Fs {
         self.volume.meta.lock().disabled.insert(rule);
     }
 
-    /// Disables append buffering, so that every write has reached the LUN when it returns.
-    fn write_through(&self) {
-        self.io.buffers_appends.store(false, Ordering::Relaxed);
-    }
-
     /// Every write and every other change of an application is durable when the call returns.
     pub fn sync_all_changes(&self) {
-        self.write_through();
         self.sync_names();
         self.io.is_synchronous.store(true, Ordering::Relaxed);
     }

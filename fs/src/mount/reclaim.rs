@@ -10,6 +10,7 @@ use super::Fs;
 use super::lock_release::ATTRIBUTES;
 use super::open_disks::{is_qemu_lock, note_lock};
 use crate::error::FsError;
+use crate::file::mirror::redo::Redone;
 use crate::file::mirror::ring::Change;
 use crate::file::mirror::table::{Entry, Handle, Lock};
 use crate::file::{Mirror, OpenFile, OpenMode};
@@ -258,10 +259,10 @@ impl Fs {
             }
         }
         let redone = self.io.redo(inode, &claim.changes);
-        if !self.io.disabled.contains(Rule::FailWithRedo) {
-            redone?;
+        if !self.io.disabled.contains(Rule::FailWithRedo) && redone? == Redone::ContentOnly {
+            return Err(LossCause::Used);
         }
-        if is_writer {
+        if is_writer && claim.changes.is_empty() {
             // The time of the last overwrite is lost, and a backup must not skip the file.
             inode.note_write(self.volume.now_ns());
         }

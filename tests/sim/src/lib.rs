@@ -21,8 +21,9 @@
 //! | busy hosts, and a machine without power | [`power`] |
 //! | only tolerable faults, which must not cost a VM | [`availability`] |
 //! | copies of the LUN, and a host that mounts them | [`copies`] |
+//! | the mount option `resume`, and file locks | [`resume`] |
 //!
-//! Not simulated: `PosixClient` and byte-range locks, the kernel's page cache, clock drift. The module
+//! Not simulated: the kernel's page cache and clock drift. The module
 //! `peers` of `node` owns sockets and threads, so `world/net.rs` replaces it.
 #![forbid(unsafe_code)]
 
@@ -34,6 +35,7 @@ mod files;
 mod locks;
 pub mod power;
 mod report;
+pub mod resume;
 mod run;
 pub mod scale;
 mod world;

@@ -79,6 +79,8 @@ enum Which {
     Copies,
     /// Only tolerable faults, with production timing; any eviction or long pause is a failure
     Availability,
+    /// Hosts with the mount option `resume` crash, are evicted, and reclaim their files
+    Resume,
     Both,
 }
 
@@ -98,6 +100,9 @@ fn main() -> anyhow::Result<()> {
     }
     if args.world == Which::Availability {
         return availability(&args, first);
+    }
+    if args.world == Which::Resume {
+        return resume(&args, first);
     }
     if args.world == Which::Copies {
         for seed in first..first + args.seeds {
@@ -221,6 +226,21 @@ fn availability(args: &Args, first: u64) -> anyhow::Result<()> {
     println!(
         "availability: {hours:.1} simulated hours, {faults} faults, {restarts} restarts, {versions} snapshot operations, {copies} chunk moves"
     );
+    anyhow::ensure!(failures == 0, "{failures} of {} seeds failed; for the events of one, add --seeds 1 --seed N --talk", args.seeds);
+    Ok(())
+}
+
+fn resume(args: &Args, first: u64) -> anyhow::Result<()> {
+    use luna_sim::resume::{Coverage, Options, play};
+    let mut coverage = Coverage::default();
+    let mut failures = 0;
+    for seed in first..first + args.seeds {
+        if let Err(failure) = play(Options { talk: args.talk, ..Options::of(seed) }, &mut coverage, |scene| scene.improvise()) {
+            failures += 1;
+            println!("{}", failure.violation);
+        }
+    }
+    println!("resume: {coverage:?}");
     anyhow::ensure!(failures == 0, "{failures} of {} seeds failed; for the events of one, add --seeds 1 --seed N --talk", args.seeds);
     Ok(())
 }

@@ -62,6 +62,7 @@ impl AttachedFile {
         }
         let attached = Self::without_limit(io, file);
         // The ring does not get the writes to an attached image, so older ones must not stay in it.
+        let _no_appends = io.mirror.get().map(|_| io.require_appends(&file.inode)).transpose()?;
         io.empty_ring().map(|()| attached)
     }
 

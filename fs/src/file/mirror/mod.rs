@@ -3,33 +3,45 @@
 //!
 //! Invariants:
 //! - The process may be killed between any two instructions, so every change takes effect through a single store.
-//! - `luna restart` passes the memory to another release. A change of its layout needs a new [`MAGIC`].
+//! - `luna restart` passes the memory to another release. A change of its layout needs a new [`Magic`].
 
+pub(crate) mod attributes;
+mod magic;
 pub(super) mod recording;
-pub(super) mod redo;
+pub(crate) mod redo;
 pub(crate) mod redo_plan;
 pub(crate) mod ring;
 pub(crate) mod table;
 
 use luna_sys::shared_memory::{self, Record, SharedMemory, record_bytes};
+use magic::Magic;
 use parking_lot::Mutex;
 use ring::{ENTRY_BYTES, Ring};
 use std::fs::File;
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use table::Table;
 
-const MAGIC: u64 = u64::from_le_bytes(*b"LUNAMIR1");
-/// 32 MiB of data. The unit tests must be able to fill the ring.
-const RING_ENTRIES: usize = if cfg!(test) { 16 } else { 8192 };
-const TABLE_ENTRIES: usize = if cfg!(test) { 64 } else { 1 << 16 };
-const MAX_NOTE_BYTES: u32 = if cfg!(test) { 64 } else { 256 << 10 };
+/// The sizes of the parts of a mirror, which belong to its layout.
+#[derive(Clone, Copy, Debug)]
+pub struct Capacity {
+    /// Each holds up to 4 KiB of data.
+    pub ring_entries: usize,
+    /// For handles, file locks and known inodes.
+    pub table_entries: usize,
+    /// The longest note.
+    pub note_bytes: u32,
+}
 
-/// The words of the first record.
+impl Capacity {
+    const OF_MOUNT: Self = Self { ring_entries: 8192, table_entries: 1 << 16, note_bytes: 256 << 10 };
+}
+
+/// The words of the first record, after its [`Magic`].
 #[derive(Clone, Copy)]
 enum Word {
-    Magic,
-    WriterEpoch,
+    WriterEpoch = 1,
     LastHandle,
     HasResumed,
     ValidNote,
@@ -37,7 +49,7 @@ enum Word {
 
 /// The mirror of one mount.
 pub struct Mirror {
-    header: Record,
+    header: Arc<Record>,
     notes: Mutex<[Record; 2]>,
     pub(crate) ring: Ring,
     pub(crate) table: Mutex<Table>,
@@ -55,9 +67,17 @@ impl Mirror {
     /// # Errors
     /// There is not enough memory.
     pub fn create() -> io::Result<File> {
+        Self::create_with(Capacity::OF_MOUNT)
+    }
+
+    /// Like [`Self::create`], for a simulation that must be able to fill the ring.
+    ///
+    /// # Errors
+    /// There is not enough memory.
+    pub fn create_with(capacity: Capacity) -> io::Result<File> {
         // The mirror, the ring and the table each begin with a header.
-        let without_data = (3 + TABLE_ENTRIES) * record_bytes(0);
-        let with_data = 2 * record_bytes(MAX_NOTE_BYTES as usize) + RING_ENTRIES * record_bytes(ENTRY_BYTES);
+        let without_data = (3 + capacity.table_entries) * record_bytes(0);
+        let with_data = 2 * record_bytes(capacity.note_bytes as usize) + capacity.ring_entries * record_bytes(ENTRY_BYTES);
         shared_memory::create("luna-mirror", without_data + with_data)
     }
 
@@ -66,14 +86,20 @@ impl Mirror {
     /// # Errors
     /// It has the layout of another release.
     pub fn open(file: &File) -> io::Result<Self> {
+        Self::open_with(file, Capacity::OF_MOUNT)
+    }
+
+    /// Like [`Self::open`], for the memory of [`Self::create_with`].
+    ///
+    /// # Errors
+    /// It has the layout of another release.
+    pub fn open_with(file: &File, capacity: Capacity) -> io::Result<Self> {
         let mut memory = SharedMemory::map(file)?;
-        let header = memory.take(0)?;
-        if header.words()[Word::Magic as usize].compare_exchange(0, MAGIC, SeqCst, SeqCst).is_err_and(|found| found != MAGIC) {
-            return Err(io::Error::other("another version of Luna has written the state of the option 'resume'"));
-        }
-        let notes = Mutex::new([memory.take(MAX_NOTE_BYTES)?, memory.take(MAX_NOTE_BYTES)?]);
-        let ring = Ring::new(&mut memory, RING_ENTRIES)?;
-        Ok(Self { header, notes, ring, table: Mutex::new(Table::new(&mut memory, TABLE_ENTRIES)?) })
+        let header = Arc::new(memory.take(0)?);
+        let magic = Magic::open(Arc::clone(&header))?;
+        let notes = Mutex::new([memory.take(capacity.note_bytes)?, memory.take(capacity.note_bytes)?]);
+        let ring = Ring::new(&mut memory, capacity.ring_entries, magic)?;
+        Ok(Self { header, notes, ring, table: Mutex::new(Table::new(&mut memory, capacity.table_entries)?) })
     }
 
     fn word(&self, word: Word) -> &AtomicU64 {
@@ -122,12 +148,45 @@ impl Mirror {
 
     /// Atomically replaces the part of the state that belongs to the caller. A note that is too long is stored as an empty one.
     pub fn set_note(&self, bytes: &[u8]) {
-        let bytes = if bytes.len() <= MAX_NOTE_BYTES as usize { bytes } else { &[] };
         let mut notes = self.notes.lock();
+        let bytes = if bytes.len() <= notes[0].data().len() { bytes } else { &[] };
         let unused = (self.word(Word::ValidNote).load(SeqCst) + 1) % 2;
         let note = &mut notes[unused as usize];
         note.data_mut()[..bytes.len()].copy_from_slice(bytes);
         note.words()[0].store(bytes.len() as u64, SeqCst);
         self.word(Word::ValidNote).store(unused, SeqCst);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::attributes::AttributeChange;
+    use super::ring::Origin;
+    use super::*;
+    use crate::metadata::attribute_history::Attributes;
+    use luna_format::inode::Inode;
+
+    #[test]
+    fn release_0_4_0_accepts_a_mirror_only_while_it_understands_all_entries() {
+        let mirror = Mirror::open(&Mirror::create().expect("memory")).expect("mirror");
+        let is_accepted = || mirror.header.load()[0].to_le_bytes() == *b"LUNAMIR1";
+        let ring = &mirror.ring;
+        let origin = Origin { ino: 7, generation: 1, time_ns: 1 };
+        ring.publish(ring.draft_write(0, b"written").expect("room"), origin, &1.into());
+        assert!(is_accepted());
+
+        let buffered = ring.publish_buffered(ring.draft_buffered(7, b"buffered").expect("room"), origin).collect();
+        ring.trim(1);
+        assert!(!is_accepted());
+        ring.assign_batch(buffered, &2.into());
+        assert!(!is_accepted());
+        ring.trim(2);
+        assert!(is_accepted());
+
+        let new = Attributes::of(&Inode::empty());
+        assert!(ring.publish_attributes(&AttributeChange { new, earlier: [new; 3], sets_mtime: false }, origin, 3));
+        assert!(!is_accepted());
+        ring.trim(3);
+        assert!(is_accepted());
     }
 }

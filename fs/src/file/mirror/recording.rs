@@ -1,19 +1,27 @@
 //! Keeps acknowledged changes from being lost with the daemon, on a mount that has a mirror or the option `sync`.
 //!
 //! Invariant: before the reply to a change of a file's content, either the change is in the ring, or the file's metadata is durable and the
-//! ring has no older entry for it.
+//! ring has no older write to it. Before the reply to a change of attributes, that change is in the ring or durable.
 
-use crate::error::FsError;
+use crate::error::{FsError, Step};
 use crate::file::extent_cache::Coverage;
 use crate::file::io::FileIo;
 use crate::file::mirror::Mirror;
+use crate::file::mirror::attributes::AttributeChange;
+use crate::file::mirror::ring::{BufferedEntry, Origin};
 use crate::file::open::open_inode::OpenInode;
 use crate::file::open::privileges::Privileges;
 use crate::file::write::pending::{BoxedReply, WriteReply};
 use crate::file::write::request::WriteRequest;
+use crate::metadata::attribute_history::Attributes;
 use crate::metadata::extent::{Run, RunKind};
+use crate::metadata::inode;
 use crate::metadata::rule::Rule;
+use crate::metadata::transaction::Tx;
+use crate::op::{self, Attr, Cred, SetAttr};
+use luna_format::Ino;
 use luna_format::inode::MAX_SIZE;
+use luna_journal::Sequence;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
@@ -36,10 +44,28 @@ fn seems_overwrite(inode: &OpenInode, request: &WriteRequest) -> bool {
 fn can_repeat(inode: &OpenInode, request: &WriteRequest) -> bool {
     let cache = inode.cache.read();
     let keeps_mode = cache.loaded && cache.privileges == Privileges::NONE;
-    keeps_mode && !request.append && !request.is_writeback && request.end() <= MAX_SIZE
+    keeps_mode && !request.is_writeback && request.end() <= MAX_SIZE
+}
+
+/// The result of [`FileIo::give_up_buffered`].
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(in crate::file) enum GivenUp {
+    LeftInRing,
+    Lost,
+}
+
+/// The result of [`FileIo::set_attributes`].
+pub(crate) struct ChangedAttributes {
+    pub(crate) attr: Attr,
+    /// `None` if the change does not belong in the ring.
+    entry: Option<Box<AttributeChange>>,
 }
 
 impl FileIo {
+    pub(in crate::file) fn origin_of_change(&self, inode: &OpenInode) -> Origin {
+        Origin { ino: inode.ino, generation: inode.generation.load(SeqCst), time_ns: self.volume.now_ns() }
+    }
+
     /// Drops the durable entries from the ring.
     pub(crate) fn trim_ring(&self) {
         if let Some(mirror) = self.mirror.get() {
@@ -48,7 +74,7 @@ impl FileIo {
         }
     }
 
-    /// Makes all changes durable, which empties the ring. Does nothing without a mirror.
+    /// Makes all changes durable, which empties the ring except for buffered appends. Does nothing without a mirror.
     pub(crate) fn empty_ring(&self) -> Result<(), FsError> {
         if self.mirror.get().is_some() {
             self.volume.sync_records_to(self.volume.journal.running())?;
@@ -85,7 +111,7 @@ impl FileIo {
         is_above_ring()
     }
 
-    /// Wraps the reply to a write. The data must be copied now, because the buffer of the request is gone by then.
+    /// Wraps the reply to an unbuffered write at a known offset. The data must be copied now, because the buffer of the request is gone by then.
     pub(in crate::file) fn record_write(
         self: &Arc<Self>,
         mirror: &Mirror,
@@ -103,7 +129,7 @@ impl FileIo {
         Box::new(move |result| {
             match (io.mirror.get(), draft) {
                 (Some(mirror), Some(draft)) if result.is_ok() => {
-                    mirror.ring.publish(draft, inode.ino, inode.generation.load(SeqCst), &inode.last_change);
+                    mirror.ring.publish(draft, io.origin_of_change(&inode), &inode.last_change);
                 }
                 (Some(mirror), Some(draft)) => mirror.ring.cancel(draft),
                 (Some(mirror), None) if io.needs_entries(mirror, &inode) && !io.disabled.contains(Rule::JournalIfRingIsFull) => {
@@ -115,13 +141,78 @@ impl FileIo {
         })
     }
 
+    /// Records an unbuffered write with O_APPEND, now that its offset is known. The caller still holds its locks.
+    pub(in crate::file) fn record_append(&self, inode: &OpenInode, offset: u64, data: &[u8], kept_privileges: bool) -> Result<(), FsError> {
+        let Some(mirror) = self.mirror.get().filter(|_| !self.disabled.contains(Rule::RecordUnbufferedAppends)) else { return Ok(()) };
+        let is_repeatable = kept_privileges && !inode.is_attached();
+        let Some(draft) = is_repeatable.then(|| mirror.ring.draft_write(offset, data)).flatten() else { return self.empty_ring() };
+        mirror.ring.publish(draft, self.origin_of_change(inode), &inode.last_change);
+        Ok(())
+    }
+
+    /// The data of these entries has left the append buffer. Call it before the buffer closes, or a later write could leave the ring first.
+    pub(in crate::file) fn release_buffered(&self, inode: &OpenInode, entries: &mut Vec<BufferedEntry>) {
+        if let Some(mirror) = self.mirror.get() {
+            mirror.ring.assign_batch(std::mem::take(entries), &inode.last_change);
+        }
+    }
+
+    /// Deals with buffered data that cannot be written: either the next daemon repeats it, or an application gets an error.
+    pub(in crate::file) fn give_up_buffered(&self, inode: &OpenInode, error: &FsError) -> GivenUp {
+        let Some(mirror) = self.mirror.get() else { return GivenUp::Lost };
+        if error.is_loss_of_volume() && !self.volume.is_ending() {
+            // No later request may see the file without this data.
+            self.volume.withdraw(&error.to_string());
+            return GivenUp::LeftInRing;
+        }
+        // Only this daemon knows that the next fsync must fail.
+        mirror.table.lock().fail_handles(inode.ino);
+        GivenUp::Lost
+    }
+
+    /// Whether a change of this file's attributes may go into the ring instead of waiting for the journal.
+    ///
+    /// Another host makes such an entry unrepeatable by any change of the inode (`attributes.rs`). So the ring takes only the changes of a
+    /// file that is being written, as by `tar` or `cp -p`, and never those of a file with locks, such as the image of a running VM.
+    fn may_record_attributes(&self, ino: Ino, writer_epoch: u32) -> bool {
+        let Some(inode) = self.inodes.find(ino) else { return false };
+        // Without the mark, a host that has failed earlier could repeat an older change, which would then pass for a later one.
+        let is_marked = inode.marked_epoch.load(SeqCst) >= writer_epoch || self.disabled.contains(Rule::RecordAttributesOnlyIfMarked);
+        is_marked && inode.writers.load(SeqCst) > 0 && !inode.has_posix_locks.load(SeqCst)
+    }
+
+    /// Changes attributes in a transaction. Pass the result to [`Self::record_attributes`].
+    pub(crate) fn set_attributes(&self, tx: &mut Tx<'_>, ino: Ino, set: &SetAttr, cred: &Cred) -> Step<ChangedAttributes> {
+        let attr = op::setattr(tx, ino, set, cred)?;
+        let earlier = tx.meta.attributes_after_crash(ino).filter(|_| tx.changed() > 0 && self.may_record_attributes(ino, tx.writer_epoch));
+        let new = Attributes::of(&inode::get(tx, ino)?);
+        let entry = earlier.map(|earlier| Box::new(AttributeChange { new, earlier, sets_mtime: set.mtime.is_some() }));
+        Ok(ChangedAttributes { attr, entry })
+    }
+
+    /// Replies to a change of attributes as soon as it is in the ring, or else as [`Self::after_journal`] does.
+    pub(crate) fn record_attributes(
+        self: &Arc<Self>,
+        ChangedAttributes { attr, entry }: ChangedAttributes,
+        batch: Sequence,
+        reply: impl FnOnce(Result<Attr, FsError>) + Send + 'static,
+    ) {
+        // Without a lease, this host may have been evicted, and another one may have changed the inode already.
+        let mirror = self.mirror.get().filter(|_| !self.is_synchronous.load(Relaxed) && !self.volume.cluster.awaits_lease());
+        let is_recorded = mirror.zip(entry).is_some_and(|(mirror, change)| {
+            let origin = Origin { ino: attr.ino, generation: attr.generation, time_ns: change.new.ctime_ns };
+            self.disabled.contains(Rule::RecordAttributes) || mirror.ring.publish_attributes(&change, origin, batch)
+        });
+        if is_recorded { reply(Ok(attr)) } else { self.after_journal(reply)(Ok(attr)) }
+    }
+
     /// Records that fallocate(2) has zeroed a range. The caller still holds its locks.
     pub(in crate::file) fn record_zeroes(&self, inode: &OpenInode, range: Range<u64>, mode: i32) -> Result<(), FsError> {
         let Some(mirror) = self.mirror.get().filter(|mirror| !inode.is_attached() && self.needs_entries(mirror, inode)) else {
             return Ok(());
         };
         let Some(draft) = mirror.ring.draft_zeroes(range, mode) else { return self.empty_ring() };
-        mirror.ring.publish(draft, inode.ino, inode.generation.load(SeqCst), &inode.last_change);
+        mirror.ring.publish(draft, self.origin_of_change(inode), &inode.last_change);
         Ok(())
     }
 }

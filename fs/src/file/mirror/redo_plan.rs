@@ -12,7 +12,7 @@ const MAX_WRITE_BYTES: usize = 128 << 10;
 pub(crate) fn newest_content(changes: &[Change]) -> Vec<Change> {
     let mut covered = BTreeMap::new();
     let mut parts = Vec::new();
-    for change in changes.iter().rev() {
+    for change in changes.iter().rev().filter(|change| !change.range.is_empty()) {
         parts.extend(cover(&mut covered, change.range.clone()).into_iter().map(|range| part_of(change, range)));
     }
     parts.sort_by_key(|part| part.range.start);
@@ -49,7 +49,7 @@ fn part_of(change: &Change, range: Range<u64>) -> Change {
     let index = |offset: u64| (offset - change.range.start) as usize;
     let content = match &change.content {
         Content::Data(data) => Content::Data(data[index(range.start)..index(range.end)].to_vec()),
-        Content::Zeroes(mode) => Content::Zeroes(*mode),
+        other => other.clone(),
     };
     Change { range, content, ..*change }
 }

@@ -82,6 +82,8 @@ pub(crate) struct OpenInode {
     pub(crate) pending_mtime: AtomicI64,
     /// The time since the mount from which the background round stores `pending_mtime` again.
     pub(in crate::file) mtime_due: Mutex<Duration>,
+    /// Its writes are being repeated, so they record no time (`mirror/redo.rs`).
+    pub(in crate::file) keeps_times: AtomicBool,
     /// Written since the last background round.
     pub(crate) recently_written: AtomicBool,
     /// Marks the lock as in use while an application writes the file.
@@ -155,6 +157,7 @@ impl OpenInode {
             cache: RwLock::new(InodeCache { extents: ExtentCache::new(Arc::clone(&mount.extents)), ..InodeCache::default() }),
             pending_mtime: AtomicI64::new(0),
             mtime_due: Mutex::default(),
+            keeps_times: AtomicBool::new(false),
             recently_written: AtomicBool::new(false),
             pin: Mutex::default(),
             turns: Turns::default(),
@@ -233,6 +236,9 @@ impl OpenInode {
 
     /// Records the time of a data write, to be stored in the inode later.
     pub(crate) fn note_write(&self, now_ns: i64) {
+        if self.keeps_times.load(Ordering::Relaxed) {
+            return;
+        }
         if is_wrong(self.pending_mtime.fetch_max(now_ns, Ordering::AcqRel), now_ns) {
             // The clock was set back since the last write.
             self.pending_mtime.store(now_ns, Ordering::Release);

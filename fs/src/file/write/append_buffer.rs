@@ -1,6 +1,7 @@
 //! The data that applications have appended to one file, and that is not on the LUN yet. `appends.rs` has the rules.
 
 use crate::error::FsError;
+use crate::file::mirror::ring::BufferedEntry;
 use crate::file::open::io_lock::IoLock;
 use crate::volume::waiter;
 use luna_dlm::Threads;
@@ -29,12 +30,14 @@ pub(in crate::file) struct Chunk {
     /// The bytes before this one are on the LUN.
     pub(in crate::file) clean: usize,
     pub(in crate::file) len: usize,
+    /// The entries of the ring whose data is all on the LUN once this chunk is, oldest first.
+    pub(in crate::file) entries: Vec<BufferedEntry>,
 }
 
 impl Chunk {
     fn new(end: u64, data: AlignedBuf) -> Self {
         let from = (end % BLOCK_U64) as usize;
-        Self { at: end - from as u64, data, from, clean: from, len: from }
+        Self { at: end - from as u64, data, from, clean: from, len: from, entries: Vec::new() }
     }
 
     pub(in crate::file) fn end(&self) -> u64 {
@@ -69,7 +72,16 @@ impl Chunk {
         next.grow(BLOCK_BYTES);
         next.bytes_mut()[rest.start - whole..rest.end - whole].copy_from_slice(&self.data.bytes()[rest.clone()]);
         let clean = if all { self.len } else { self.clean.max(whole) } - whole;
-        let left = Self { at: self.at + whole as u64, data: std::mem::take(next), from: rest.start - whole, clean, len: self.len - whole };
+        let complete_entries = self.entries.iter().take_while(|entry| entry.end() <= self.at + len as u64).count();
+        let entries = self.entries.split_off(complete_entries);
+        let left = Self {
+            at: self.at + whole as u64,
+            data: std::mem::take(next),
+            from: rest.start - whole,
+            clean,
+            len: self.len - whole,
+            entries,
+        };
         let mut chunk = std::mem::replace(self, left);
         chunk.len = len;
         Some(chunk)
@@ -135,7 +147,8 @@ impl AppendBuffer {
     }
 
     /// Copies data to the buffer and opens it if necessary. `appended` counts the bytes to write. `size` returns the file size while the
-    /// buffer is closed. Returns `None` if the data is not an append. The caller has shared access to `io_lock`.
+    /// buffer is closed. Returns `None` if the data is not an append. The caller has shared access to `io_lock`. `record` adds the
+    /// entries of the ring, before any thread can write the data.
     pub(in crate::file) fn put(
         &self,
         io_lock: &IoLock,
@@ -143,6 +156,7 @@ impl AppendBuffer {
         (pos, append): (u64, bool),
         data: &[u8],
         size: impl Fn() -> Option<u64>,
+        record: impl FnOnce(&mut Vec<BufferedEntry>),
     ) -> Option<PutResult> {
         let mut s = self.state.lock();
         if self.suspensions.load(Ordering::Acquire) > 0 {
@@ -165,6 +179,7 @@ impl AppendBuffer {
         }
         // Count the bytes before another thread can write them and subtract them.
         appended.fetch_add(open.put(pos, data), Ordering::AcqRel);
+        record(&mut open.entries);
         let len = open.len;
         self.end.store(open.end(), Ordering::Release);
         let starts = len >= CHUNK_BYTES && !std::mem::replace(&mut s.is_writing, true);
@@ -208,6 +223,7 @@ impl AppendBuffer {
         let mut s = self.state.lock();
         let is_clean = s.open.as_ref().is_none_or(|open| open.dirty() == 0);
         if is_clean {
+            debug_assert!(s.open.iter().all(|open| open.entries.is_empty()), "these entries would stay in the ring forever");
             self.close(&mut s, io_lock);
             writer.spare = AlignedBuf::empty();
         }

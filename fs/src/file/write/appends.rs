@@ -14,6 +14,7 @@
 //! - On a full LUN, acknowledged data waits for space as long as the volume is mounted. It is dropped only if this host fails, if an
 //!   unmount times out, or if nobody can read it any more because the file was deleted and closed, or truncated.
 //! - An error after the reply is reported by the next fsync(2) of each handle, and by close(2) if it is known by then.
+//! - With a mirror, all buffered data is also in the ring.
 //! - Buffers are closed before a metadata pause or a freeze, and none opens during it. Otherwise a lock release would have to wait for that
 //!   to end. A pause waits for them only for a limited time, so one can stay open on a full or slow LUN.
 
@@ -21,6 +22,7 @@ use crate::error::FsError;
 use crate::file::allocation::allocate::{convert_runs, grow_inode};
 use crate::file::blocks_of;
 use crate::file::io::FileIo;
+use crate::file::mirror::recording::GivenUp;
 use crate::file::open::io_lock::{ExclusiveGuard, SharedGuard};
 use crate::file::open::open_inode::OpenInode;
 use crate::file::pages::InodeAccess;
@@ -118,6 +120,7 @@ impl FileIo {
         if writer.chunk.iter().chain(&s.open).any(|chunk| chunk.at + (chunk.clean as u64) < from) {
             return false;
         }
+        writer.chunk.iter_mut().chain(&mut s.open).for_each(|chunk| self.release_buffered(inode, &mut chunk.entries));
         let released_bytes = writer.chunk.take().map_or(0, |chunk| chunk.dirty()) + inode.appends.close(&mut s, &inode.io_lock);
         let replies = std::mem::take(&mut s.replies);
         drop(s);
@@ -163,15 +166,22 @@ impl FileIo {
         let appends = &inode.appends;
         let mut released_bytes = chunk.dirty();
         let replies = match self.write_chunk(inode, chunk, wait) {
-            Ok(true) => appends.chunk_written(chunk),
+            Ok(true) => {
+                self.release_buffered(inode, &mut chunk.entries);
+                appends.chunk_written(chunk)
+            }
             Ok(false) => return false,
             Err(e) if self.volume.may_wait_for_space(&e) => return false,
             Err(FsError::WouldBlock) if wait == Wait::No => return false,
             Err(e) => {
-                tracing::error!(ino = inode.ino, offset = chunk.at, error = %e, "data that a process appended was lost");
-                // Record the loss before the buffer closes, or an fsync in between would succeed.
-                self.losses.add(inode.ino, inode.generation.load(Ordering::Acquire), &e);
+                let given_up = self.give_up_buffered(inode, &e);
                 let mut s = appends.state.lock();
+                if given_up == GivenUp::Lost {
+                    tracing::error!(ino = inode.ino, offset = chunk.at, error = %e, "data that a process appended was lost");
+                    // Record the loss before the buffer closes, or an fsync in between would succeed.
+                    self.losses.add(inode.ino, inode.generation.load(Ordering::Acquire), &e);
+                    std::iter::once(chunk).chain(&mut s.open).for_each(|chunk| self.release_buffered(inode, &mut chunk.entries));
+                }
                 released_bytes += appends.close(&mut s, &inode.io_lock);
                 if self.volume.is_ending() {
                     self.lost_at_end.fetch_add(released_bytes, Ordering::AcqRel);

@@ -9,6 +9,7 @@ use crate::file::io::FileIo;
 use crate::file::open::open_inode::OpenInode;
 use crate::file::pages::{InodeAccess, PageUse};
 use crate::file::write::append_buffer::PutResult;
+use crate::metadata::rule::Rule;
 use crate::volume::{Ticket, Wait};
 use luna_dlm::Mode;
 use luna_format::inode::{BODY_BYTES, MAX_SIZE};
@@ -33,7 +34,7 @@ impl FileIo {
             0 => cached_size().map(|size| (size, false)),
             end => Some((end, true)),
         };
-        if !is_for_buffer(request, end) || !self.buffers_appends.load(Ordering::Relaxed) {
+        if !is_for_buffer(request, end) {
             return None;
         }
         let access = inode.try_access(Mode::Ex, PageUse::None).filter(|_| self.is_marked_for_write(inode))?;
@@ -65,8 +66,37 @@ impl FileIo {
             return None;
         }
         inode.note_write(self.volume.now_ns());
-        let put = inode.appends.put(&inode.io_lock, &self.appended, (pos, request.append), data, cached_size)?;
+        let put = self.put_and_record(inode, (pos, request.append), data, cached_size)?;
         Some((access, put))
+    }
+
+    /// Copies the data into the buffer and, if the mount has a mirror, into the ring. It ends up in both or in neither.
+    fn put_and_record(
+        &self,
+        inode: &OpenInode,
+        (pos, append): (u64, bool),
+        data: &[u8],
+        size: impl Fn() -> Option<u64>,
+    ) -> Option<PutResult> {
+        let Some(mirror) = self.mirror.get() else {
+            return inode.appends.put(&inode.io_lock, &self.appended, (pos, append), data, size, |_| ());
+        };
+        if inode.is_attached() {
+            return None;
+        }
+        let mut draft = Some(mirror.ring.draft_buffered(pos, data)?);
+        let put = inode.appends.put(&inode.io_lock, &self.appended, (pos, append), data, size, |entries| {
+            if let Some(draft) = draft.take() {
+                entries.extend(mirror.ring.publish_buffered(draft, self.origin_of_change(inode)));
+            }
+            if self.disabled.contains(Rule::KeepBufferedEntries) {
+                self.release_buffered(inode, entries);
+            }
+        });
+        if let Some(unused) = draft {
+            mirror.ring.cancel(unused);
+        }
+        put
     }
 
     /// Replies immediately, unless the buffer is full; then the reply waits until part of the buffer has been written.

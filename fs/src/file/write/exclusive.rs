@@ -62,6 +62,9 @@ impl Steps<'_> {
                 && io.copy_inherited(inode, access, (first, last), wait)?
                 && self.write_blocks(size, pos, data)?
         };
+        if is_done && request.append {
+            io.record_append(inode, pos, data, request.keeps(probe.privileges))?;
+        }
         Ok(is_done.then_some(if request.keeps_size { request.len } else { data.len() as u32 }))
     }
 

@@ -126,7 +126,7 @@ impl FileIo {
         }
         if request.is_attached {
             let reply = self.reply_for_guest(&file.inode, &request, reply);
-            return self.start(&file.inode, PendingWrite { request, data, ticket, reply });
+            return self.record_and_start(&file.inode, PendingWrite { request, data, ticket, reply });
         }
         if file.inode.flush_pattern.has_recent_flush() && request.direct && request.is_sector_aligned && !sync {
             let (writes_through, reply) = file.inode.flush_pattern.count_write(reply);
@@ -164,7 +164,7 @@ impl FileIo {
             };
             self.classify_alignment(&mut request);
             let write = PendingWrite { request, data: WriteData::Zeroes(len as usize), ticket: Ticket::default(), reply };
-            if request.is_attached { self.start(inode, write) } else { self.record_and_start(inode, write) }
+            self.record_and_start(inode, write);
         })
     }
 
@@ -185,16 +185,26 @@ impl FileIo {
         results.into_iter().try_for_each(|result| result.map(drop))
     }
 
+    /// Buffers a write or starts it, and sees to its entries in the ring.
     fn record_and_start(self: &Arc<Self>, inode: &Arc<OpenInode>, write: PendingWrite<'_, impl WriteReply>) {
-        let Some(mirror) = self.mirror.get() else { return self.start(inode, write) };
+        let request = &write.request;
+        let ticket = &write.ticket;
+        if let Err(e) = ticket.check() {
+            return (write.reply)(Err(e));
+        }
+        if let Some(buffered) = ticket.try_change(|| self.try_buffer(inode, request, write.data.bytes(), ticket), Option::is_some) {
+            return self.reply_buffered(inode, buffered, write);
+        }
+        // An append is recorded when its offset is known, and an attached image is never resumed.
+        let Some(mirror) = self.mirror.get().filter(|_| !request.append && !request.is_attached) else { return self.start(inode, write) };
         let PendingWrite { request, data, ticket, reply } = write;
         let reply = self.record_write(mirror, inode, (&request, data.bytes()), reply);
         self.start(inode, PendingWrite { request, data, ticket, reply });
     }
 
-    /// Starts a write for a caller that holds EX until the reply.
+    /// Repeats a write for a caller that holds EX until the reply.
     pub(super) fn write_borrowed(self: &Arc<Self>, inode: &Arc<OpenInode>, offset: u64, data: &[u8], reply: BoxedReply) {
-        let mut request = WriteRequest { offset, len: data.len() as u32, direct: true, ..WriteRequest::default() };
+        let mut request = WriteRequest { offset, len: data.len() as u32, direct: true, is_redo: true, ..WriteRequest::default() };
         self.classify_alignment(&mut request);
         let write = PendingWrite { request, data: WriteData::Request(data), ticket: Ticket::default(), reply };
         self.run_stage(inode, write, InodeAccess::Borrowed, Stage::Queued);
@@ -216,12 +226,8 @@ impl FileIo {
 
     fn start(self: &Arc<Self>, inode: &Arc<OpenInode>, write: PendingWrite<'_, impl WriteReply>) {
         let request = &write.request;
-        let ticket = &write.ticket;
-        if let Err(e) = ticket.check() {
+        if let Err(e) = write.ticket.check() {
             return (write.reply)(Err(e));
-        }
-        if let Some(buffered) = ticket.try_change(|| self.try_buffer(inode, request, write.data.bytes(), ticket), Option::is_some) {
-            return self.reply_buffered(inode, buffered, write);
         }
         let mode = if request.allows_concurrent_writers { Mode::Cw } else { Mode::Ex };
         match request.is_whole().then(|| inode.try_access(mode, request.page_use())).flatten() {

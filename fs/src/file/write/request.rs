@@ -41,6 +41,8 @@ pub(in crate::file) struct WriteRequest {
     pub(in crate::file) direct: bool,
     pub(in crate::file) is_writeback: bool,
     pub(in crate::file) kill_priv: bool,
+    /// The write repeats one that has removed no privileges. The file may have been given some since.
+    pub(in crate::file) is_redo: bool,
     /// Overwriting allocated blocks needs only CW, so several hosts can do it at the same time.
     pub(in crate::file) allows_concurrent_writers: bool,
     /// The write covers whole sectors of the LUN, which can be smaller than file system blocks. The LUN preserves the rest of the block.
@@ -68,7 +70,7 @@ impl WriteRequest {
 
     /// Which privileges of a file the write removes. As on other file systems, a write through a mapping removes none.
     pub(in crate::file) fn removes(&self, privileges: Privileges) -> Privileges {
-        if self.is_writeback { Privileges::NONE } else { privileges.lost_to_writer(self.kill_priv) }
+        if self.is_writeback || self.is_redo { Privileges::NONE } else { privileges.lost_to_writer(self.kill_priv) }
     }
 
     /// Whether the write leaves these privileges of a file as they are.

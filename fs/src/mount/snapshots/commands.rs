@@ -35,10 +35,7 @@ pub(crate) const MAKE: &[u8] = attribute::MAKE.as_bytes();
 /// Creates a snapshot without a name, which stays as long as it has clones.
 fn create_hidden_snapshot(tx: &mut Tx<'_>, image: Ino) -> Step<Ino> {
     let hidden = orphan::create(tx, image)?;
-    let changed_ns = inode::get(tx, image)?.ctime_ns;
     version::snapshot(tx, image, hidden)?;
-    // The source was only read. With a new change time, tar would report that it has changed, and backups would read it again.
-    inode::update(tx, image, |i| i.ctime_ns = changed_ns)?;
     Ok(hidden)
 }
 

@@ -13,7 +13,7 @@ use luna_format::{Block, MAX_SLOTS};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The records so far, and what follows from them.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(crate) struct Membership {
     records: BTreeMap<u64, ([u8; 16], Block)>,
     state: BTreeMap<HostId, u16>,

@@ -123,7 +123,7 @@ impl World {
     }
 
     /// Runs the production check of the volume.
-    fn fs_check(&mut self) -> Fallible {
+    pub(crate) fn fs_check(&mut self) -> Fallible {
         let Some(f) = &mut self.fs else { return Ok(()) };
         f.stats.cells = f.oracle.data.read;
         f.stats.lost = f.oracle.lost;

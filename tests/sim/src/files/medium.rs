@@ -108,6 +108,9 @@ impl Medium {
     }
 
     pub(crate) fn read(&self, buf: &mut [u8], offset: u64) {
+        if !offset.is_multiple_of(BLOCK_U64) {
+            return buf.copy_from_slice(&self.read_sectors(offset, buf.len()));
+        }
         for (n, part) in buf.chunks_mut(BLOCK_BYTES).enumerate() {
             match self.blocks.get(&(offset / BLOCK_U64 + n as u64)) {
                 Some(b) => part.copy_from_slice(&b.0[..part.len()]),

@@ -15,10 +15,11 @@
 //! | what jobs report, and who gets it | `report`, `observe` |
 //! | what was guaranteed to the guests | `oracle/` |
 //! | faults; disabled rules | `faults`; `mutant` |
+//! | a snapshot on the array, and the revert to it | `revert` |
 //! | the end of a run | `end` |
 //!
 //! A host runs one stack at a time, as with one processor. It may have up to [`crate::Setup::at_once`] requests in flight while its
-//! other stacks continue; if the limit is one, they stand still. Not simulated: the kernel's page cache, byte-range locks, clock drift,
+//! other stacks continue; if the limit is one, they stand still. Not simulated: the kernel's page cache, clock drift,
 //! and damage without a fault.
 
 mod attach;
@@ -36,7 +37,8 @@ pub(crate) mod mutant;
 mod observe;
 mod oracle;
 mod report;
-mod runtime;
+pub(crate) mod revert;
+pub(crate) mod runtime;
 mod sim_disk;
 mod stacks;
 pub(crate) mod state;

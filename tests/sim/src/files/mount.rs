@@ -83,7 +83,8 @@ impl World {
                     m.jobs.lock().push(Box::new(move || reap(&vol, ino)));
                 }
             };
-            let fs = Fs::new(Arc::clone(&volume), PosixClient::local(), Arc::new(wake));
+            let posix = PosixClient::with_threads(slot, Arc::clone(&runtime) as _, Arc::clone(&runtime) as _);
+            let fs = Fs::new(Arc::clone(&volume), posix, Arc::new(wake));
             if epoch.is_multiple_of(3) {
                 fs.use_tiny_caches();
             }
@@ -131,7 +132,7 @@ impl World {
         let sweeps = (self.setup.versions || self.setup.attach) && (ms / ROUND).is_multiple_of(SWEEP_EACH);
         let Some(s) = self.host_fs(i) else { return Ok(()) };
         let (Some(fs), rounds, runtime) = (s.fs.clone(), Arc::clone(&s.rounds), Arc::clone(&s.runtime)) else { return Ok(()) };
-        if runtime.leaving.load(Ordering::Relaxed) {
+        if runtime.leaving.load(Ordering::Relaxed) || runtime.skips_rounds.load(Ordering::Relaxed) {
             return Ok(());
         }
         let job = move || {
@@ -241,7 +242,7 @@ impl Cluster for SimRuntime {
     }
 
     fn writer_epochs(&self) -> luna_fs::volume::WriterEpochs {
-        luna_fs::volume::WriterEpochs::default()
+        self.published.lock().writer_epochs
     }
 
     fn has_remote_writer(&self, _ino: Ino) -> bool {

@@ -7,8 +7,11 @@
 //! host.
 
 use super::report::JobReport;
+use luna_cluster::Footprint;
 use luna_dlm as dlm;
 use luna_dlm::{Job, Threads};
+use luna_fs::volume::WriterEpochs;
+use luna_node::cluster::router::Router;
 use parking_lot::Mutex;
 use std::cell::RefCell;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -103,6 +106,27 @@ pub(crate) enum HostOutput {
     Fs(JobReport),
 }
 
+/// What a process has learned from its membership core, on a volume whose hosts resume their files.
+#[derive(Default)]
+pub(crate) struct Published {
+    pub(crate) writer_epochs: WriterEpochs,
+    pub(crate) footprint: Option<Footprint>,
+    /// The file system gets the locks of a failed host, but does not hear of its recovery.
+    pub(crate) misses_recoveries: bool,
+}
+
+impl Published {
+    /// Call it after each step of the router, as `luna_node::cluster::host::Host` does.
+    pub(super) fn follow(&mut self, router: &Router) {
+        let Some(epoch) = router.cluster().writer_epoch() else { return };
+        self.footprint = router.cluster().footprint().or(self.footprint);
+        self.writer_epochs.current = epoch;
+        if router.view().is_some_and(|view| view.dead.is_empty()) && !self.misses_recoveries {
+            self.writer_epochs.recovered = epoch;
+        }
+    }
+}
+
 /// Clock and threads of one process, and its output.
 #[derive(Default)]
 pub(crate) struct SimRuntime {
@@ -118,6 +142,9 @@ pub(crate) struct SimRuntime {
     pub(crate) leaving: AtomicBool,
     /// Waits for locks can time out, which freeing retained images relies on. This changes the run of every seed.
     pub(crate) has_timeouts: AtomicBool,
+    /// The background write-back does not run, so the journal is written only on demand.
+    pub(crate) skips_rounds: AtomicBool,
+    pub(crate) published: Mutex<Published>,
     /// Output for the simulation, in order.
     pub(crate) outputs: Mutex<Vec<HostOutput>>,
 }
@@ -156,6 +183,16 @@ impl luna_fs::Runtime for SimRuntime {
 
     fn sleep(&self, long: Duration) {
         pause(Pause::Sleep(long.as_millis() as u64));
+    }
+}
+
+impl dlm::PosixRequester for SimRuntime {
+    fn posix(&self, token: u64, name: dlm::Name, op: dlm::posix::Op) {
+        self.emit(HostOutput::Lock(dlm::Input::Posix { token, name, op }));
+    }
+
+    fn cancel(&self, token: u64) {
+        self.emit(HostOutput::Lock(dlm::Input::PosixCancel { token }));
     }
 }
 

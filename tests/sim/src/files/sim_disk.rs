@@ -55,6 +55,8 @@ pub(crate) struct SimDisk {
     /// Maximum number of requests in flight.
     pub(crate) at_once: u64,
     in_flight: AtomicU64,
+    /// The LUN has sectors of 512 bytes. This needs overlapping requests.
+    pub(crate) has_small_sectors: AtomicBool,
     /// A rule to disable.
     pub(crate) broken: Option<crate::Broken>,
     rng: Mutex<Rng>,
@@ -84,6 +86,7 @@ impl SimDisk {
             slow,
             at_once: 1,
             in_flight: AtomicU64::new(0),
+            has_small_sectors: AtomicBool::new(false),
             broken: None,
             rng: Mutex::new(Rng::with_seed(seed)),
             count: AtomicU64::new(0),
@@ -182,7 +185,8 @@ impl SimDisk {
     fn write(&self, bytes: &[u8], offset: u64, durability: Durability) -> Result<()> {
         let forced = durability == Durability::Fua && self.broken != Some(crate::Broken::AnswersBeforeDurable);
         let who = || *self.who.lock();
-        let submit = |m: &mut Medium| Some(m.submit(who(), self.from, offset, Payload::Bytes(bytes.to_vec()), forced));
+        let payload = if (offset | bytes.len() as u64).is_multiple_of(luna_format::BLOCK_U64) { Payload::Bytes } else { Payload::Sectors };
+        let submit = |m: &mut Medium| Some(m.submit(who(), self.from, offset, payload(bytes.to_vec()), forced));
         let sent = self.request(Some(durability), &submit)?;
         let mut m = self.medium.lock();
         let landed = if sent { !m.rejects(who()) } else { m.write(who(), offset, bytes, forced) };
@@ -251,7 +255,8 @@ impl SimDisk {
 
 impl Disk for SimDisk {
     fn geometry(&self) -> Geometry {
-        Geometry::able(self.size_bytes)
+        let geometry = Geometry::able(self.size_bytes);
+        if self.has_small_sectors.load(Ordering::Relaxed) { Geometry { block_bytes: 512, ..geometry } } else { geometry }
     }
 
     fn describe(&self) -> String {

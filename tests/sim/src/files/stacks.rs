@@ -283,7 +283,7 @@ impl World {
         }
     }
 
-    /// Copies the lease from the router to the disk.
+    /// Copies the lease from the router to the disk, and the writer epochs to the file system.
     pub(crate) fn fs_lease(&mut self, i: usize) {
         let Some(p) = &mut self.hosts[i].process else { return };
         let Some(s) = &p.host_fs else { return };
@@ -292,6 +292,7 @@ impl World {
             _ => 0,
         };
         s.disk.lease_until.store(until, Ordering::Relaxed);
+        s.runtime.published.lock().follow(&p.router);
     }
 
     /// Passes a message to the lock cache of host `i`. Then waiting stacks check their conditions.

@@ -222,7 +222,12 @@ impl World {
             }
             // Every request counts as an application's here.
             RouterOutput::LocksOverdue(..) => return self.input(i, RouterInput::Cluster(Input::Waits(Waiter::Application))),
-            RouterOutput::PosixDone(..) => {}
+            RouterOutput::PosixDone(token, result) => {
+                if let Some(fs) = self.host_fs(i).and_then(|s| s.fs.as_ref()) {
+                    fs.posix.done(token, result);
+                }
+                return self.fs_pump(i, true);
+            }
             RouterOutput::LeaseChanged { open } => self.add_to_trace(i, 4, &[u8::from(open)]),
             RouterOutput::Garbage => return Err(format!("wire: host {i} received bytes that are not a packet")),
             RouterOutput::Notice(n) => return self.notice(i, n),

@@ -5,4 +5,5 @@ mod guests;
 mod kit;
 mod limits;
 mod reverts;
+mod small_files;
 mod state;
