@@ -11,6 +11,7 @@ use super::Fs;
 use super::lock_release::ATTRIBUTES;
 use super::open_disks::note_lock;
 use crate::error::FsError;
+use crate::file::mirror::redo::Redone;
 use crate::file::mirror::ring::Change;
 use crate::file::mirror::table::{Entry, Handle, Lock, LostLock};
 use crate::file::{Mirror, OpenFile, OpenMode};
@@ -116,6 +117,12 @@ struct Claim {
     is_attached: bool,
 }
 
+impl Lock {
+    fn as_lost(&self) -> LostLock {
+        LostLock { handle: self.handle, pid: self.pid, is_of_qemu: self.is_of_qemu() }
+    }
+}
+
 impl Claim {
     /// Whether nobody on this host relies on the file being as it was.
     fn is_unused(&self) -> bool {
@@ -131,7 +138,7 @@ impl Claim {
     fn lost_locks(&self, cause: &LossCause) -> BTreeSet<LostLock> {
         let is_harmless = |lock: &Lock| matches!(cause, LossCause::Deleted) && lock.is_of_qemu() && !self.is_writable(lock.handle);
         let lost = self.locks.iter().filter(|lock| !is_harmless(lock));
-        lost.map(|lock| LostLock { handle: lock.handle, pid: lock.pid, is_of_qemu: lock.is_of_qemu() }).collect()
+        lost.map(Lock::as_lost).collect()
     }
 
     fn require_generation(&self, found: u64) -> Result<(), LossCause> {
@@ -172,10 +179,19 @@ impl Reclaimed {
     pub fn commit(&self, mirror: &Mirror) {
         // After a crash in between, a handle without its entries would be resumed, and entries without their attachment would be repeated.
         let mut table = mirror.table.lock();
+        // The previous daemon itself fails the handles of a file whose buffered data it has lost.
+        for (ino, entry) in table.entries() {
+            if let Entry::Lock(lock) = entry
+                && table.has_failed(ino, lock.handle)
+            {
+                table.add(ino, Entry::LostLock(lock.as_lost()));
+                table.remove(ino, |other| other == entry);
+            }
+        }
         for file in &self.lost {
             file.locks.iter().for_each(|lock| table.add(file.ino, Entry::LostLock(*lock)));
         }
-        self.lost.iter().for_each(|file| table.fail_handles(file.ino, &file.handles));
+        self.lost.iter().for_each(|file| table.fail_handles(file.ino, |number| file.handles.contains(&number)));
         mirror.ring.clear_inherited();
         for file in &self.lost {
             table.remove(file.ino, |entry| match entry {
@@ -347,10 +363,10 @@ impl Fs {
             self.retake_locks(claim)?;
         }
         let redone = self.io.redo(inode, &claim.changes);
-        if !self.io.disabled.contains(Rule::FailWithRedo) {
-            redone?;
+        if !self.io.disabled.contains(Rule::FailWithRedo) && redone? == Redone::ContentOnly {
+            return Err(LossCause::Used);
         }
-        if is_writer && !claim.is_unused() {
+        if is_writer && claim.changes.is_empty() && !claim.is_unused() {
             // The time of the last overwrite is lost, and a backup must not skip the file.
             inode.note_write(self.volume.now_ns());
         }

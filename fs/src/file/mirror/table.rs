@@ -250,19 +250,22 @@ impl Table {
     }
 
     /// No later daemon may resume these handles.
-    pub(crate) fn fail_handles(&mut self, ino: Ino, numbers: &[u64]) {
+    pub(crate) fn fail_handles(&mut self, ino: Ino, is_failed: impl Fn(u64) -> bool) {
         for record in self.used.get(&ino).into_iter().flatten() {
-            if matches!(Entry::decode(record), Some(Entry::Handle(handle)) if numbers.contains(&handle.number)) {
+            if matches!(Entry::decode(record), Some(Entry::Handle(handle)) if is_failed(handle.number)) {
                 record.words()[0].store(FAILED_HANDLE, SeqCst);
             }
         }
     }
 
+    pub(crate) fn has_failed(&self, ino: Ino, number: u64) -> bool {
+        self.entries_of(ino).any(|entry| entry == Entry::FailedHandle { number })
+    }
+
     /// The lost locks whose handles are still open.
     pub(crate) fn lost_locks(&self) -> Vec<(Ino, LostLock)> {
-        let is_open = |ino, number| self.entries_of(ino).any(|entry| entry == Entry::FailedHandle { number });
         let lost = |(ino, entry)| match entry {
-            Entry::LostLock(lock) if is_open(ino, lock.handle) => Some((ino, lock)),
+            Entry::LostLock(lock) if self.has_failed(ino, lock.handle) => Some((ino, lock)),
             _ => None,
         };
         self.entries().into_iter().filter_map(lost).collect()

@@ -8,4 +8,5 @@ mod limits;
 mod lost_locks;
 mod luns;
 mod reverts;
+mod small_files;
 mod state;
