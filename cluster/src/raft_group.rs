@@ -18,6 +18,21 @@ use raft::{Config, RawNode, StateRole};
 /// nested unknown fields.
 const MAX_MESSAGE: usize = 4096;
 
+impl Msg {
+    /// Whether this message is repeated all the time, and nothing waits for it. That includes pre-votes, which go on for many seconds in a
+    /// large group, until a majority has given up the last leader.
+    pub fn is_periodic(&self) -> bool {
+        use MessageType::*;
+        match self {
+            Self::Digest { .. } => true,
+            Self::Raft { bytes, .. } if bytes.len() <= MAX_MESSAGE => Message::parse_from_bytes(bytes).is_ok_and(|message| {
+                matches!(message.get_msg_type(), MsgHeartbeat | MsgHeartbeatResponse | MsgRequestPreVote | MsgRequestPreVoteResponse)
+            }),
+            _ => false,
+        }
+    }
+}
+
 /// The raft group of one view.
 pub(crate) struct RaftGroup {
     view: Epoch,

@@ -47,7 +47,7 @@ impl Exchange {
     }
 
     /// Whether a host waits for these messages, so that they must arrive even without a network.
-    fn is_awaited(self) -> bool {
+    pub(super) fn is_awaited(self) -> bool {
         match self {
             Self::FirstMap | Self::ImageUsers | Self::Freeze | Self::WriterReport | Self::OpenFiles => true,
             // A host that can read a mailbox can also read its eviction.

@@ -1,7 +1,7 @@
 //! The thread that passes messages between the peers and the `mailboxes`. While all peers have TCP connections, it does no I/O.
 
 use crate::links::mailboxes::{Mailboxes, Rings};
-use crate::links::peers::{MemberId, Peers};
+use crate::links::peers::Peers;
 use luna_format::superblock::Superblock;
 use luna_format::{Incarnation, Slot, VolumeId};
 use luna_lun::{Disk, LeaseGate, boottime_ms};
@@ -43,8 +43,9 @@ impl Mail {
         let mut has_failed = false;
         let mut addresses_checked_at = Instant::now();
         while !stop.load(Ordering::Acquire) {
-            let silent = self.peers.silent();
-            self.mailboxes.retain(&silent);
+            let mut silent = self.peers.silent();
+            silent.retain(|(slot, _)| u32::from(*slot) < self.slots);
+            self.mailboxes.set_peers(&silent);
             if silent.is_empty() {
                 pause(IDLE);
                 continue;
@@ -53,7 +54,7 @@ impl Mail {
                 addresses_checked_at = Instant::now();
                 self.peers.refresh_own_addresses();
             }
-            let result = self.round(&silent);
+            let result = self.round();
             if let Err(e) = &result {
                 if !has_failed {
                     tracing::warn!(error = %e, "exchanging messages through the LUN failed; trying again");
@@ -65,15 +66,11 @@ impl Mail {
         }
     }
 
-    /// An error in one mailbox does not keep the others from being read.
-    fn round(&mut self, silent: &[MemberId]) -> luna_lun::Result<()> {
-        let mut result = self.mailboxes.write(boottime_ms(), || self.gate.is_open(), || self.peers.outgoing());
-        for peer @ (slot, _) in silent.iter().filter(|(slot, _)| u32::from(*slot) < self.slots) {
-            result = result.and(self.mailboxes.read(*peer, boottime_ms(), |incoming| match incoming {
-                Ok(frame) => self.peers.incoming(frame.slot, frame.incarnation, frame.ack, frame.message.into_iter().collect()),
-                Err(refused) => self.peers.counters.refused.note(&refused, &format_args!("the mailbox of slot {slot}")),
-            }));
-        }
-        result
+    fn round(&mut self) -> luna_lun::Result<()> {
+        let written = self.mailboxes.write(boottime_ms(), || self.gate.is_open(), || self.peers.outgoing());
+        written.and(self.mailboxes.read(boottime_ms(), |slot, incoming| match incoming {
+            Ok(frame) => self.peers.incoming(frame.slot, frame.incarnation, frame.ack, frame.message.into_iter().collect()),
+            Err(refused) => self.peers.counters.refused.note(&refused, &format_args!("the mailbox of slot {slot}")),
+        }))
     }
 }

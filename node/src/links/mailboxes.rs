@@ -9,10 +9,11 @@
 
 use crate::links::exchange::for_mail;
 use crate::links::link::Link;
+use crate::links::mail_pace::{MailPace, Traffic};
 use crate::links::noise::versions;
 use crate::links::refusal::{Reason, Refused};
 pub use crate::links::ring::Rings;
-use crate::links::ring::{RingReader, RingWriter};
+use crate::links::ring::{Received, RingReader, RingWriter};
 use crate::links::wire::{self, Frame, FrameRef};
 use luna_cluster::WireVersions;
 use luna_format::{Incarnation, Slot, cluster as fc};
@@ -21,10 +22,14 @@ use std::sync::Arc;
 
 /// Frames written in one round (a ring has 64 blocks), so that readers can keep up.
 const BURST: usize = 24;
+/// More frames are written if they are for different peers, and this small together. A coordinator must reach all hosts in one round.
+const SMALL_BURST_BYTES: usize = 4 * fc::MAIL_FRAME_BYTES;
 /// More than can be written before the oldest one is repeated. The backlog for a host in an outage must not slow down each round.
 const MAX_UNACKED: usize = 1200;
 /// Messages that are not acknowledged within this time are written again.
 const RESEND_MS: u64 = 500;
+/// The interval at which all peers get an acknowledgement, in one block. It also shows the readers that they have missed no block.
+const ACK_INTERVAL_MS: u64 = 500;
 /// A message begins with these bytes, then its wire version and the incarnations of receiver and sender.
 const MAGIC: [u8; 2] = *b"lm";
 const HEADER_BYTES: usize = 20;
@@ -52,6 +57,10 @@ impl Outgoing {
             messages: link.unacked().take(MAX_UNACKED).map(|message| (message.seq, Arc::clone(&message.payload))).collect(),
         }
     }
+
+    fn encode(&self, sender: Incarnation, frame: &FrameRef<'_>) -> Vec<fc::Frame> {
+        fc::frames_of(self.slot, &with_header(self.incarnation, sender, &wire::encode_frame(frame)))
+    }
 }
 
 /// A frame from the mailbox of a peer.
@@ -74,25 +83,50 @@ struct Written {
     upto: u64,
     /// Number of the oldest unacknowledged message, and since when it was written.
     oldest: u64,
-    since_ms: Option<u64>,
+    since_ms: u64,
+    /// Number of the last message that has been examined for its [`Traffic`].
+    examined: u64,
 }
 
 impl Written {
-    /// Adds the frames for the messages that are new, or whose acknowledgement is overdue.
-    fn add_frames(&mut self, outgoing: &Outgoing, sender: Incarnation, now_ms: u64, frames: &mut Vec<fc::Frame>) {
-        let encode =
-            |frame: &FrameRef<'_>| fc::frames_of(outgoing.slot, &with_header(outgoing.incarnation, sender, &wire::encode_frame(frame)));
-        let oldest = outgoing.messages.first().map_or(u64::MAX, |(seq, _)| *seq);
-        if oldest != self.oldest || self.since_ms.is_none_or(|since_ms| now_ms > since_ms + RESEND_MS) {
-            // All messages are written again. The first frame carries only the acknowledgement.
-            *self = Self { upto: oldest.saturating_sub(1), oldest, since_ms: Some(now_ms) };
-            frames.extend(encode(&FrameRef::Ack(outgoing.ack)));
-        }
+    /// Adapts the pace to the messages that have been added since the last call.
+    fn examine_new(&mut self, outgoing: &Outgoing, pace: &mut MailPace, now_ms: u64) {
         for (seq, payload) in &outgoing.messages {
-            if *seq > self.upto && frames.len() <= BURST {
-                self.upto = *seq;
-                frames.extend(encode(&FrameRef::Data { seq: *seq, ack: outgoing.ack, payload: &for_mail(payload) }));
+            if *seq > self.examined {
+                self.examined = *seq;
+                pace.note_sent(outgoing.slot, Traffic::of(payload), now_ms);
             }
+        }
+    }
+
+    /// Goes back to the oldest unacknowledged message if the peer may have missed it. Returns whether it has done so.
+    fn rewind_if_due(&mut self, outgoing: &Outgoing, pace: &MailPace, now_ms: u64) -> bool {
+        let oldest = outgoing.messages.first().map_or(u64::MAX, |(seq, _)| *seq);
+        let has_advanced = std::mem::replace(&mut self.oldest, oldest) != oldest;
+        let is_due = if pace.is_partner(outgoing.slot, now_ms) {
+            has_advanced || now_ms > self.since_ms + RESEND_MS
+        } else {
+            // Both the message and its acknowledgement wait for a reader that has backed off.
+            !has_advanced && now_ms > self.since_ms + RESEND_MS + 2 * pace.idle_interval_ms()
+        };
+        if has_advanced || is_due {
+            self.since_ms = now_ms;
+        }
+        if is_due {
+            self.upto = 0;
+        }
+        is_due
+    }
+
+    /// Adds the frames for the messages after the last one written.
+    fn add_frames(&mut self, outgoing: &Outgoing, sender: Incarnation, frames: &mut Vec<fc::Frame>) {
+        let upto = self.upto;
+        for (seq, payload) in outgoing.messages.iter().filter(|(seq, _)| *seq > upto).take(BURST) {
+            if frames.len() > BURST && frames.iter().map(|frame| frame.bytes.len()).sum::<usize>() > SMALL_BURST_BYTES {
+                return;
+            }
+            self.upto = *seq;
+            frames.extend(outgoing.encode(sender, &FrameRef::Data { seq: *seq, ack: outgoing.ack, payload: &for_mail(payload) }));
         }
     }
 }
@@ -108,17 +142,33 @@ pub struct Mailboxes {
     written: BTreeMap<(Slot, Incarnation), Written>,
     /// The position of the peer that came first in the last round.
     first_peer: usize,
+    acks_due_ms: u64,
+    pace: MailPace,
 }
 
 impl Mailboxes {
     /// Does no I/O.
     pub fn new(rings: Rings, (slot, incarnation): (Slot, Incarnation)) -> Self {
-        Self { rings, slot, incarnation, writer: None, readers: BTreeMap::new(), written: BTreeMap::new(), first_peer: 0 }
+        Self {
+            rings,
+            slot,
+            incarnation,
+            writer: None,
+            readers: BTreeMap::new(),
+            written: BTreeMap::new(),
+            first_peer: 0,
+            acks_due_ms: 0,
+            pace: MailPace::default(),
+        }
     }
 
-    /// Forgets all peers but these.
-    pub fn retain(&mut self, peers: &[(Slot, Incarnation)]) {
-        self.readers.retain(|peer, _| peers.contains(peer));
+    /// Sets the peers that have no connection, and forgets all others.
+    pub fn set_peers(&mut self, peers: &[(Slot, Incarnation)]) {
+        if self.readers.keys().eq(peers) {
+            return;
+        }
+        self.readers = peers.iter().map(|peer| (*peer, self.readers.remove(peer).unwrap_or_else(|| RingReader::new(*peer)))).collect();
+        self.pace.set_peers(peers.iter().map(|(slot, _)| *slot));
         self.written.retain(|peer, _| peers.contains(peer));
     }
 
@@ -139,25 +189,47 @@ impl Mailboxes {
             let mut peers = outgoing();
             self.first_peer = (self.first_peer + 1) % peers.len().max(1);
             peers.rotate_left(self.first_peer);
+            let mut acks = Vec::new();
+            let are_acks_due = now_ms >= self.acks_due_ms;
+            if are_acks_due {
+                self.acks_due_ms = now_ms + ACK_INTERVAL_MS;
+            }
             for outgoing in peers {
                 let written = self.written.entry((outgoing.slot, outgoing.incarnation)).or_default();
-                written.add_frames(&outgoing, self.incarnation, now_ms, &mut frames);
+                written.examine_new(&outgoing, &mut self.pace, now_ms);
+                let has_rewound = written.rewind_if_due(&outgoing, &self.pace, now_ms);
+                let needs_prompt_ack = has_rewound && self.pace.is_partner(outgoing.slot, now_ms);
+                if are_acks_due || needs_prompt_ack {
+                    acks.extend(outgoing.encode(self.incarnation, &FrameRef::Ack(outgoing.ack)));
+                }
+                written.add_frames(&outgoing, self.incarnation, &mut frames);
             }
+            frames.append(&mut acks);
             frames
         })
     }
 
-    /// Delivers what a peer has written for this host since the last call, even if a later block cannot be read.
-    pub fn read(
-        &mut self,
-        peer @ (slot, _): (Slot, Incarnation),
-        now_ms: u64,
-        deliver: impl FnMut(Result<Incoming, Refused>),
-    ) -> luna_lun::Result<()> {
-        let mut messages = Vec::new();
-        let reader = self.readers.entry(peer).or_insert_with(|| RingReader::new(peer));
-        let result = reader.read(&self.rings, self.slot, now_ms, &mut messages);
-        messages.iter().filter_map(|message| self.decode(slot, message).transpose()).for_each(deliver);
+    /// Reads the mailboxes that are due, and delivers what each slot has written for this host. An error in one mailbox does not keep the
+    /// others from being read.
+    pub fn read(&mut self, now_ms: u64, mut deliver: impl FnMut(Slot, Result<Incoming, Refused>)) -> luna_lun::Result<()> {
+        let mut result = Ok(());
+        for slot in self.pace.take_due(now_ms) {
+            let mut received = Received::default();
+            for (_, reader) in self.readers.range_mut((slot, 0)..=(slot, Incarnation::MAX)) {
+                result = result.and(reader.read(&self.rings, self.slot, now_ms, &mut received));
+            }
+            for frame in received.for_others.iter().filter(|frame| is_awaited(&frame.bytes)) {
+                self.pace.note_busy(slot, now_ms);
+                self.pace.note_busy(frame.to, now_ms);
+            }
+            for message in &received.messages {
+                let Some(incoming) = self.decode(slot, message).transpose() else { continue };
+                if let Ok(Incoming { message: Some((_, payload)), .. }) = &incoming {
+                    self.pace.note_received(slot, Traffic::of(payload), now_ms);
+                }
+                deliver(slot, incoming);
+            }
+        }
         result
     }
 
@@ -172,6 +244,12 @@ impl Mailboxes {
             _ => None,
         })
     }
+}
+
+/// Whether this is a whole message, and an awaited one.
+fn is_awaited(message: &[u8]) -> bool {
+    let Ok((_, _, mut frame)) = split_header(message) else { return false };
+    matches!(wire::read_frame(&mut frame), Ok(Frame::Data { payload, .. }) if Traffic::of(&payload) == Traffic::Awaited)
 }
 
 /// Adds the header with wire version and incarnations. It is needed because old messages stay in the ring when hosts restart or upgrade.
@@ -214,7 +292,9 @@ mod tests {
             sender.write(now_ms, || true, || vec![backlog(1, 1000), backlog(2, 1)]).unwrap();
         }
         let mut received = Vec::new();
-        Mailboxes::new(rings, (2, 1)).read((0, 1), 100, |frame| received.extend(frame.unwrap().message)).unwrap();
+        let mut receiver = Mailboxes::new(rings, (2, 1));
+        receiver.set_peers(&[(0, 1)]);
+        receiver.read(100, |_, frame| received.extend(frame.unwrap().message)).unwrap();
         assert_eq!(received, [(1, vec![0xff])]);
     }
 

@@ -16,16 +16,26 @@ use zerocopy::FromZeros;
 
 /// Limit for a message that is assembled from several frames, with room for its headers.
 const MAX_MESSAGE_BYTES: usize = MAX_FRAME + 64;
-/// The interval at which a reader searches the whole ring for the first block of a peer.
+/// After this time, a reader searches the whole ring again for the first block of a peer.
 const FIRST_SCAN_MS: u64 = 100;
 /// A live peer writes more often than this. If its next block is still missing, the reader searches for a later one.
 const RESCAN_MS: u64 = 1000;
+/// Each search that finds nothing doubles the interval, up to this. A peer that returns from an outage may have skipped blocks.
+const MAX_SCAN_INTERVAL_MS: u64 = 4000;
 /// After this many failed writes, a block is skipped.
 const MAX_WRITE_ATTEMPTS: u32 = 3;
 
 struct MailBlock {
     head: MailHead,
     frames: Vec<Frame>,
+}
+
+/// What a reader has found in a ring.
+#[derive(Default)]
+pub(super) struct Received {
+    pub(super) messages: Vec<Vec<u8>>,
+    /// The frames for other hosts, which show who is busy.
+    pub(super) for_others: Vec<Frame>,
 }
 
 /// The location of all rings.
@@ -51,20 +61,25 @@ impl Rings {
         Some(MailBlock { head, frames })
     }
 
-    /// The block at the position of this number, which may have another one.
-    fn read(&self, slot: Slot, number: u64) -> Result<Option<MailBlock>> {
-        let mut block = Block::zeroed();
-        self.disk.read_at(&mut block.0, self.address(slot, number) * BLOCK_U64)?;
-        Ok(self.open(slot, number, &block))
+    /// Up to `count` blocks from the position of this number on, as far as one request reaches. They may have other numbers.
+    fn read(&self, slot: Slot, number: u64, count: u64) -> Result<impl Iterator<Item = Option<MailBlock>>> {
+        let position = number % self.blocks_per_slot;
+        let count = count.min(self.blocks_per_slot - position);
+        let blocks = luna_lun::bad_blocks::read_blocks(&*self.disk, self.address(slot, position), count)?;
+        Ok((position..).zip(blocks).map(move |(position, block)| self.open(slot, position, &block)))
     }
 
     /// All valid blocks of a ring, ordered by number.
     fn scan(&self, slot: Slot) -> Result<Vec<MailBlock>> {
-        let blocks = luna_lun::bad_blocks::read_blocks(&*self.disk, self.address(slot, 0), self.blocks_per_slot)?;
-        let mut valid: Vec<_> = (0..).zip(&blocks).filter_map(|(position, block)| self.open(slot, position, block)).collect();
+        let mut valid: Vec<_> = self.read(slot, 0, self.blocks_per_slot)?.flatten().collect();
         valid.sort_by_key(|block| block.head.number);
         Ok(valid)
     }
+}
+
+/// The number after which a new incarnation continues.
+fn highest_number(blocks: &[MailBlock]) -> u64 {
+    blocks.iter().map(|block| block.head.number).filter(|number| *number < COUNT_MAX / 2).max().unwrap_or(0)
 }
 
 /// Writes the ring of this host.
@@ -79,8 +94,7 @@ pub(super) struct RingWriter {
 impl RingWriter {
     /// Continues after the highest number in the ring, because readers of earlier releases wait for that block even from a new incarnation.
     pub(super) fn open(rings: &Rings, (slot, incarnation): (Slot, Incarnation)) -> Result<Self> {
-        let numbers = rings.scan(slot)?.into_iter().map(|block| block.head.number);
-        let number = numbers.filter(|number| *number < COUNT_MAX / 2).max().unwrap_or(0);
+        let number = highest_number(&rings.scan(slot)?);
         Ok(Self { slot, head: MailHead { incarnation, number, ..MailHead::new_zeroed() }, unwritten: VecDeque::new(), failed_attempts: 0 })
     }
 
@@ -119,6 +133,11 @@ pub(super) struct RingReader {
     incarnation: Incarnation,
     /// Number of the next block, or 0 before the first one was found.
     next: u64,
+    /// Where the peer will probably write its first block, according to the last scan.
+    expected_first: Option<u64>,
+    /// How many new blocks the last calls have found. So many are read with one request.
+    recent_blocks: u64,
+    scan_interval_ms: u64,
     scan_due_ms: u64,
     /// The message whose end was not read yet.
     partial: Vec<u8>,
@@ -131,51 +150,71 @@ impl RingReader {
         Self { slot, incarnation, ..Self::default() }
     }
 
-    /// Adds the new messages for `receiver` to `messages`, even if a later block cannot be read.
-    pub(super) fn read(&mut self, rings: &Rings, receiver: Slot, now_ms: u64, messages: &mut Vec<Vec<u8>>) -> Result<()> {
+    /// Adds what is new to `received`, even if a later block cannot be read.
+    pub(super) fn read(&mut self, rings: &Rings, receiver: Slot, now_ms: u64, received: &mut Received) -> Result<()> {
         let before = self.next;
-        let followed = self.follow(rings, receiver, messages);
-        if self.next != before {
-            self.scan_due_ms = now_ms + RESCAN_MS;
-        }
-        let is_overtaken = matches!(followed, Ok(true));
-        if is_overtaken || now_ms >= self.scan_due_ms {
-            for block in rings.scan(self.slot)? {
+        let followed = self.follow(rings, receiver, received);
+        let new_blocks = (self.next - before).min(rings.blocks_per_slot);
+        self.recent_blocks = new_blocks.max(self.recent_blocks / 2);
+        let is_overdue = new_blocks == 0 && now_ms >= self.scan_due_ms;
+        if is_overdue || matches!(followed, Ok(true)) {
+            let blocks = rings.scan(self.slot)?;
+            self.expected_first = Some(highest_number(&blocks) + 1);
+            for block in blocks {
                 if self.is_unread(&block) {
-                    self.collect(receiver, &block, messages);
+                    self.collect(receiver, block, received);
                 }
             }
-            self.scan_due_ms = now_ms + if self.next == 0 { FIRST_SCAN_MS } else { RESCAN_MS };
+            self.schedule_scan(now_ms, (2 * self.scan_interval_ms).clamp(FIRST_SCAN_MS, MAX_SCAN_INTERVAL_MS));
+        }
+        if self.next != before {
+            self.schedule_scan(now_ms, RESCAN_MS);
         }
         followed.map(drop)
+    }
+
+    fn schedule_scan(&mut self, now_ms: u64, interval_ms: u64) {
+        self.scan_interval_ms = interval_ms;
+        self.scan_due_ms = now_ms + interval_ms;
     }
 
     fn is_unread(&self, block: &MailBlock) -> bool {
         block.head.incarnation == self.incarnation && block.head.number >= self.next
     }
 
-    /// Reads consecutive blocks. Returns whether the writer has overwritten the next one.
-    fn follow(&mut self, rings: &Rings, receiver: Slot, messages: &mut Vec<Vec<u8>>) -> Result<bool> {
+    /// Reads consecutive blocks. Returns whether the ring has new blocks that only a scan can put in order.
+    fn follow(&mut self, rings: &Rings, receiver: Slot, received: &mut Received) -> Result<bool> {
         if self.next == 0 {
-            return Ok(false);
+            let Some(first) = self.expected_first else { return Ok(false) };
+            return Ok(rings.read(self.slot, first, 1)?.flatten().any(|block| self.is_unread(&block)));
         }
-        for _ in 0..rings.blocks_per_slot {
-            match rings.read(self.slot, self.next)?.filter(|block| self.is_unread(block)) {
-                Some(block) if block.head.number == self.next => self.collect(receiver, &block, messages),
-                later => return Ok(later.is_some()),
+        let end = self.next.saturating_add(rings.blocks_per_slot);
+        // The request should include the first block that is not written yet, or another one must follow.
+        let mut count = self.recent_blocks + self.recent_blocks.div_ceil(2) + 1;
+        while self.next < end {
+            for block in rings.read(self.slot, self.next, count)? {
+                match block.filter(|block| self.is_unread(block)) {
+                    Some(block) if block.head.number == self.next => self.collect(receiver, block, received),
+                    later => return Ok(later.is_some()),
+                }
             }
+            count = count.saturating_mul(2);
         }
         Ok(false)
     }
 
     /// Adds the messages that this block completes.
-    fn collect(&mut self, receiver: Slot, block: &MailBlock, messages: &mut Vec<Vec<u8>>) {
+    fn collect(&mut self, receiver: Slot, block: MailBlock, received: &mut Received) {
         if self.next != block.head.number {
             self.partial = Vec::new();
             self.is_skipping = false;
         }
         self.next = block.head.number.saturating_add(1);
-        for frame in block.frames.iter().filter(|frame| frame.to == receiver) {
+        for frame in block.frames {
+            if frame.to != receiver {
+                received.for_others.push(frame);
+                continue;
+            }
             self.is_skipping |= self.partial.len() + frame.bytes.len() > MAX_MESSAGE_BYTES;
             if self.is_skipping {
                 self.partial = Vec::new();
@@ -183,7 +222,7 @@ impl RingReader {
                 self.partial.extend_from_slice(&frame.bytes);
             }
             if !frame.more && !std::mem::take(&mut self.is_skipping) {
-                messages.push(std::mem::take(&mut self.partial));
+                received.messages.push(std::mem::take(&mut self.partial));
             }
         }
     }
@@ -195,7 +234,7 @@ mod tests {
     use luna_format::cluster::frames_of;
     use luna_lun::faulty::{FaultyDisk, Operation, Verdict};
     use luna_lun::memory::MemoryDisk;
-    use std::sync::atomic::{AtomicBool, Ordering};
+    use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
     const RECEIVER: Slot = 1;
 
@@ -210,9 +249,9 @@ mod tests {
     }
 
     fn receive(reader: &mut RingReader, rings: &Rings, now_ms: u64) -> Vec<Vec<u8>> {
-        let mut messages = Vec::new();
-        let _ = reader.read(rings, RECEIVER, now_ms, &mut messages);
-        messages
+        let mut received = Received::default();
+        let _ = reader.read(rings, RECEIVER, now_ms, &mut received);
+        received.messages
     }
 
     #[test]
@@ -233,6 +272,21 @@ mod tests {
                 assert_eq!(receive(&mut reader, &rings, FIRST_SCAN_MS), [[byte]]);
             }
         }
+    }
+
+    #[test]
+    fn a_silent_peer_is_rarely_scanned_but_heard_at_once() {
+        let scans = Arc::new(AtomicU64::new(0));
+        let counted = Arc::clone(&scans);
+        let rings = rings(move |operation| {
+            counted.fetch_add(u64::from(matches!(operation, Operation::Read { len, .. } if len > BLOCK_U64)), Ordering::SeqCst);
+            Verdict::Pass
+        });
+        let mut reader = RingReader::new((0, 1));
+        assert!((0..=75_000).step_by(50).all(|now_ms| receive(&mut reader, &rings, now_ms).is_empty()));
+        assert!(scans.load(Ordering::SeqCst) <= 25, "{scans:?}");
+        send(&mut RingWriter::open(&rings, (0, 1)).unwrap(), &rings, &[1]);
+        assert_eq!(receive(&mut reader, &rings, 75_000), [[1]]);
     }
 
     #[test]
@@ -283,17 +337,17 @@ mod tests {
     #[test]
     fn invalid_rings_are_read_with_bounded_memory() {
         let mut reader = RingReader::default();
-        let mut messages = Vec::new();
+        let mut received = Received::default();
         let chunk = |more, len: usize| Frame { to: RECEIVER, more, bytes: vec![5; len] };
         let block = |number, frames| MailBlock { head: MailHead { number, ..MailHead::new_zeroed() }, frames };
         for number in 1..=(MAX_MESSAGE_BYTES / (1 << 20) + 9) as u64 {
-            reader.collect(RECEIVER, &block(number, vec![chunk(true, 1 << 20)]), &mut messages);
-            assert!(messages.is_empty() && reader.partial.len() <= MAX_MESSAGE_BYTES);
+            reader.collect(RECEIVER, block(number, vec![chunk(true, 1 << 20)]), &mut received);
+            assert!(received.messages.is_empty() && reader.partial.len() <= MAX_MESSAGE_BYTES);
         }
         assert!(reader.is_skipping);
-        reader.collect(RECEIVER, &block(reader.next, vec![chunk(false, 3), chunk(false, 2)]), &mut messages);
-        assert_eq!(messages, [vec![5; 2]]);
-        (0..2).for_each(|_| reader.collect(RECEIVER, &block(u64::MAX, vec![chunk(false, 1)]), &mut messages));
-        assert_eq!(messages.len(), 3);
+        reader.collect(RECEIVER, block(reader.next, vec![chunk(false, 3), chunk(false, 2)]), &mut received);
+        assert_eq!(received.messages, [vec![5; 2]]);
+        (0..2).for_each(|_| reader.collect(RECEIVER, block(u64::MAX, vec![chunk(false, 1)]), &mut received));
+        assert_eq!(received.messages.len(), 3);
     }
 }

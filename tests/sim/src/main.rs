@@ -251,6 +251,8 @@ fn scale(args: &Args) -> anyhow::Result<()> {
     let cases = if args.nobody_dies { &[][..] } else { &luna_sim::scale::CASES };
     let all = luna_sim::scale::measure_all(args.seed.unwrap_or(1), &hosts, cases).inspect_err(|v| eprintln!("{}", v.tail))?;
     print!("{}", luna_sim::scale::tables(&all));
+    let without_network = hosts.iter().map(|count| luna_sim::scale::measure_without_network(args.seed.unwrap_or(1), *count));
+    print!("\n{}", luna_sim::scale::table_without_network(&without_network.collect::<Result<Vec<_>, _>>()?));
     Ok(())
 }
 

@@ -3,7 +3,7 @@
 //! The limits are loose; `docs/internals/scale.md` has the measured values. They find costs that grow with the square of the number of hosts.
 #![allow(clippy::unwrap_used)] // a test may
 
-use luna_sim::scale::{Case, Measured, measure, tables};
+use luna_sim::scale::{Case, Measured, measure, measure_without_network, tables};
 
 fn measured(hosts: usize, cases: &[Case]) -> Measured {
     measure(1, hosts, cases).unwrap_or_else(|v| panic!("{}\n{v}", v.tail))
@@ -32,6 +32,17 @@ fn sixty_four_hosts_start_and_idle_cheaply() {
     assert!(m.idle.counts.messages() < 30 * host_seconds && m.idle.counts.reads < 8 * host_seconds, "{:?}", m.idle);
     let all_read = m.idle.counts.blocks / 256 / (m.idle.ms / 1000);
     assert!(all_read < 32, "64 idle hosts read {all_read} MiB a second");
+}
+
+#[test]
+fn mailboxes_back_off_while_idle_but_not_while_locks_are_in_use() {
+    for hosts in [2, 16, 64] {
+        let measured = measure_without_network(1, hosts).unwrap_or_else(|violation| panic!("{}\n{violation}", violation.tail));
+        println!("{measured:?}");
+        assert!(measured.idle_reads <= 200 && measured.bystander_reads <= 200, "{measured:?}");
+        // A transfer takes four messages. Each waits for at most one round of its writer and one of its reader.
+        assert!(measured.next_locks_ms <= 4 * 2 * 10, "{measured:?}");
+    }
 }
 
 /// Each survivor got 19 MB of markers, once.

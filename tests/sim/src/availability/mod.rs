@@ -50,6 +50,9 @@ impl World {
             let scene = Scene::draw(&mut self.rng, self.hosts.len(), &self.timing, self.setup.files);
             self.play(&scene)?;
         }
+        // This scene comes last, so that it does not change what the kept seeds do before it.
+        let scene = Scene::with_write_protection(&mut self.rng, self.hosts.len(), &self.timing, self.setup.files);
+        self.play(&scene)?;
         if self.setup.files { self.fs_end(MAX_SETTLE_MS) } else { Ok(()) }
     }
 
@@ -81,7 +84,13 @@ impl World {
             Action::LoseLun { host, ms } => {
                 let until = self.hosts[host].away_until.max(self.now + ms);
                 self.hosts[host].away_until = until;
-                self.fs_cut_off(host, until);
+                self.fs_cut_off(host, until.max(self.hosts[host].protected_until));
+            }
+            Action::WriteProtect { host, ms } => {
+                let until = self.hosts[host].protected_until.max(self.now + ms);
+                self.hosts[host].protected_until = until;
+                // The lease gate repeats refused writes, so the file system sees only a delay.
+                self.fs_cut_off(host, until.max(self.hosts[host].away_until));
             }
             Action::Stop { host, ms } => {
                 self.hosts[host].stopped_until = self.hosts[host].stopped_until.max(self.now + ms);

@@ -26,10 +26,13 @@ pub(super) enum Fault {
     /// The hosts return at different times.
     LunOfAll,
     AllLinksOfAll,
+    /// The LUN refuses writes, but can be read.
+    WritesOfOne,
+    WritesOfAll,
 }
 
 impl Fault {
-    const ALL: [Self; 10] = [
+    const OUTAGES: [Self; 10] = [
         Self::AllLinksOfOne,
         Self::FlappingLink,
         Self::Hang,
@@ -42,22 +45,27 @@ impl Fault {
         Self::AllLinksOfAll,
     ];
 
+    fn draw_outage(rng: &mut Rng) -> Self {
+        Self::OUTAGES[rng.usize(..Self::OUTAGES.len())]
+    }
+
     fn stops_heartbeats(self) -> bool {
         !matches!(self, Self::NetworkOfOne | Self::NetworkOfAll | Self::ResetConnections | Self::SlowLun)
     }
 
     fn stops_messages(self) -> bool {
-        !matches!(self, Self::LunOfOne | Self::LunOfAll | Self::ResetConnections | Self::SlowLun)
+        !matches!(self, Self::LunOfOne | Self::LunOfAll | Self::WritesOfOne | Self::WritesOfAll | Self::ResetConnections | Self::SlowLun)
     }
 
     fn is_common_outage(self) -> bool {
-        matches!(self, Self::LunOfAll | Self::AllLinksOfAll)
+        matches!(self, Self::LunOfAll | Self::AllLinksOfAll | Self::WritesOfAll)
     }
 }
 
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Action {
     LoseLun { host: usize, ms: u64 },
+    WriteProtect { host: usize, ms: u64 },
     Stop { host: usize, ms: u64 },
     Unplug(usize),
     Plug { host: usize, resets: bool },
@@ -80,7 +88,17 @@ pub(super) struct Scene {
 
 impl Scene {
     pub(super) fn draw(rng: &mut Rng, hosts: usize, timing: &Timing, has_files: bool) -> Self {
-        let faults: Vec<Fault> = (0..rng.usize(1..=2)).map(|_| Fault::ALL[rng.usize(..Fault::ALL.len())]).collect();
+        let faults = (0..rng.usize(1..=2)).map(|_| Fault::draw_outage(rng)).collect();
+        Self::of(faults, rng, hosts, timing, has_files)
+    }
+
+    pub(super) fn with_write_protection(rng: &mut Rng, hosts: usize, timing: &Timing, has_files: bool) -> Self {
+        let mut faults = vec![if rng.u8(..3) == 0 { Fault::WritesOfOne } else { Fault::WritesOfAll }];
+        faults.extend(rng.bool().then(|| Fault::draw_outage(rng)));
+        Self::of(faults, rng, hosts, timing, has_files)
+    }
+
+    fn of(faults: Vec<Fault>, rng: &mut Rng, hosts: usize, timing: &Timing, has_files: bool) -> Self {
         let mut scene = Self { faults, is_busy: has_files || rng.u8(..3) > 0, actions: Vec::new(), blocks_ms: 0 };
         let limit_ms = scene.limit_ms(timing).min(if has_files { MAX_WITH_FILES_MS } else { u64::MAX });
         let window_ms = if rng.bool() { limit_ms } else { rng.u64(1000..=limit_ms) };
@@ -115,7 +133,9 @@ impl Scene {
     fn add(&mut self, rng: &mut Rng, hosts: usize, fault: Fault, start_ms: u64, end_ms: u64) {
         let host = rng.usize(..hosts);
         match fault {
-            Fault::AllLinksOfOne | Fault::LunOfOne | Fault::NetworkOfOne => self.disconnect(host, fault, start_ms, end_ms),
+            Fault::AllLinksOfOne | Fault::LunOfOne | Fault::NetworkOfOne | Fault::WritesOfOne => {
+                self.disconnect(host, fault, start_ms, end_ms)
+            }
             Fault::NetworkOfAll => (0..hosts).for_each(|host| self.disconnect(host, fault, start_ms, end_ms)),
             Fault::FlappingLink => {
                 let mut down_ms = start_ms;
@@ -125,7 +145,7 @@ impl Scene {
                     down_ms = up_ms + rng.u64(20..1500);
                 }
             }
-            Fault::LunOfAll | Fault::AllLinksOfAll => {
+            Fault::LunOfAll | Fault::AllLinksOfAll | Fault::WritesOfAll => {
                 let is_long = self.faults.len() == 1 && end_ms > MAX_SILENCE_NEEDED_MS;
                 let common_ms = if is_long { rng.u64(MAX_SILENCE_NEEDED_MS..UNLIMITED_MS) } else { 0 };
                 (0..hosts).for_each(|host| self.disconnect(host, fault, start_ms, common_ms + rng.u64(start_ms..=end_ms)));
@@ -146,7 +166,8 @@ impl Scene {
     fn disconnect(&mut self, host: usize, fault: Fault, start_ms: u64, end_ms: u64) {
         let ms = end_ms - start_ms;
         if fault.stops_heartbeats() {
-            self.actions.push((start_ms, Action::LoseLun { host, ms }));
+            let is_readable = matches!(fault, Fault::WritesOfOne | Fault::WritesOfAll);
+            self.actions.push((start_ms, if is_readable { Action::WriteProtect { host, ms } } else { Action::LoseLun { host, ms } }));
             self.blocks_ms = self.blocks_ms.max(end_ms);
         }
         if fault.stops_messages() {

@@ -16,7 +16,7 @@ const NAMES: usize = 8;
 /// Maximum number of waits on one host.
 const WAITS: usize = 32;
 
-fn own_name(host: usize, n: usize) -> Name {
+pub(super) fn own_name(host: usize, n: usize) -> Name {
     let mut name = Name::default();
     name.0[..8].copy_from_slice(&((host * NAMES + n + 1) as u64).to_le_bytes());
     name

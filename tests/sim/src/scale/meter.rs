@@ -69,6 +69,8 @@ pub(crate) struct Meter {
     pub(crate) exact: bool,
     /// Longest time of a request to the LUN; 0: each one takes 1 ms.
     pub(crate) slow_ms: u64,
+    /// Replaces the usual time of a round of the mailboxes.
+    pub(crate) mail_round_ms: Option<u64>,
 }
 
 impl Meter {

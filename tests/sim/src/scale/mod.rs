@@ -9,6 +9,7 @@
 
 mod load;
 pub(crate) mod meter;
+mod no_network;
 mod table;
 
 use crate::check::HostId;
@@ -20,8 +21,9 @@ use luna_cluster::Timing;
 use luna_dlm::{Member, Mode, Name, master_of};
 use luna_format::cluster::{DECIDE_EVICT, DECIDE_FENCED, DECIDE_RECOVERED};
 pub use meter::Counts;
+pub use no_network::{NoNetwork, measure_without_network};
 use std::collections::BTreeSet;
-pub use table::tables;
+pub use table::{table_without_network, tables};
 
 /// How hosts fail, and how they can be fenced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

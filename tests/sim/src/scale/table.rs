@@ -1,6 +1,6 @@
 //! The results as markdown tables, for `docs/internals/scale.md`.
 
-use super::{Case, Counts, Measured, Rate, Takeover};
+use super::{Case, Counts, Measured, NoNetwork, Rate, Takeover};
 use std::fmt::Write as _;
 
 /// Formats all tables.
@@ -9,6 +9,17 @@ pub fn tables(all: &[Measured]) -> String {
     storms(&mut out, all);
     rates(&mut out, all);
     takeovers(&mut out, all);
+    out
+}
+
+/// Formats the results without a network.
+pub fn table_without_network(all: &[NoNetwork]) -> String {
+    let mut out = String::new();
+    let columns = "| hosts | idle: LUN reads | KiB read | first lock ms | next locks ms | meanwhile: LUN reads |";
+    head(&mut out, "Without a network (per host and second)", columns);
+    for NoNetwork { hosts, idle_reads, idle_kib, first_lock_ms, next_locks_ms, bystander_reads } in all {
+        let _ = writeln!(out, "| {hosts} | {idle_reads} | {idle_kib} | {first_lock_ms} | {next_locks_ms} | {bystander_reads} |");
+    }
     out
 }
 

@@ -38,6 +38,11 @@ impl World {
             self.at(outage_ms, WorldEvent::Lun { host, life, job, sent });
             return Ok(());
         }
+        let protected_ms = self.hosts[host].protected_until.saturating_sub(self.now);
+        if protected_ms > 0 && is_register {
+            self.at(protected_ms, WorldEvent::Lun { host, life, job, sent });
+            return Ok(());
+        }
         let refused = self.lun.medium.lock().rejects(sent.who);
         if refused {
             self.on_rejected(host, life);
@@ -54,6 +59,7 @@ impl World {
                 let result = if fails { Err("EIO".to_owned()) } else { Ok((start..start + count).map(block).collect()) };
                 Input::ReadDone { token, result }
             }
+            DiskJob::Write(token, ..) if protected_ms > 0 => Input::WriteDone { token, result: Err("EROFS".to_owned()) },
             DiskJob::Write(token, block, bytes, forced) => {
                 // A failed write may have reached the disk.
                 if !away && (!fails || self.rng.bool()) {

@@ -19,6 +19,8 @@ pub(crate) struct Host {
     pub(crate) is_off: bool,
     /// The host has no path to the LUN until this time.
     pub(crate) away_until: u64,
+    /// The LUN refuses the writes of this host until then.
+    pub(crate) protected_until: u64,
     pub(crate) backlog: VecDeque<HostEvent>,
     /// What the supervisor keeps until a successor has resumed.
     pub(super) saved: Option<Saved>,
@@ -38,7 +40,7 @@ pub(crate) struct Process {
     pub(super) stepping: bool,
     pub(crate) identity: Option<(u16, u64)>,
     pub(crate) peers: BTreeMap<u16, Peer>,
-    pub(super) mailboxes: Option<Mailboxes>,
+    pub(crate) mailboxes: Option<Mailboxes>,
     pub(crate) serving: bool,
     pub(crate) withdrawn: bool,
     /// The target knows the identity of the host, so requests carry it.
@@ -56,7 +58,17 @@ pub(crate) struct Process {
 impl Host {
     pub(crate) fn new(i: usize) -> Self {
         let name = format!("host-{i}");
-        Self { name, life: 0, process: None, stopped_until: 0, is_off: false, away_until: 0, backlog: VecDeque::new(), saved: None }
+        Self {
+            name,
+            life: 0,
+            process: None,
+            stopped_until: 0,
+            is_off: false,
+            away_until: 0,
+            protected_until: 0,
+            backlog: VecDeque::new(),
+            saved: None,
+        }
     }
 
     pub(crate) fn is_restarting_since(&self, time_ms: u64) -> bool {

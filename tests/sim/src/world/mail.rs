@@ -10,26 +10,25 @@ const ROUND_MS: u64 = 50;
 
 impl World {
     pub(crate) fn mail_round(&mut self, host: usize) -> Fallible {
-        let delay_ms = self.paced(ROUND_MS) + self.lun.extra_latency_ms;
+        let round_ms = self.scale.as_ref().and_then(|meter| meter.mail_round_ms).unwrap_or(ROUND_MS);
+        let delay_ms = self.paced(round_ms) + self.lun.extra_latency_ms;
         self.later(delay_ms, host, HostEvent::MailRound);
         let now = self.now;
-        let has_lease = self.has_lease(host);
+        let may_write = self.has_lease(host) && self.hosts[host].protected_until <= now;
         let has_lun = self.hosts[host].away_until <= now;
         let Some(process) = self.hosts[host].process.as_mut().filter(|_| has_lun) else { return Ok(()) };
         let Some(me) = process.identity else { return Ok(()) };
         let mailboxes = process.mailboxes.get_or_insert_with(|| Mailboxes::new(self.lun.rings.clone(), me));
         let mut silent: Vec<_> = process.peers.iter_mut().filter(|(_, peer)| peer.link.needs_mailbox(now)).collect();
         let ids: Vec<_> = silent.iter().map(|(slot, peer)| (**slot, peer.incarnation)).collect();
-        mailboxes.retain(&ids);
+        mailboxes.set_peers(&ids);
         if ids.is_empty() {
             return Ok(());
         }
         let outgoing = || silent.iter_mut().map(|(slot, peer)| Outgoing::of((**slot, peer.incarnation), &mut peer.link)).collect();
-        mailboxes.write(now, || has_lease, outgoing).map_err(|error| format!("mail: {error}"))?;
+        mailboxes.write(now, || may_write, outgoing).map_err(|error| format!("mail: {error}"))?;
         let mut received = Vec::new();
-        for peer in ids {
-            mailboxes.read(peer, now, |incoming| received.extend(incoming)).map_err(|error| format!("mail: {error}"))?;
-        }
+        mailboxes.read(now, |_, incoming| received.extend(incoming)).map_err(|error| format!("mail: {error}"))?;
         received.into_iter().try_for_each(|incoming| self.receive_mail(host, incoming))
     }
 
