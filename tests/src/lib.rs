@@ -32,8 +32,10 @@ pub mod posix;
 pub mod proxy;
 pub mod recipe;
 pub mod soak;
+pub mod system_disk;
 pub mod threads;
 pub mod vmfs;
+pub mod write_protection;
 
 pub use cluster::{Cluster, Host, Rescue, Setup};
 pub use proc::{Output, have, run, run_in, run_long, tool, wait_until};

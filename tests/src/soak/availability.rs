@@ -5,6 +5,7 @@
 
 use super::{Conductor, HOSTS, LUN_BYTES, SURVIVOR};
 use crate::{Kind, Result, Server, luna_bin};
+use crate::{system_disk::SystemDisk, write_protection::WriteProtection};
 use anyhow::ensure;
 use rustix::process::Signal;
 use std::fs::File;
@@ -24,6 +25,9 @@ pub(super) enum Glitch {
     Hang,
     Network,
     Target,
+    WriteProtection,
+    /// Of the survivor.
+    SystemDisk,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -46,15 +50,20 @@ impl Conductor {
         self.tolerate(&[Glitch::AllLinks], 6000, Operation::Migration)?;
         self.tolerate(&[Glitch::Network], 6000, Operation::Restart)?;
         self.tolerate(&[Glitch::Hang, Glitch::Lun], 4000, Operation::Mount)?;
+        self.tolerate(&[Glitch::SystemDisk, Glitch::Network], 15_000, Operation::Migration)?;
+        self.tolerate(&[Glitch::WriteProtection], 15_000, Operation::Migration)?;
         self.tolerate(&[Glitch::Target], 3000, Operation::LunMove)?;
         self.tolerate(&[Glitch::AllLinks], 4000, Operation::LunMove)
     }
 
     pub(super) fn random_glitch(&mut self) -> Result {
-        let mut glitches = [Glitch::AllLinks, Glitch::Lun, Glitch::Hang, Glitch::Network, Glitch::Target];
+        // The server cannot start while its file is write-protected.
+        let of_server = if self.rng.bool() { Glitch::Target } else { Glitch::WriteProtection };
+        let mut glitches = [Glitch::AllLinks, Glitch::Lun, Glitch::Hang, Glitch::Network, Glitch::SystemDisk, of_server];
         self.rng.shuffle(&mut glitches);
         let glitches = &glitches[..self.rng.usize(1..=2)];
-        let is_unlimited = glitches.iter().all(|glitch| matches!(glitch, Glitch::Network | Glitch::Target));
+        let is_unlimited =
+            glitches.iter().all(|glitch| matches!(glitch, Glitch::Network | Glitch::Target | Glitch::WriteProtection | Glitch::SystemDisk));
         let duration_ms = self.rng.u64(1000..=if is_unlimited { UNLIMITED_MS } else { MAX_SILENCE_MS });
         let operations = [Operation::Migration, Operation::Mount, Operation::Restart, Operation::LunMove];
         let operation = operations[self.rng.usize(..operations.len())];
@@ -98,8 +107,22 @@ impl Conductor {
             (Glitch::Network, false) => self.net.heal(host)?,
             (Glitch::Target, true) => self.cluster.server = None,
             (Glitch::Target, false) => self.cluster.start_server()?,
+            (Glitch::WriteProtection, _) => self.set_write_protection(is_on)?,
+            (Glitch::SystemDisk, true) => self.system_disk.iter().try_for_each(SystemDisk::stall)?,
+            (Glitch::SystemDisk, false) => self.system_disk.iter().try_for_each(SystemDisk::recover)?,
         }
         Ok(())
+    }
+
+    /// If the file of the LUN cannot be protected, its server returns with a read-only export instead.
+    fn set_write_protection(&mut self, is_on: bool) -> Result {
+        if WriteProtection::is_available() {
+            self.write_protection = is_on.then(|| WriteProtection::begin(&self.cluster.lun_file())).transpose()?;
+            return Ok(());
+        }
+        self.cluster.server = None;
+        self.cluster.set_kind(if is_on { Kind::LunaReadOnly } else { Kind::Luna });
+        self.cluster.start_server()
     }
 
     fn begin(&mut self, operation: Operation, host: usize) -> Result<Option<Child>> {

@@ -29,6 +29,7 @@ use crate::{
     proc::tool,
     proxy::Proxy,
 };
+use crate::{system_disk::SystemDisk, write_protection::WriteProtection};
 use anyhow::{Context, bail, ensure};
 use defrag::DefragCounts;
 use faults::Fault;
@@ -71,7 +72,10 @@ pub struct Options {
 
 /// The process that controls the test.
 pub(crate) struct Conductor {
+    write_protection: Option<WriteProtection>,
     cluster: Cluster,
+    /// In the availability mode, it holds the binary of the survivor.
+    system_disk: Option<SystemDisk>,
     cables: Vec<Proxy>,
     net: Net,
     spare: Option<availability::SpareLun>,
@@ -123,7 +127,8 @@ impl Conductor {
         let setup = Setup {
             has_tiny_cache: true,
             bytes: LUN_BYTES,
-            disk_bytes: DISK_BYTES,
+            // A file in memory cannot be write-protected while it is open.
+            disk_bytes: if options.availability && WriteProtection::is_available() { 0 } else { DISK_BYTES },
             hosts: 0,
             time_limit,
             namespaces: net.namespaces.clone(),
@@ -131,6 +136,7 @@ impl Conductor {
             devices: options.devices.clone(),
             ..Setup::default()
         };
+        let system_disk = options.availability.then(|| SystemDisk::new(time_limit)).transpose()?;
         let mut cluster = Cluster::with("soak", setup)?;
         let mut cables = Vec::new();
         for n in 0..HOSTS {
@@ -141,7 +147,10 @@ impl Conductor {
             if n + 1 == HOSTS {
                 read_seldom(&cluster.dir.join(format!("{}.log", cluster.hosts[n].name)))?;
             }
-            cluster.mount(n)?;
+            match &system_disk {
+                Some(disk) if n == SURVIVOR => cluster.mount_by(n, &disk.program())?,
+                _ => cluster.mount(n)?,
+            }
         }
         if !options.availability && options.devices.is_empty() {
             cluster.evict_after_lease()?;
@@ -155,7 +164,9 @@ impl Conductor {
         let workers = jobs.iter().enumerate().map(start).collect::<Result<Vec<_>>>()?;
         let now = Instant::now();
         Ok(Self {
+            write_protection: None,
             cluster,
+            system_disk,
             cables,
             net,
             spare: None,
@@ -201,6 +212,9 @@ impl Conductor {
         self.survivor.sample()?;
         self.unmount(0..HOSTS)?;
         self.cluster.fsck()?;
+        if let Some(disk) = self.system_disk.take() {
+            disk.discard();
+        }
         self.checks += 1;
         Ok(())
     }

@@ -7,7 +7,7 @@ use luna_tests::{Cluster, Result, Setup, load::HostPrograms, luna_bin, net::Net,
 use rustix::process::Signal;
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader, Write};
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -28,10 +28,14 @@ struct Site {
 impl Site {
     /// The target has the last namespace.
     fn new(name: &str) -> Result<Self> {
+        Self::with_size(name, 8 << 30)
+    }
+
+    fn with_size(name: &str, lun_bytes: u64) -> Result<Self> {
         let net = Net::new(HOSTS + 1)?;
         let storage = tempfile::tempdir()?;
         let lun = storage.path().join("lun.img");
-        File::create(&lun)?.set_len(8 << 30)?;
+        File::create(&lun)?.set_len(lun_bytes)?;
         tool(&luna_bin().to_string_lossy(), &["mkfs", &lun.to_string_lossy(), "--slots", "4", "--yes"])?;
         let mut serve = Command::new("nsenter");
         serve.arg(format!("--net=/run/netns/{}", net.namespaces[HOSTS])).arg(luna_bin()).arg("serve").arg(&lun);
@@ -200,22 +204,99 @@ fn a_process_that_was_already_waiting_for_a_file_lock_counts() -> Result {
 }
 
 #[test]
-fn a_queued_command_of_luna_itself_does_not_count() -> Result {
+fn a_queued_snapshot_schedule_does_not_count() -> Result {
     let site = Site::new("out-own")?;
     fs::create_dir(site.cluster.path(0, "vm"))?;
     File::create(site.cluster.path(0, "vm/disk.raw"))?.set_len(1 << 20)?;
     let holder = direct(&site.cluster.path(2, "vm/.luna-snapshot.lock"))?;
     ensure!(file_lock(&holder, Mode::Exclusive, (0, 1))?);
-    // The workers of `luna protect` are started under this name.
-    let worker = site.storage.path().join("exe");
-    std::os::unix::fs::symlink(luna_bin(), &worker)?;
-    let mut command = Command::new(worker);
+    let mut command = Command::new(luna_bin());
     let mut queued = command.arg("snapshot").arg(site.cluster.path(0, "vm")).args(["--name", "auto", "--keep", "hourly=1"]).spawn()?;
     sleep(Duration::from_secs(3));
     site.outage(&[(2, 20)])?;
     let has_waited = queued.try_wait()?.is_none();
     drop(holder);
     ensure!(queued.wait()?.success() && has_waited);
+    site.finish(None)
+}
+
+/// Release 0.4.0 opens these files just like this.
+#[test]
+fn a_standby_does_not_count_whatever_its_process_is_called() -> Result {
+    let site = Site::new("out-standby")?;
+    fs::create_dir(site.cluster.path(0, ".luna-protect"))?;
+    let mut holders = Vec::new();
+    let mut standbys = Vec::new();
+    for name in [".service.lock", ".preferred.lock", ".luna-protect/backup-0123456789abcdef.lock"] {
+        let holder = direct(&site.cluster.path(2, name))?;
+        ensure!(file_lock(&holder, Mode::Exclusive, (0, 1))?);
+        holders.push(holder);
+        standbys.push(Command::new("flock").arg("0").stdin(File::open(site.cluster.path(0, name))?).spawn()?);
+    }
+    site.outage(&[(2, 20)])?;
+    drop(holders);
+    for mut standby in standbys {
+        ensure!(standby.wait()?.success());
+    }
+    site.finish(None)
+}
+
+#[test]
+fn a_command_that_says_so_counts_at_the_lock_of_a_service() -> Result {
+    let site = Site::new("out-urgent")?;
+    let holder = direct(&site.cluster.path(2, ".send.lock"))?;
+    ensure!(file_lock(&holder, Mode::Exclusive, (0, 1))?);
+    let waiter = File::options().write(true).custom_flags(libc::O_DSYNC).open(site.cluster.path(0, ".send.lock"))?;
+    site.cut_power(2)?;
+    file_lock_wait(&waiter, Mode::Exclusive, (0, 1))?;
+    drop((holder, waiter));
+    site.cluster.remove_mount(2)?;
+    site.finish(Some(EVICTED_FOR_A_WAITER))
+}
+
+#[test]
+fn attaching_the_image_of_a_host_without_power_counts() -> Result {
+    for mode in ["exclusive", "read"] {
+        let site = Site::new("out-attach")?;
+        let image = site.cluster.path(0, "vm.raw").display().to_string();
+        direct(image.as_ref())?.write_all_at(Aligned::pattern(1 << 20, 0).bytes(), 0)?;
+        let holder = direct(&site.cluster.path(2, "vm.raw"))?;
+        ensure!(file_lock(&holder, Mode::Shared, (101, 1))? && file_lock(&holder, Mode::Shared, (201, 1))?);
+        let attach = || site.cluster.luna(&["attach", "--lock", mode, &image]);
+        ensure!(attach()?.code != 0, "the image of a running VM was attached");
+        site.cut_power(2)?;
+        attach()?.ok("attach")?;
+        site.cluster.luna(&["detach", &image])?.ok("detach")?;
+        drop(holder);
+        site.cluster.remove_mount(2)?;
+        site.finish(Some(EVICTED_FOR_A_WAITER))?;
+    }
+    Ok(())
+}
+
+/// A host that frees blocks takes their allocation group, here the one in which the guest of another host has been allocating.
+#[test]
+fn a_guest_allocates_elsewhere_instead_of_waiting_for_the_group_of_a_silent_host() -> Result {
+    const CHUNK_BYTES: usize = 4 << 20;
+    let site = Site::with_size("out-group", 32 << 30)?;
+    let image = direct(&site.cluster.path(0, "vm.raw"))?;
+    image.set_len(1 << 30)?;
+    let allocate = |chunk: u64| image.write_all_at(Aligned::pattern(CHUNK_BYTES, chunk).bytes(), chunk * CHUNK_BYTES as u64);
+    allocate(0)?;
+    direct(&site.cluster.path(0, "neighbor"))?.write_all_at(Aligned::pattern(CHUNK_BYTES, 0).bytes(), 0)?;
+    image.sync_all()?;
+    File::create(site.cluster.path(2, "neighbor"))?.sync_all()?;
+    // After this time, a host tries the groups again that it has lost.
+    sleep(Duration::from_secs(22));
+    site.net.cut(2)?;
+    (1..8).try_for_each(allocate)?;
+    image.sync_data()?;
+    sleep(Duration::from_secs(16));
+    site.net.heal(2)?;
+    ensure!(site.cluster.members_in(0, "member") == HOSTS, "the silent host was evicted");
+    (0..8).try_for_each(|chunk| expect(&image, chunk * CHUNK_BYTES as u64, CHUNK_BYTES, chunk, "the image"))?;
+    drop(image);
+    wait_until("the host is back", Duration::from_secs(60), || site.cluster.is_in(2, "member"))?;
     site.finish(None)
 }
 

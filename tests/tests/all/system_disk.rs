@@ -1,0 +1,58 @@
+//! The disk that holds the `luna` binary stalls.
+
+use anyhow::ensure;
+use luna_tests::system_disk::SystemDisk;
+use luna_tests::{Cluster, Result, Setup, wait_until};
+use std::fs;
+use std::time::Duration;
+
+#[test]
+fn a_host_recovers_another_while_its_system_disk_stalls() -> Result {
+    let disk = SystemDisk::new(Setup::default().time_limit)?;
+    let mut cluster = Cluster::with("sysdisk", Setup { hosts: 1, ..Setup::default() })?;
+    let survivor = cluster.add_host()?;
+    cluster.mount_by(survivor, &disk.program())?;
+    let file = cluster.path(survivor, "file");
+    fs::write(cluster.path(0, "file"), "before")?;
+    disk.stall()?;
+    cluster.kill(0)?;
+    let writer = std::thread::spawn(move || fs::write(file, "after"));
+    let has_written = wait_until("the survivor writes the file of the failed host", Duration::from_secs(60), || writer.is_finished());
+    disk.recover()?;
+    has_written?;
+    writer.join().expect("no panic")?;
+    cluster.finish()?;
+    disk.discard();
+    Ok(())
+}
+
+/// The mappings of this process whose code is not all locked in memory.
+fn unlocked_code(pid: &str) -> Result<Vec<String>> {
+    let mut unlocked = Vec::new();
+    let mut mapping = String::new();
+    for line in fs::read_to_string(format!("/proc/{pid}/smaps"))?.lines() {
+        if line.contains(" r-xp ") && line.contains('/') {
+            line.clone_into(&mut mapping);
+        } else if let Some(flags) = line.strip_prefix("VmFlags:").filter(|_| !mapping.is_empty()) {
+            // `lf` means that a page is locked only once it has been used.
+            let is_locked = flags.contains(" lo") && !flags.contains(" lf") && !flags.contains(" ??");
+            unlocked.extend(Some(std::mem::take(&mut mapping)).filter(|_| !is_locked));
+        }
+    }
+    Ok(unlocked)
+}
+
+#[test]
+fn the_supervisor_its_children_and_the_server_lock_their_libraries_too() -> Result {
+    let cluster = Cluster::with("syslibs", Setup { hosts: 1, ..Setup::default() })?;
+    let supervisor = cluster.daemon_pid(0)?;
+    cluster.luna(&["restart", &cluster.hosts[0].dir.to_string_lossy()])?.ok("restart")?;
+    cluster.record_serving_pid(0)?;
+    let children = luna_tests::tool("pgrep", &["--parent", &supervisor.to_string()])?;
+    let server = cluster.server.as_ref().expect("a server").pid();
+    for pid in format!("{supervisor} {server} {children}").split_whitespace() {
+        let unlocked = unlocked_code(pid)?;
+        ensure!(unlocked.is_empty(), "process {pid}: {unlocked:?}");
+    }
+    cluster.finish()
+}
