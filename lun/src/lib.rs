@@ -121,6 +121,11 @@ fn error_prefix(op: &str, offset: u64) -> String {
     }
 }
 
+/// Whether a write was refused because its file or device is read-only at the moment.
+pub fn is_write_protected(error: &io::Error) -> bool {
+    matches!(error.raw_os_error(), Some(libc::EPERM | libc::EROFS | libc::EACCES))
+}
+
 /// The result type of this crate.
 pub type Result<T> = std::result::Result<T, LunError>;
 
@@ -151,7 +156,7 @@ impl LunError {
     /// Whether the target has said that it accepts no writes. A fence never looks like this: it is a reservation conflict, or a refused
     /// connection. Nor does a flush, which may have lost data whatever its error is.
     pub fn is_write_protected(&self) -> bool {
-        self.cause_of_failed_write().is_some_and(syscall::is_write_protected)
+        self.cause_of_failed_write().is_some_and(is_write_protected)
     }
 
     /// Like [`Self::is_write_protected`], but includes the errors of a block device that have other causes too. The kernel reports DATA PROTECT

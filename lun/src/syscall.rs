@@ -9,7 +9,7 @@ use std::os::fd::{AsFd, AsRawFd};
 use rustix::fs::FallocateFlags;
 use rustix::io::{Errno, ReadWriteFlags};
 
-use crate::Durability;
+use crate::{Durability, is_write_protected};
 
 /// One `pwritev`. May write only a part; returns the number of bytes. The errors of a forced write are those of [`force_once`].
 pub fn write_once(file: &File, bufs: &[IoSlice<'_>], offset: u64, durability: Durability) -> io::Result<usize> {
@@ -47,11 +47,6 @@ pub fn force_once(write: impl Fn(Durability) -> io::Result<usize>, flush: impl F
 /// Whether a write has failed for lack of space.
 pub fn is_no_space(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::ENOSPC | libc::EDQUOT | libc::EFBIG))
-}
-
-/// Whether a write was refused because its file or device is read-only at the moment.
-pub fn is_write_protected(error: &io::Error) -> bool {
-    matches!(error.raw_os_error(), Some(libc::EPERM | libc::EROFS | libc::EACCES))
 }
 
 /// The error of a failed flush. A write without space or permission has changed nothing, but such a flush has lost writes, like any other.

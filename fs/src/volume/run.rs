@@ -200,10 +200,7 @@ impl Volume {
             };
             let run = || self.run_once(&lock_modes, &allowed, shortage.is_some(), body, (&mut unneeded, &mut ahead));
             let ended = ticket.try_change(run, Result::is_ok);
-            for name in unneeded.drain(..) {
-                held.remove(&name);
-                needs.remove(&name);
-            }
+            release_unneeded(&mut unneeded, &mut held, needs);
             let stop = match ended {
                 Ok(seq) => return Ok(RunResult::Done((), seq)),
                 Err(stop) => stop,
@@ -573,6 +570,14 @@ fn all_lock_modes(held: &Held, given: &LockModes) -> LockModes {
 fn release_groups(held: &mut Held, needs: &mut Needs) {
     held.clear();
     forget_groups(needs);
+}
+
+/// Releases the locks that the last run has given up.
+fn release_unneeded(unneeded: &mut Vec<Name>, held: &mut Held, needs: &mut Needs) {
+    for name in unneeded.drain(..) {
+        held.remove(&name);
+        needs.remove(&name);
+    }
 }
 
 /// Adds a lock that the operation has requested.

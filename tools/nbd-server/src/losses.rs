@@ -26,7 +26,8 @@ use parking_lot::Mutex;
 use rustix::fs::Advice;
 
 use crate::shared::{Losses, Shared};
-use luna_lun::syscall::{is_no_space, is_write_protected, missed_error};
+use luna_lun::is_write_protected;
+use luna_lun::syscall::{is_no_space, missed_error};
 
 impl Losses {
     pub(crate) fn new(path: PathBuf, file: &File) -> io::Result<Self> {
