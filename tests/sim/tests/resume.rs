@@ -97,7 +97,7 @@ fn a_repeated_append_keeps_a_time_that_was_set_after_it() {
         expect_need_in(Rule::KeepTimesInRedo, Kind::WrongAttributes, |scene| {
             scene.requests(0, [Open(0), write_blocks(0..2, 1), write_blocks(2..3, 2), Set(Mtime, 1)])?;
             if is_time_durable {
-                scene.hosts.run(0, |fs| fs.volume.sync_all())?;
+                scene.sync_journal(0)?;
             }
             crash_and_resume(scene)
         });

@@ -55,14 +55,13 @@ impl Scene<'_> {
     }
 
     fn step_with_daemon(&mut self, host: usize) -> Verdict {
-        match self.rng().u8(..26) {
+        match self.rng().u8(..29) {
             0 | 1 => self.crash(host),
             2 => self.take_snapshot(host),
             3 => self.roll_back(host),
             4 if self.rng().bool() => self.close(host).and_then(|()| self.hosts.run(host, |fs| fs.volume.checkpoint())),
             4 | 5 => self.begin_close(host),
-            // This makes the journal durable, but leaves appends in their buffer.
-            6 => self.create_file(host).map(drop),
+            6 => self.sync_journal(host),
             7 => {
                 let request = self.draw_request(host)?;
                 let lun_requests = self.rng().u64(..4);
@@ -75,8 +74,34 @@ impl Scene<'_> {
                 let outage = if self.rng().bool() { Outage::Hang } else { Outage::NoPaths };
                 self.evict(host, outage, &request)
             }
+            9..12 => self.unpack(host),
             _ => self.draw_request(host).and_then(|request| self.request(host, &request)),
         }
+    }
+
+    /// Appends and sets attributes as `tar x` does. Single random requests rarely leave several appends in the buffer until a crash.
+    fn unpack(&mut self, host: usize) -> Verdict {
+        self.begin_close(host)?;
+        self.request(host, &Request::Open(0))?;
+        for _ in 0..self.rng().u8(2..10) {
+            match self.rng().usize(..10) {
+                choice @ 0..3 => {
+                    let value = self.rng().u8(..ATTRIBUTE_VALUES);
+                    self.request(host, &Request::Set(Attribute::ALL[choice], value))?;
+                }
+                3 => self.sync_journal(host)?,
+                _ => self.draw_append(host, 1).and_then(|request| self.request(host, &request))?,
+            }
+        }
+        if self.rng().bool() {
+            self.begin_close(host)?;
+        }
+        if self.rng().bool() { self.crash(host) } else { Ok(()) }
+    }
+
+    fn next_value(&mut self) -> u8 {
+        self.last_value = self.last_value % u8::MAX + 1;
+        self.last_value
     }
 
     fn draw_range(&mut self, is_direct: bool) -> Range<usize> {
@@ -92,7 +117,6 @@ impl Scene<'_> {
     fn draw_request(&mut self, host: usize) -> Verdict<Request> {
         let flags = self.applications[host].flags;
         let range = self.draw_range(flags == libc::O_DIRECT);
-        self.last_value += 1;
         Ok(match self.rng().u8(..20) {
             choice @ 0..3 => Request::Set(Attribute::ALL[usize::from(choice)], self.rng().u8(..ATTRIBUTE_VALUES)),
             _ if self.applications[host].handle.is_none() => {
@@ -106,7 +130,7 @@ impl Scene<'_> {
             8 | 9 => Request::Lock,
             10..17 if flags == 0 => self.draw_append(host, 2)?,
             _ if flags == libc::O_APPEND => self.draw_append(host, 0)?,
-            _ => Request::Write(range, self.last_value),
+            _ => Request::Write(range, self.next_value()),
         })
     }
 
@@ -116,6 +140,6 @@ impl Scene<'_> {
         let size = self.hosts.run(host, move |fs| size_in_cells(fs, image))?;
         let start = size.saturating_sub(self.rng().usize(..=max_overlap_cells));
         let end = start + self.rng().usize(1..2 * BLOCK_CELLS);
-        Ok(if end <= MAX_CELLS { Request::Write(start..end, self.last_value) } else { Request::Truncate(0) })
+        Ok(if end <= MAX_CELLS { Request::Write(start..end, self.next_value()) } else { Request::Truncate(0) })
     }
 }

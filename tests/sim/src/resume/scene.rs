@@ -10,6 +10,7 @@ use luna_format::Ino;
 use luna_fs::FsError;
 use luna_fs::file::FALLOC_ZERO_RANGE;
 use luna_fs::mount::{LossCause, Reclaimed};
+use luna_fs::op::{Cred, SetAttr};
 use luna_fs::volume::reaper;
 
 /// How often the cases have occurred that matter.
@@ -102,6 +103,13 @@ impl<'a> Scene<'a> {
         self.file_count += 1;
         let name = self.file_count.to_string();
         self.hosts.run(host, move |fs| request::create(fs, &name))
+    }
+
+    /// Makes the journal durable and trims the ring, but leaves appends in their buffer. A chmod of a directory does that.
+    pub fn sync_journal(&mut self, host: usize) -> Verdict {
+        self.log(host, "chmod of the root directory");
+        let chmod = SetAttr { mode: Some(0o755), ..SetAttr::default() };
+        self.hosts.run(host, move |fs| fs.set_attributes(fs.volume.sb().root_ino, &chmod, &Cred::default()).map(drop))
     }
 
     /// Makes system calls, one after the other.
