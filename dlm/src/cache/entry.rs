@@ -15,6 +15,7 @@ use parking_lot::Mutex;
 
 use crate::mode::{Mode, ModeSet};
 use crate::name::{Name, ValueBlock, merge};
+use crate::urgency::Urgency;
 
 /// Bit of `fast_path`: a thread that drops a hold must call `advance_entry`, because a waiter or a downgrade waits for
 /// it.
@@ -69,7 +70,7 @@ pub(super) enum RequestKind {
 pub(super) struct Waiter<W> {
     pub(super) mode: Mode,
     pub(super) kind: RequestKind,
-    pub(super) is_background: bool,
+    pub(super) urgency: Urgency,
     pub(super) waker: W,
 }
 
@@ -110,6 +111,8 @@ pub(super) struct EntryState<W> {
     pub(super) contributed: Option<ValueBlock>,
     /// How often a local caller or another host had to wait.
     pub(super) contests: u64,
+    /// Another host has asked for the lock since this was last cleared.
+    pub(super) has_remote_request: bool,
 }
 
 /// One name in the table of the cache. `C` is the cache and `W` a waker: an entry keeps them, and can call neither.
@@ -253,6 +256,7 @@ impl<W> EntryState<W> {
             value: ValueBlock::default(),
             contributed: None,
             contests: 0,
+            has_remote_request: false,
         }
     }
 

@@ -93,6 +93,14 @@ pub enum Rule {
     TrimBeforeRollback,
     /// A file is resumed only with its file locks.
     RetakeFileLocks,
+    /// QEMU's tests for the locks of other hosts are repeated.
+    RepeatQemuTests,
+    /// A VM that loses one image loses all that it writes to.
+    FailOtherImages,
+    /// A handle stops counting as unused before it changes its file.
+    NoteUse,
+    /// A handle is not resumed if buffered data of its file was lost.
+    NoteLostAppends,
     /// The changes in the ring are repeated.
     Redo,
     /// Only the newest change of each range is repeated.

@@ -24,9 +24,9 @@ impl Fs {
         self.open(ino, OpenMode::from_flags(flags), Wait::No)
     }
 
-    /// Like [`Self::open_wait`], but returns the number of a handle, which can be resumed.
+    /// Like [`Self::open_wait`], but returns the number of a handle, which can be resumed. Call [`Self::note_use`] before a change through it.
     pub fn open_handle(self: &Arc<Self>, ino: Ino, flags: i32) -> Result<u64, FsError> {
-        Ok(self.add_handle(self.open_wait(ino, flags)?, 0))
+        Ok(self.add_unused_handle(self.open_wait(ino, flags)?, 0))
     }
 
     /// `None` if the handle is closed or was not resumed.

@@ -9,6 +9,7 @@ use crate::file::io::FileIo;
 use crate::file::mirror::Mirror;
 use crate::file::mirror::attributes::AttributeChange;
 use crate::file::mirror::ring::{BufferedEntry, Origin};
+use crate::file::mirror::table::Entry;
 use crate::file::open::open_inode::OpenInode;
 use crate::file::open::privileges::Privileges;
 use crate::file::write::pending::{BoxedReply, WriteReply};
@@ -45,6 +46,19 @@ fn can_repeat(inode: &OpenInode, request: &WriteRequest) -> bool {
     let cache = inode.cache.read();
     let keeps_mode = cache.loaded && cache.privileges == Privileges::NONE;
     keeps_mode && !request.is_writeback && request.end() <= MAX_SIZE
+}
+
+/// Keeps the present handles of a file from being resumed, because only this daemon knows that their next fsync must fail.
+fn note_lost_appends(mirror: &Mirror, ino: Ino) {
+    let mut table = mirror.table.lock();
+    let entries: Vec<Entry> = table.entries_of(ino).collect();
+    for entry in &entries {
+        let Entry::Handle(handle) = entry else { continue };
+        let note = Entry::LostAppends { handle: handle.number };
+        if !entries.contains(&note) {
+            table.add(ino, note);
+        }
+    }
 }
 
 /// The result of [`FileIo::give_up_buffered`].
@@ -165,8 +179,9 @@ impl FileIo {
             self.volume.withdraw(&error.to_string());
             return GivenUp::LeftInRing;
         }
-        // Only this daemon knows that the next fsync must fail.
-        mirror.table.lock().fail_handles(inode.ino);
+        if !self.disabled.contains(Rule::NoteLostAppends) {
+            note_lost_appends(mirror, inode.ino);
+        }
         GivenUp::Lost
     }
 

@@ -74,12 +74,16 @@ pub struct OpenFile {
     pub(crate) known_lost: AtomicU64,
     /// See [`crate::file::fsync`].
     pub(crate) cache: HandleCache,
-    /// The name under which an image was opened or a file was created. It may have been renamed since.
+    /// The name under which an image or a lock file was opened, or a file was created. It may have been renamed since.
     pub(crate) name: Mutex<Option<Hint>>,
     /// The handle looks like that of a VM on its disk (`mount::open_disks`).
     pub(crate) is_disk: AtomicBool,
     /// The process that has taken QEMU's image locks through this handle, or 0.
     pub(crate) qemu_pid: AtomicU32,
+    /// The mirror says that nothing was written or cached through this handle.
+    pub(crate) is_unused: AtomicBool,
+    /// It was resumed without its name, which was that of a lock file of services.
+    pub(crate) was_standing_by: AtomicBool,
 }
 
 impl OpenFile {
@@ -156,7 +160,7 @@ impl HandleTable {
     }
 
     /// All open files, with their handle numbers.
-    pub(in crate::file) fn all(&self) -> Vec<(u64, Arc<OpenFile>)> {
+    pub(crate) fn all(&self) -> Vec<(u64, Arc<OpenFile>)> {
         self.slots.read().files.clone().into_iter().collect()
     }
 

@@ -57,6 +57,8 @@ pub(crate) struct SimDisk {
     in_flight: AtomicU64,
     /// The LUN has sectors of 512 bytes. This needs overlapping requests.
     pub(crate) has_small_sectors: AtomicBool,
+    /// The LUN answers the next write with a medium error.
+    pub(crate) fails_next_write: AtomicBool,
     /// A rule to disable.
     pub(crate) broken: Option<crate::Broken>,
     rng: Mutex<Rng>,
@@ -87,6 +89,7 @@ impl SimDisk {
             at_once: 1,
             in_flight: AtomicU64::new(0),
             has_small_sectors: AtomicBool::new(false),
+            fails_next_write: AtomicBool::new(false),
             broken: None,
             rng: Mutex::new(Rng::with_seed(seed)),
             count: AtomicU64::new(0),
@@ -183,6 +186,9 @@ impl SimDisk {
     }
 
     fn write(&self, bytes: &[u8], offset: u64, durability: Durability) -> Result<()> {
+        if self.fails_next_write.swap(false, Ordering::Relaxed) {
+            return Err(LunError::io("write", offset, std::io::ErrorKind::Other));
+        }
         let forced = durability == Durability::Fua && self.broken != Some(crate::Broken::AnswersBeforeDurable);
         let who = || *self.who.lock();
         let payload = if (offset | bytes.len() as u64).is_multiple_of(luna_format::BLOCK_U64) { Payload::Bytes } else { Payload::Sectors };

@@ -16,6 +16,8 @@ pub enum Kind {
     IgnoredRival,
     /// Processes on two hosts rely on file locks that exclude each other.
     ConflictingLocks,
+    /// A VM goes on writing to one image although it has lost another.
+    PartialVm,
     /// A file was given up although nobody has touched it.
     NeedlessLoss,
     /// An intact LUN was taken for a reverted one.

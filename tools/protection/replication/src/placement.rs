@@ -4,6 +4,7 @@
 
 use super::store::{Lock, Store};
 use anyhow::Result;
+use luna_client::held_locks;
 use luna_client::snapshots::names::dir_of;
 use luna_client::{daemon, mounts};
 use std::{
@@ -14,7 +15,7 @@ use std::{
 };
 
 /// The service on the VM's host holds it.
-const PREFERRED_LOCK: &str = ".preferred.lock";
+const PREFERRED_LOCK: &str = luna_format::lock_files::PREFERRED_LOCK;
 const MIN_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 pub(crate) struct Placement {
@@ -33,7 +34,9 @@ impl Placement {
                 // Only root can ask the daemon. Without an answer, this host is not preferred.
                 lock = renew(lock, &images, &directory).ok().flatten();
                 flag.store(lock.is_some(), Ordering::Relaxed);
-                std::thread::sleep(interval.max(MIN_POLL_INTERVAL));
+                if held_locks::sleep(interval.max(MIN_POLL_INTERVAL)).is_err() {
+                    lock = None;
+                }
             }
         })?;
         Ok(Self { is_preferred })

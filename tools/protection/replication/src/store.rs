@@ -5,8 +5,10 @@
 
 use anyhow::{Context, Result, bail, ensure};
 use luna_client::escape::escaped;
+use luna_client::held_locks::{self, HeldLock};
 use luna_client::mounts::{self, Mount};
 use luna_client::snapshots::attribute::{path_of, volume_of};
+pub(crate) use luna_format::lock_files::{RECEIVE_LOCK, SEND_LOCK, SERVICE_LOCK};
 use rustix::fs::{FlockOperation, Mode, OFlags, ResolveFlags, flock};
 use rustix::io::Errno;
 use serde::Serialize;
@@ -19,9 +21,6 @@ use std::{
 
 /// Protects `set.json` and the list of recovery points.
 const STATE_LOCK: &str = ".lock";
-pub(crate) const SERVICE_LOCK: &str = ".service.lock";
-pub(crate) const SEND_LOCK: &str = ".send.lock";
-pub(crate) const RECEIVE_LOCK: &str = ".receive.lock";
 /// A file is written under this name, and then renamed. The locks admit one writer for each directory.
 const NEW_FILE: &str = ".new.json";
 /// A file of this size fits into its inode, so it can be written even in a full quota.
@@ -38,7 +37,7 @@ pub(crate) struct Store {
 
 /// A cluster-wide lock, held until it is dropped.
 pub(crate) struct Lock {
-    _file: File,
+    _held: HeldLock,
 }
 
 /// The permission to change `set.json`, `status.json` and the list of recovery points.
@@ -197,7 +196,8 @@ impl Store {
         self.remove(NEW_FILE)?;
         let mut file = self.create_file(NEW_FILE)?;
         // Luna flushes a file before it renames it, so the new name never leads to a part of the content.
-        let written = fill(&mut file).and_then(|()| std::fs::rename(self.entry(NEW_FILE), self.entry(name)));
+        let written =
+            fill(&mut file).and_then(|()| held_locks::require_all()).and_then(|()| std::fs::rename(self.entry(NEW_FILE), self.entry(name)));
         written.with_context(|| format!("cannot write {}", self.shown(name)))
     }
 
@@ -232,7 +232,7 @@ impl Store {
             locked = rustix::io::retry_on_intr(|| flock(&file, FlockOperation::LockExclusive));
         }
         locked.with_context(|| format!("cannot lock {}", self.shown(name)))?;
-        Ok(Lock { _file: file })
+        Ok(Lock { _held: HeldLock::new(file) })
     }
 
     /// `None` if another process holds the lock.
@@ -240,15 +240,19 @@ impl Store {
         let file = self.lock_file(name)?;
         match flock(&file, FlockOperation::NonBlockingLockExclusive) {
             Err(Errno::WOULDBLOCK) => Ok(None),
-            locked => locked.map(|()| Some(Lock { _file: file })).with_context(|| format!("cannot lock {}", self.shown(name))),
+            locked => {
+                locked.map(|()| Some(Lock { _held: HeldLock::new(file) })).with_context(|| format!("cannot lock {}", self.shown(name)))
+            }
         }
     }
 
     fn lock_file(&self, name: &str) -> Result<File> {
-        if let Some(file) = self.open_file(name, OFlags::RDONLY)? {
+        let open = || self.open_file(name, OFlags::RDONLY | luna_client::lock_urgency::open_flags());
+        if let Some(file) = open()? {
             return Ok(file);
         }
         // Another host may create it at the same time.
-        self.create_file(name).or_else(|error| self.open_file(name, OFlags::RDONLY)?.ok_or(error))
+        let created = self.create_file(name);
+        open()?.map_or(created, Ok)
     }
 }

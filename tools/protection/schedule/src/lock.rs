@@ -7,6 +7,7 @@
 
 use anyhow::{Context, Result, ensure};
 use luna_client::escape::escaped;
+use luna_client::held_locks::{self, HeldLock};
 use rustix::fs::{FlockOperation, Mode, OFlags, flock, fstat};
 use rustix::io::Errno;
 use std::{
@@ -15,7 +16,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-const FILE_NAME: &str = ".luna-snapshot.lock";
+const FILE_NAME: &str = luna_format::lock_files::SCHEDULE_LOCK;
 /// A run needs seconds for a directory, but the lock of a failed host remains until that host is fenced.
 const MAX_WAIT: Duration = Duration::from_secs(300);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -23,7 +24,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Dropping it releases the lock.
 pub(super) struct DirectoryLock {
     path: PathBuf,
-    _file: OwnedFd,
+    _held: HeldLock,
 }
 
 impl DirectoryLock {
@@ -33,7 +34,7 @@ impl DirectoryLock {
         let start = Instant::now();
         loop {
             match try_lock(&path) {
-                Ok(Some(file)) => return Ok(Self { path, _file: file }),
+                Ok(Some(file)) => return Ok(Self { path, _held: HeldLock::new(file.into()) }),
                 Ok(None) | Err(Errno::WOULDBLOCK | Errno::INTR) => {}
                 // The previous holder has just deleted the file.
                 Err(Errno::NOENT | Errno::STALE) if dir.is_dir() => {}
@@ -52,7 +53,7 @@ impl DirectoryLock {
 
 fn try_lock(path: &Path) -> rustix::io::Result<Option<OwnedFd>> {
     let flags = OFlags::RDONLY | OFlags::CREATE | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
-    let file = rustix::fs::open(path, flags, Mode::from_raw_mode(0o644))?;
+    let file = rustix::fs::open(path, flags | luna_client::lock_urgency::open_flags(), Mode::from_raw_mode(0o644))?;
     flock(&file, FlockOperation::NonBlockingLockExclusive)?;
     Ok((fstat(&file)?.st_nlink > 0).then_some(file))
 }
@@ -60,6 +61,6 @@ fn try_lock(path: &Path) -> rustix::io::Result<Option<OwnedFd>> {
 impl Drop for DirectoryLock {
     fn drop(&mut self) {
         // If the file stays, the next run uses it.
-        let _ = std::fs::remove_file(&self.path);
+        let _ = held_locks::require_all().and_then(|()| std::fs::remove_file(&self.path));
     }
 }
