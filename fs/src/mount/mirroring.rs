@@ -3,6 +3,7 @@
 use super::Fs;
 use crate::file::mirror::table::{Entry, Handle};
 use crate::file::{Mirror, OpenFile};
+use crate::metadata::rule::Rule;
 use luna_format::Ino;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
@@ -55,8 +56,8 @@ impl Fs {
     }
 
     /// Call it before a request changes the file through this handle, or fills the page cache.
-    pub(crate) fn note_use(&self, file: &OpenFile, number: u64) {
-        if let Some(mirror) = self.io.mirror.get().filter(|_| file.is_unused.load(SeqCst)) {
+    pub fn note_use(&self, file: &OpenFile, number: u64) {
+        if let Some(mirror) = self.io.mirror.get().filter(|_| file.is_unused.load(SeqCst) && !self.io.disabled.contains(Rule::NoteUse)) {
             mirror.table.lock().remove(file.ino(), |entry| entry == Entry::UnusedHandle { number });
             file.is_unused.store(false, SeqCst);
         }

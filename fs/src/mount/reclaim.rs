@@ -112,15 +112,10 @@ struct Claim {
     generation: u64,
     handles: Vec<Handle>,
     unused_handles: BTreeSet<u64>,
+    handles_with_lost_appends: BTreeSet<u64>,
     locks: Vec<Lock>,
     changes: Vec<Change>,
     is_attached: bool,
-}
-
-impl Lock {
-    fn as_lost(&self) -> LostLock {
-        LostLock { handle: self.handle, pid: self.pid, is_of_qemu: self.is_of_qemu() }
-    }
 }
 
 impl Claim {
@@ -138,7 +133,7 @@ impl Claim {
     fn lost_locks(&self, cause: &LossCause) -> BTreeSet<LostLock> {
         let is_harmless = |lock: &Lock| matches!(cause, LossCause::Deleted) && lock.is_of_qemu() && !self.is_writable(lock.handle);
         let lost = self.locks.iter().filter(|lock| !is_harmless(lock));
-        lost.map(Lock::as_lost).collect()
+        lost.map(|lock| LostLock { handle: lock.handle, pid: lock.pid, is_of_qemu: lock.is_of_qemu() }).collect()
     }
 
     fn require_generation(&self, found: u64) -> Result<(), LossCause> {
@@ -152,6 +147,7 @@ fn claims(mirror: &Mirror) -> Vec<Claim> {
         let claim = claims.entry(ino).or_default();
         match entry {
             Entry::UnusedHandle { number } => _ = claim.unused_handles.insert(number),
+            Entry::LostAppends { handle } => _ = claim.handles_with_lost_appends.insert(handle),
             Entry::Handle(handle) => claim.handles.push(handle),
             Entry::Lock(lock) => claim.locks.push(lock),
             Entry::Attachment => claim.is_attached = true,
@@ -179,19 +175,10 @@ impl Reclaimed {
     pub fn commit(&self, mirror: &Mirror) {
         // After a crash in between, a handle without its entries would be resumed, and entries without their attachment would be repeated.
         let mut table = mirror.table.lock();
-        // The previous daemon itself fails the handles of a file whose buffered data it has lost.
-        for (ino, entry) in table.entries() {
-            if let Entry::Lock(lock) = entry
-                && table.has_failed(ino, lock.handle)
-            {
-                table.add(ino, Entry::LostLock(lock.as_lost()));
-                table.remove(ino, |other| other == entry);
-            }
-        }
         for file in &self.lost {
             file.locks.iter().for_each(|lock| table.add(file.ino, Entry::LostLock(*lock)));
         }
-        self.lost.iter().for_each(|file| table.fail_handles(file.ino, |number| file.handles.contains(&number)));
+        self.lost.iter().for_each(|file| table.fail_handles(file.ino, &file.handles));
         mirror.ring.clear_inherited();
         for file in &self.lost {
             table.remove(file.ino, |entry| match entry {
@@ -250,7 +237,9 @@ impl Fs {
             let results: Vec<_> = answers.iter().map(|answer| answer.take(self.volume.threads())).collect();
             batch.iter().zip(results).try_for_each(|(claim, result)| reclaimed.add(claim, result))?;
         }
-        self.fail_other_images(&claims, &mut reclaimed);
+        if !self.io.disabled.contains(Rule::FailOtherImages) {
+            self.fail_other_images(&claims, &mut reclaimed);
+        }
         // Overwrites of the previous daemon may still be in the cache of the LUN, and no later fsync would know.
         self.volume.note_data_write();
         self.volume.sync_all()?;
@@ -366,7 +355,10 @@ impl Fs {
         if !self.io.disabled.contains(Rule::FailWithRedo) && redone? == Redone::ContentOnly {
             return Err(LossCause::Used);
         }
-        if is_writer && claim.changes.is_empty() && !claim.is_unused() {
+        if claim.handles.iter().any(|handle| claim.handles_with_lost_appends.contains(&handle.number)) {
+            return Err(FsError::Lost.into());
+        }
+        if is_writer && !claim.is_unused() && claim.changes.is_empty() {
             // The time of the last overwrite is lost, and a backup must not skip the file.
             inode.note_write(self.volume.now_ns());
         }

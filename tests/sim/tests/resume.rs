@@ -2,10 +2,13 @@
 //!
 //! More seeds: `cargo run --release -p luna-sim -- --world resume --seeds 10000`.
 
+use luna_dlm::posix::{Op, PosixLock, Space};
+use luna_format::Ino;
 use luna_fs::metadata::rule::Rule;
+use luna_fs::mount::{LossCause, Reclaimed};
 use luna_sim::resume::Attribute::{Mode, Mtime};
-use luna_sim::resume::Request::{Open, Set, Sync, Truncate, Write};
-use luna_sim::resume::{BLOCK_CELLS, Coverage, Kind, Options, Outage, Request, Scene, Verdict, play};
+use luna_sim::resume::Request::{Lock, Open, Set, Sync, Truncate, Write};
+use luna_sim::resume::{BLOCK_CELLS, Coverage, Kind, Options, Outage, Request, Return, Scene, Verdict, play};
 use std::ops::Range;
 
 /// Most mutants are found within a few dozen seeds.
@@ -13,6 +16,11 @@ const MAX_MUTANT_SEEDS: u64 = 1000;
 /// In a script, the seed chooses only the cluster, the latencies and the order of the threads.
 const SCRIPT_SEEDS: u64 = 4;
 const OPEN_DIRECT: Request = Open(libc::O_DIRECT);
+
+/// The bytes that QEMU locks: 100 and 101 to read and to write, and 201 to keep other writers away.
+const RUNNING_VM: &[u64] = &[100, 101, 201];
+const COPYING_READER: &[u64] = &[100, 201];
+const MIGRATION_TARGET: &[u64] = &[100];
 
 fn write_blocks(blocks: Range<usize>, value: u8) -> Request {
     Write(blocks.start * BLOCK_CELLS..blocks.end * BLOCK_CELLS, value)
@@ -63,18 +71,51 @@ fn crash_and_resume(scene: &mut Scene<'_>) -> Verdict {
     scene.come_back(0)
 }
 
+/// Opens a file in the process `pid`, and takes shared locks on these bytes.
+fn open_as_qemu(scene: &mut Scene<'_>, host: usize, ino: Ino, pid: u32, bytes: &'static [u64]) -> Verdict {
+    let access = if bytes == COPYING_READER { libc::O_RDONLY } else { libc::O_RDWR };
+    scene.hosts.run(host, move |fs| {
+        let handle = fs.open_handle(ino, access | libc::O_DIRECT)?;
+        let file = fs.file_of_handle(handle).expect("an open handle");
+        for byte in bytes {
+            let lock = PosixLock { space: Space::Range, owner: fs.posix.owner(handle), start: *byte, end: *byte, write: false, pid };
+            assert_eq!(fs.lock_file(&file, handle, Op::Set { lock, wait: false }), Ok(None));
+        }
+        Ok(())
+    })
+}
+
+/// Replaces the daemon of host 0, for a script that judges the result itself.
+fn reclaim(scene: &mut Scene<'_>) -> Verdict<Reclaimed> {
+    match scene.hosts.replace_daemon(0, None)? {
+        Return::Resumed(reclaimed) => Ok(reclaimed),
+        other => Kind::NeedlessLoss.found(format!("{other:?}")),
+    }
+}
+
 #[test]
 fn resumed_handles_lose_nothing_and_disturb_nobody() {
     let seeds = std::env::var("LUNA_SEEDS").map_or(100, |count| count.parse().expect("a number"));
     let coverage = expect_success((0..seeds).map(Options::of), |scene| scene.improvise());
-    let Coverage { redone, resent, lost, evicted, both_down, crashed_in_redo, snapshot_in_gap, too_full, .. } = coverage;
-    assert!(![redone, resent, lost, evicted, both_down, crashed_in_redo, snapshot_in_gap, too_full].contains(&0), "{coverage:?}");
+    let Coverage { redone, resent, lost, kept_unused, evicted, both_down, crashed_in_redo, snapshot_in_gap, too_full, .. } = coverage;
+    assert!(
+        ![redone, resent, lost, kept_unused, evicted, both_down, crashed_in_redo, snapshot_in_gap, too_full].contains(&0),
+        "{coverage:?}"
+    );
 }
 
 #[test]
 fn each_mark_is_needed() {
-    let rules = [Rule::MarkAtOpen, Rule::MarkAtWrite, Rule::MarkAtLock, Rule::MarkAtResize, Rule::MarkAtRollback, Rule::MarkDurably];
-    expect_need(&rules, Kind::IgnoredRival);
+    expect_need(&[Rule::MarkAtOpen, Rule::MarkAtWrite, Rule::MarkAtResize, Rule::MarkDurably, Rule::NoteUse], Kind::IgnoredRival);
+    for rule in [Rule::MarkAtLock, Rule::MarkAtRollback] {
+        expect_need_in(rule, Kind::IgnoredRival, |scene| {
+            scene.requests(1, [OPEN_DIRECT])?;
+            write_into_ring(scene)?;
+            scene.crash(0)?;
+            if rule == Rule::MarkAtLock { scene.requests(1, [Lock]) } else { scene.roll_back(1) }?;
+            scene.come_back(0)
+        });
+    }
 }
 
 #[test]
@@ -82,7 +123,11 @@ fn the_ring_and_the_file_locks_are_needed() {
     expect_need(&[Rule::Redo, Rule::TrimAtRelease, Rule::RecordOverwrites, Rule::JournalIfRingIsFull], Kind::WrongData);
     // The journal then lacks a batch that the ring has dropped.
     expect_need(&[Rule::TrimOnlyDurable], Kind::ImaginedRevert);
-    expect_need(&[Rule::RetakeFileLocks], Kind::ConflictingLocks);
+    expect_need_in(Rule::RetakeFileLocks, Kind::ConflictingLocks, |scene| {
+        scene.requests(0, [OPEN_DIRECT, Lock])?;
+        crash_and_resume(scene)?;
+        scene.requests(1, [OPEN_DIRECT, Lock])
+    });
 }
 
 #[test]
@@ -97,7 +142,7 @@ fn a_repeated_append_keeps_a_time_that_was_set_after_it() {
         expect_need_in(Rule::KeepTimesInRedo, Kind::WrongAttributes, |scene| {
             scene.requests(0, [Open(0), write_blocks(0..2, 1), write_blocks(2..3, 2), Set(Mtime, 1)])?;
             if is_time_durable {
-                scene.hosts.run(0, |fs| fs.volume.sync_all())?;
+                scene.sync_journal(0)?;
             }
             crash_and_resume(scene)
         });
@@ -284,4 +329,66 @@ fn the_heartbeat_and_the_log_each_reveal_a_revert_that_loses_only_an_overwrite()
         assert_eq!(u64::from(expect_success(runs, story).reverts_found), SCRIPT_SEEDS);
     }
     expect_finding(Kind::WrongData, |seed| Options { checks_log: false, checks_heartbeat: false, ..scripted(seed) }, story);
+}
+
+#[test]
+fn a_handle_whose_appends_the_lun_has_rejected_is_not_resumed() {
+    expect_need_in(Rule::NoteLostAppends, Kind::WrongData, |scene| {
+        scene.requests(0, [Open(0), Lock, write_blocks(0..2, 1), Sync, write_blocks(2..3, 2)])?;
+        scene.hosts.fail_next_write(0);
+        // The background write-back tells no application of the error.
+        scene.hosts.run(0, |fs| fs.round(&mut Default::default(), Default::default()))?;
+        scene.hosts.wait(500)?;
+        scene.sync_journal(0)?;
+        scene.crash(0)?;
+        match &reclaim(scene)?.lost[..] {
+            [] => scene.check(0),
+            [lost] if lost.has_lost_lock() => Ok(()),
+            other => Kind::ConflictingLocks.found(format!("{other:?}")),
+        }
+    });
+}
+
+#[test]
+fn a_vm_is_not_resumed_while_another_host_copies_its_image() {
+    expect_need_in(Rule::RepeatQemuTests, Kind::ConflictingLocks, |scene| {
+        open_as_qemu(scene, 0, scene.image, 1, RUNNING_VM)?;
+        scene.crash(0)?;
+        open_as_qemu(scene, 1, scene.image, 1, COPYING_READER)?;
+        match &reclaim(scene)?.lost[..] {
+            [lost] if matches!(lost.cause, LossCause::Locked) && lost.has_lost_lock() => Ok(()),
+            other => Kind::ConflictingLocks.found(format!("the VM runs beside the copy: {other:?}")),
+        }
+    });
+}
+
+#[test]
+fn a_vm_loses_all_images_that_it_writes_and_other_vms_lose_none() {
+    expect_need_in(Rule::FailOtherImages, Kind::PartialVm, |scene| {
+        let second_disk = scene.create_file(0)?;
+        let disk_of_other_vm = scene.create_file(0)?;
+        for (ino, pid) in [(scene.image, 1), (second_disk, 1), (disk_of_other_vm, 2)] {
+            open_as_qemu(scene, 0, ino, pid, RUNNING_VM)?;
+        }
+        scene.crash(0)?;
+        open_as_qemu(scene, 1, scene.image, 1, RUNNING_VM)?;
+        let resumed = reclaim(scene)?.resumed;
+        if resumed.contains(&second_disk) {
+            return Kind::PartialVm.found("the second disk was resumed without the first");
+        }
+        assert_eq!(resumed, [disk_of_other_vm]);
+        Ok(())
+    });
+}
+
+#[test]
+fn the_target_of_a_migration_is_resumed_while_the_source_writes() {
+    run_script(|scene| {
+        open_as_qemu(scene, 1, scene.image, 1, RUNNING_VM)?;
+        open_as_qemu(scene, 0, scene.image, 1, MIGRATION_TARGET)?;
+        scene.crash(0)?;
+        scene.requests(1, [OPEN_DIRECT, write_blocks(0..2, 1)])?;
+        assert_eq!(reclaim(scene)?.resumed, [scene.image]);
+        scene.check(0)
+    });
 }

@@ -19,6 +19,7 @@ const ATTACHMENT: u64 = 5;
 const UNUSED_HANDLE: u64 = 6;
 const LOST_LOCK: u64 = 7;
 const FAILED_PROCESS: u64 = 8;
+const LOST_APPENDS: u64 = 9;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Handle {
@@ -75,6 +76,10 @@ pub(crate) enum Entry {
     UnusedHandle {
         number: u64,
     },
+    /// The LUN has rejected buffered data while this handle was open.
+    LostAppends {
+        handle: u64,
+    },
     LostLock(LostLock),
     /// The process relies on the lost lock of this handle.
     FailedProcess {
@@ -89,6 +94,7 @@ impl Entry {
         match self {
             Self::Handle(Handle { number, .. }) | Self::FailedHandle { number } | Self::UnusedHandle { number } => Some(number),
             Self::Lock(Lock { handle, .. }) | Self::LostLock(LostLock { handle, .. }) | Self::FailedProcess { handle, .. } => Some(handle),
+            Self::LostAppends { handle } => Some(handle),
             Self::Known { .. } | Self::Attachment => None,
         }
     }
@@ -107,6 +113,7 @@ impl Entry {
             Self::UnusedHandle { number } => [UNUSED_HANDLE, ino, number, 0, 0, 0, 0, 0],
             Self::LostLock(LostLock { handle, pid, is_of_qemu }) => [LOST_LOCK, ino, handle, pid.into(), is_of_qemu.into(), 0, 0, 0],
             Self::FailedProcess { handle, pid } => [FAILED_PROCESS, ino, handle, pid.into(), 0, 0, 0, 0],
+            Self::LostAppends { handle } => [LOST_APPENDS, ino, handle, 0, 0, 0, 0, 0],
             Self::Attachment => [ATTACHMENT, ino, 0, 0, 0, 0, 0, 0],
         }
     }
@@ -130,6 +137,7 @@ impl Entry {
             [UNUSED_HANDLE, _, number, ..] => Self::UnusedHandle { number },
             [LOST_LOCK, _, handle, pid, of_qemu, ..] => Self::LostLock(LostLock { handle, pid: pid as u32, is_of_qemu: of_qemu != 0 }),
             [FAILED_PROCESS, _, handle, pid, ..] => Self::FailedProcess { handle, pid: pid as u32 },
+            [LOST_APPENDS, _, handle, ..] => Self::LostAppends { handle },
             [ATTACHMENT, ..] => Self::Attachment,
             _ => return None,
         })
@@ -250,22 +258,19 @@ impl Table {
     }
 
     /// No later daemon may resume these handles.
-    pub(crate) fn fail_handles(&mut self, ino: Ino, is_failed: impl Fn(u64) -> bool) {
+    pub(crate) fn fail_handles(&mut self, ino: Ino, numbers: &[u64]) {
         for record in self.used.get(&ino).into_iter().flatten() {
-            if matches!(Entry::decode(record), Some(Entry::Handle(handle)) if is_failed(handle.number)) {
+            if matches!(Entry::decode(record), Some(Entry::Handle(handle)) if numbers.contains(&handle.number)) {
                 record.words()[0].store(FAILED_HANDLE, SeqCst);
             }
         }
     }
 
-    pub(crate) fn has_failed(&self, ino: Ino, number: u64) -> bool {
-        self.entries_of(ino).any(|entry| entry == Entry::FailedHandle { number })
-    }
-
     /// The lost locks whose handles are still open.
     pub(crate) fn lost_locks(&self) -> Vec<(Ino, LostLock)> {
+        let is_open = |ino, number| self.entries_of(ino).any(|entry| entry == Entry::FailedHandle { number });
         let lost = |(ino, entry)| match entry {
-            Entry::LostLock(lock) if self.has_failed(ino, lock.handle) => Some((ino, lock)),
+            Entry::LostLock(lock) if is_open(ino, lock.handle) => Some((ino, lock)),
             _ => None,
         };
         self.entries().into_iter().filter_map(lost).collect()

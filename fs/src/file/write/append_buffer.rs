@@ -246,3 +246,27 @@ pub(in crate::file) struct PutResult {
     /// The reply should wait.
     pub(in crate::file) is_full: bool,
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::file::Mirror;
+    use crate::file::mirror::ring::Origin;
+
+    /// The third write lies within the whole blocks, but a redo of the second without it would revert it.
+    #[test]
+    fn the_entries_that_stay_after_a_split_are_the_end_of_the_history() {
+        let mirror = Mirror::open(&Mirror::create().expect("memory")).expect("mirror");
+        let mut open = Chunk::new(0, AlignedBuf::empty());
+        for (offset, len) in [(0, 3000), (3000, 2000), (3500, 100)] {
+            let data = vec![1; len];
+            open.put(offset, &data);
+            let draft = mirror.ring.draft_buffered(offset, &data).expect("room");
+            open.entries.extend(mirror.ring.publish_buffered(draft, Origin { ino: 7, generation: 1, time_ns: 1 }));
+        }
+        let mut ends_after_split =
+            |all| Vec::from_iter(open.split(all, &mut AlignedBuf::empty()).expect("data").entries.iter().map(BufferedEntry::end));
+        assert_eq!(ends_after_split(false), [3000]);
+        assert_eq!(ends_after_split(true), [5000, 3600]);
+    }
+}

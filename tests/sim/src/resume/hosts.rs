@@ -181,6 +181,11 @@ impl<'a> Hosts<'a> {
         host_fs(self.world, host).expect("a running daemon").disk.die_in.store(lun_requests, Relaxed);
     }
 
+    /// The LUN answers the next write of this host with a medium error.
+    pub fn fail_next_write(&self, host: usize) {
+        host_fs(self.world, host).expect("a running daemon").disk.fails_next_write.store(true, Relaxed);
+    }
+
     /// Kills the daemon of a host.
     pub fn kill(&mut self, host: usize) {
         self.supervisors[host].is_serving = false;

@@ -72,6 +72,10 @@ fn bytes(cells: usize) -> u64 {
 }
 
 impl Request {
+    pub(super) fn changes_content(&self) -> bool {
+        matches!(self, Self::Write(..) | Self::Zero(..) | Self::Truncate(_))
+    }
+
     /// Returns the handle that the application has afterwards.
     pub(super) fn execute(&self, fs: &Arc<Fs>, image: Ino, handle: Option<u64>) -> Result<Option<u64>, FsError> {
         let number = handle.unwrap_or(0);
@@ -82,6 +86,9 @@ impl Request {
             Err(PosixError::WouldBlock) => Err(FsError::Busy),
             Err(error) => Err(FsError::Withdrawn(error.to_string())),
         };
+        if self.changes_content() {
+            fs.note_use(&*file()?, number);
+        }
         match self {
             Self::Open(flags) => return fs.open_handle(image, libc::O_RDWR | flags).map(Some),
             Self::Write(range, value) => _ = fs.pwrite(&*file()?, bytes(range.start), &vec![*value; range.len() * CELL_BYTES], |_| ())?,

@@ -10,6 +10,7 @@ use luna_format::Ino;
 use luna_fs::FsError;
 use luna_fs::file::FALLOC_ZERO_RANGE;
 use luna_fs::mount::{LossCause, Reclaimed};
+use luna_fs::op::{Cred, SetAttr};
 use luna_fs::volume::reaper;
 
 /// How often the cases have occurred that matter.
@@ -21,6 +22,8 @@ pub struct Coverage {
     pub resent: u32,
     /// The image was not resumed.
     pub lost: u32,
+    /// An unused handle was resumed although the other host has used the image.
+    pub kept_unused: u32,
     /// A daemon was evicted while it was running.
     pub evicted: u32,
     /// Neither application had a daemon.
@@ -40,7 +43,40 @@ pub(super) struct Application {
     pub(super) handle: Option<u64>,
     pub(super) flags: i32,
     pub(super) has_lock: bool,
+    /// It has changed the content through its present handle.
+    has_used_handle: bool,
+    /// It has asked its present daemon for these changes, so the ring may have them.
+    has_changed_content: bool,
+    has_set_attributes: bool,
     gap: Gap,
+}
+
+impl Application {
+    fn may_lose_image(&self) -> bool {
+        let has_stake = self.has_used_handle || self.has_lock || self.has_changed_content || self.has_set_attributes;
+        match self.gap.rivalry {
+            Rivalry::None => false,
+            Rivalry::ChangedAttributes => self.has_set_attributes,
+            Rivalry::TriedToUse | Rivalry::Used => has_stake,
+        }
+    }
+
+    fn must_lose_image(&self) -> bool {
+        let was_granted_lock = self.has_lock && !matches!(self.gap.unanswered, Some(Request::Lock));
+        let relies_on_image = self.has_used_handle || was_granted_lock;
+        relies_on_image && self.gap.rivalry == Rivalry::Used
+    }
+}
+
+/// The most that the other host has done to the image.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+enum Rivalry {
+    #[default]
+    None,
+    ChangedAttributes,
+    TriedToUse,
+    /// As a writer.
+    Used,
 }
 
 /// What has happened since a host has lost its daemon.
@@ -48,10 +84,7 @@ pub(super) struct Application {
 struct Gap {
     /// The request that the kernel will send again.
     unanswered: Option<Request>,
-    /// The other host has changed the inode, or has tried to.
-    may_be_disturbed: bool,
-    /// The other host has used the image as a writer.
-    is_disturbed: bool,
+    rivalry: Rivalry,
     interrupted_reclaims: u32,
 }
 
@@ -104,6 +137,13 @@ impl<'a> Scene<'a> {
         self.hosts.run(host, move |fs| request::create(fs, &name))
     }
 
+    /// Makes the journal durable and trims the ring, but leaves appends in their buffer. A chmod of a directory does that.
+    pub fn sync_journal(&mut self, host: usize) -> Verdict {
+        self.log(host, "chmod of the root directory");
+        let chmod = SetAttr { mode: Some(0o755), ..SetAttr::default() };
+        self.hosts.run(host, move |fs| fs.set_attributes(fs.volume.sb().root_ino, &chmod, &Cred::default()).map(drop))
+    }
+
     /// Makes system calls, one after the other.
     pub fn requests(&mut self, host: usize, requests: impl IntoIterator<Item = Request>) -> Verdict {
         requests.into_iter().try_for_each(|request| self.request(host, &request))
@@ -118,6 +158,9 @@ impl<'a> Scene<'a> {
         let is_acknowledged = matches!(reply, Some(Ok(_)));
         let has_rival_lock = self.applications[1 - host].has_lock;
         let application = &mut self.applications[host];
+        application.has_used_handle |= request.changes_content();
+        application.has_changed_content |= request.changes_content();
+        application.has_set_attributes |= matches!(request, Request::Set(..));
         let is_repeatable = match request {
             Request::Write(..) => application.flags & libc::O_APPEND == 0,
             Request::Set(..) => false,
@@ -125,7 +168,10 @@ impl<'a> Scene<'a> {
         };
         match reply {
             Some(Ok(handle)) => application.handle = handle,
-            Some(Err(FsError::Busy)) if has_rival_lock => return Ok(()),
+            Some(Err(FsError::Busy)) if has_rival_lock => {
+                application.has_lock = false;
+                return Ok(());
+            }
             Some(Err(FsError::NoSpace)) if self.is_full => {}
             Some(Err(error)) => return Err(error.into()),
             None => application.gap.unanswered = is_repeatable.then(|| request.clone()),
@@ -142,17 +188,16 @@ impl<'a> Scene<'a> {
         }
         match request {
             Request::Sync | Request::Unlock => {}
-            Request::Set(..) => self.disturb_other_than(host, false),
-            _ => self.disturb_other_than(host, is_acknowledged),
+            Request::Set(..) => self.disturb_other_than(host, Rivalry::ChangedAttributes),
+            _ => self.disturb_other_than(host, if is_acknowledged { Rivalry::Used } else { Rivalry::TriedToUse }),
         }
         Ok(())
     }
 
-    fn disturb_other_than(&mut self, host: usize, is_certain: bool) {
+    fn disturb_other_than(&mut self, host: usize, rivalry: Rivalry) {
         if self.hosts.is_down(1 - host) {
             let gap = &mut self.applications[1 - host].gap;
-            gap.may_be_disturbed = true;
-            gap.is_disturbed |= is_certain;
+            gap.rivalry = gap.rivalry.max(rivalry);
         }
     }
 
@@ -172,7 +217,10 @@ impl<'a> Scene<'a> {
 
     fn release(&mut self, host: usize, handle: u64) -> Verdict {
         self.log(host, "close");
-        self.applications[host] = Application::default();
+        let application = &mut self.applications[host];
+        application.handle = None;
+        application.has_lock = false;
+        application.has_used_handle = false;
         let image = self.image;
         self.hosts.attempt(host, move |fs| fs.close_handle(image, handle)).map(drop)
     }
@@ -211,7 +259,7 @@ impl<'a> Scene<'a> {
             reaper::sweep(&fs.volume, fs.volume.slot).map(drop)
         })?;
         self.expected.note_rollback(&content);
-        self.disturb_other_than(host, true);
+        self.disturb_other_than(host, Rivalry::Used);
         Ok(())
     }
 
@@ -266,6 +314,10 @@ impl<'a> Scene<'a> {
     }
 
     fn replace_daemon(&mut self, host: usize, lun_requests: Option<u64>) -> Verdict {
+        if self.applications[host].has_used_handle || self.applications[host].has_lock {
+            // The new daemon sets the modification time.
+            self.disturb_other_than(host, Rivalry::ChangedAttributes);
+        }
         match self.hosts.replace_daemon(host, lun_requests)? {
             Return::Refused if self.is_reverted => self.coverage.reverts_found += 1,
             Return::Refused => return Kind::ImaginedRevert.found(format!("host {host} has refused to resume")),
@@ -276,26 +328,32 @@ impl<'a> Scene<'a> {
     }
 
     fn continue_application(&mut self, host: usize, reclaimed: &Reclaimed) -> Verdict {
-        let gap = std::mem::take(&mut self.applications[host].gap);
-        let handle = self.applications[host].handle;
+        let before = std::mem::take(&mut self.applications[host]);
+        let handle = before.handle;
         if let Some(lost) = reclaimed.lost.iter().find(|lost| lost.ino == self.image) {
             let is_too_full = self.is_full && matches!(lost.cause, LossCause::Failed(FsError::NoSpace));
-            if !gap.may_be_disturbed && !is_too_full {
+            if !before.may_lose_image() && !is_too_full {
                 return Kind::NeedlessLoss.found(lost.cause.to_string());
             }
             assert!(handle.is_none_or(|handle| self.hosts.fs(host).file_of_handle(handle).is_none()), "a lost handle works");
+            if before.has_lock && before.gap.unanswered.is_none() && !lost.has_lost_lock() {
+                return Kind::ConflictingLocks.found("a process has lost its lock, and would go on working");
+            }
             self.coverage.too_full += u32::from(is_too_full);
             self.coverage.lost += 1;
             self.expected.note_loss(host);
             return handle.map_or(Ok(()), |handle| self.release(host, handle));
         }
-        if gap.is_disturbed && handle.is_some() {
+        if before.must_lose_image() {
             return Kind::IgnoredRival.found(format!("host {host} has resumed the image"));
         }
+        let gap = before.gap;
+        self.applications[host] = Application { has_changed_content: false, has_set_attributes: false, gap: Gap::default(), ..before };
+        self.coverage.kept_unused += u32::from(handle.is_some() && gap.rivalry == Rivalry::Used);
         if reclaimed.redone_entries > 0 {
             self.coverage.redone += 1;
             self.coverage.crashed_in_redo += gap.interrupted_reclaims;
-        } else if handle.is_some() {
+        } else if before.has_used_handle || before.has_lock {
             // The new daemon must assume an overwrite whose time is lost.
             self.expected.has_chosen_mtime = false;
         }
