@@ -32,9 +32,15 @@ pub fn write_once(file: &File, bufs: &[IoSlice<'_>], offset: u64, durability: Du
 /// forced write contains a flush, and that of a thin device can fail for lack of space, too. Then other writes are lost that were completed
 /// before, and the kernel may report it only once. So the same write is repeated as a plain one: if there is space for that, the flush has
 /// failed. Space that comes back between the two looks the same, which is rare, and safe.
+///
+/// The same holds for "write-protected". A file system that has aborted says that too, but has lost its dirty pages, which only a flush reveals.
 pub fn force_once(write: impl Fn(Durability) -> io::Result<usize>, flush: impl Fn() -> rustix::io::Result<()>) -> io::Result<usize> {
     match write(Durability::Fua) {
         Err(error) if is_no_space(&error) => write(Durability::Plain).and_then(|_| Err(flush_error(error))),
+        Err(error) if is_write_protected(&error) => {
+            let has_only_refused = write(Durability::Plain).is_err() && flush().is_ok();
+            Err(if has_only_refused { error } else { flush_error(error) })
+        }
         Err(error) if matches!(error.raw_os_error(), Some(libc::EOPNOTSUPP | libc::ENOSYS)) => {
             let count = write(Durability::Plain)?;
             flush().map_err(|error| flush_error(error.into()))?;

@@ -82,3 +82,15 @@ fn nothing_is_repeated_after_a_fence_an_eviction_or_a_refused_flush() {
     assert_eq!(write(libc::EREMOTEIO, Durability::Fua, |gate| gate.note_heartbeat(false)), (false, 1));
     assert!(!LunError::Refused("this client is fenced".into()).is_write_protected());
 }
+
+#[test]
+fn a_forced_write_counts_as_refused_only_if_nothing_else_is_lost() {
+    use rustix::io::Errno;
+    let errno = |plain_write: rustix::io::Result<usize>, flush: rustix::io::Result<()>| {
+        let write = |durability| Ok(if durability == Durability::Fua { Err(Errno::ROFS) } else { plain_write }?);
+        luna_lun::syscall::force_once(write, || flush).unwrap_err().raw_os_error()
+    };
+    assert_eq!(errno(Err(Errno::ROFS), Ok(())), Some(libc::EROFS));
+    assert_eq!(errno(Err(Errno::ROFS), Err(Errno::ROFS)), Some(libc::EIO), "the file system has aborted");
+    assert_eq!(errno(Ok(4096), Ok(())), Some(libc::EIO), "the flush within the write has failed");
+}

@@ -184,7 +184,12 @@ fn write_register(
             // if heartbeats reach the LUN, only this block fails: give up, so that another host decides instead
             let since = *fails_since.get_or_insert_with(now_ms);
             // a LUN that has no space, or was away, delays the other hosts, too
-            let may_wait = if e.is_over() { keeps_register() } else { now_ms() <= since + REGISTER_MS && may_repeat() };
+            let has_time = now_ms() <= since + REGISTER_MS;
+            let may_wait = match (e.is_write_protected(), e.is_over()) {
+                (true, _) => has_time && keeps_register(),
+                (false, true) => keeps_register(),
+                (false, false) => has_time && may_repeat(),
+            };
             if !may_wait {
                 return Err(e.into());
             }
