@@ -206,7 +206,7 @@ impl Listener for CommitObserver {
     }
 
     fn is_freeing(&self, quota: Option<luna_format::BlockNo>) -> bool {
-        self.fs.upgrade().is_some_and(|fs| fs.freeing().has_jobs_in(quota))
+        self.fs.upgrade().is_some_and(|fs| fs.freeing().has_jobs_in(quota) || fs.freeing().has_delegations())
     }
 
     fn is_reaping(&self, ino: Ino) -> bool {

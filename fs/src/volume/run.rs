@@ -6,7 +6,8 @@
 //!
 //! Invariants:
 //! - While an operation waits for a lock, it holds only locks that sort before it. Otherwise two hosts can deadlock.
-//! - An operation waits without a limit for an allocation group only after it has run without that group, and has asked for it again.
+//! - An operation waits without a limit for an allocation group only after it has run without that group, and has asked for it again,
+//!   or after it has passed over several others.
 //! - No thread waits or does I/O under the metadata mutex.
 //! - A transaction is in the open journal batch before another thread can see its changes. Otherwise a later batch
 //!   could depend on changes that a crash has lost.
@@ -81,6 +82,9 @@ struct ImmediateGrant {
     is_awaited: bool,
     hold: Option<Hold>,
 }
+
+/// A silent host may have thousands of groups, and a guest must not try each of them before it counts as waiting.
+const MAX_PASSED_GROUPS: usize = 4;
 
 impl Volume {
     /// Runs an operation and returns its value. May wait for other hosts.
@@ -371,7 +375,8 @@ impl Volume {
                 }
                 // Drop our weaker hold first, or the upgrade waits for it forever.
                 held.remove(name);
-                let optional_group = group_of(name).filter(|ag| *mode == Mode::Ex && !passed_over.contains(ag));
+                let optional_group =
+                    group_of(name).filter(|ag| *mode == Mode::Ex && !passed_over.contains(ag) && passed_over.len() < MAX_PASSED_GROUPS);
                 let try_acquire = || self.try_acquire(name, *mode, wait);
                 let granted = if optional_group.is_some() { Urgency::Optional.apply(try_acquire) } else { try_acquire() };
                 if let Some(hold) = granted {

@@ -330,3 +330,26 @@ fn a_short_soak_with_tolerable_faults_evicts_no_host() -> Result {
     ensure!(output.status.success() && report.trim_end().ends_with("soak: held"), "{}", output.status);
     Ok(())
 }
+
+#[test]
+fn a_guest_counts_if_a_host_without_power_has_all_the_free_groups() -> Result {
+    let site = Site::with_size("out-groups", 200 << 30)?;
+    let image = direct(&site.cluster.path(0, "vm.raw"))?;
+    image.set_len(1 << 30)?;
+    image.sync_all()?;
+    let free_bytes = || rustix::fs::statvfs(&site.cluster.hosts[2].dir).map_or(0, |space| space.f_bavail * space.f_frsize);
+    let filled_bytes = free_bytes() - (256 << 20);
+    let filler = direct(&site.cluster.path(2, "filler"))?;
+    rustix::fs::fallocate(&filler, rustix::fs::FallocateFlags::empty(), 0, filled_bytes)?;
+    filler.set_len(0)?;
+    filler.sync_all()?;
+    drop(filler);
+    wait_until("the space is free", Duration::from_secs(120), || free_bytes() > filled_bytes)?;
+    // The other hosts learn of the free groups in this time.
+    sleep(Duration::from_secs(8));
+    site.cut_power(2)?;
+    rustix::fs::fallocate(&image, rustix::fs::FallocateFlags::empty(), 0, 1 << 30)?;
+    drop(image);
+    site.cluster.remove_mount(2)?;
+    site.finish(Some(EVICTED_FOR_A_WAITER))
+}

@@ -156,6 +156,10 @@ impl Freeing<'_> {
         self.fs.freeing.lock().jobs.values().any(|job| quota.zip(job.quota).is_none_or(|(wanted, own)| wanted == own))
     }
 
+    pub(super) fn has_delegations(&self) -> bool {
+        !self.fs.freeing.lock().delegations.is_empty()
+    }
+
     pub(super) fn has_sweeps(&self) -> bool {
         self.fs.freeing.lock().jobs.values().any(|job| job.reaping.is_none())
     }
