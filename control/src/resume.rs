@@ -103,6 +103,9 @@ pub struct LostFile {
     /// That process had locked the file, so it gets errors for all files of the volume.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub has_lost_lock: bool,
+    /// The processes that fail with that lock, each with its ID and name.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub failed_processes: Vec<String>,
 }
 
 #[cfg(test)]

@@ -11,8 +11,8 @@
 
 use super::dying::can_identify_senders;
 use super::signals::Thread;
-use crate::file::Mirror;
 use crate::file::mirror::table::{Entry, LostLock};
+use crate::file::{Mirror, OpenMode};
 use luna_format::Ino;
 use luna_lun::boottime_ms;
 use parking_lot::Mutex;
@@ -43,8 +43,6 @@ struct FailedProcess {
     status: File,
     /// The handles of the lost locks on which it relies.
     handles: BTreeSet<(Ino, u64)>,
-    /// The files that it has open or mapped. The kernel does not say whose pages it writes back.
-    files: BTreeSet<Ino>,
 }
 
 struct Tracker {
@@ -54,6 +52,9 @@ struct Tracker {
     can_identify_senders: bool,
     locks: Vec<(Ino, LostLock)>,
     failed: BTreeMap<u32, FailedProcess>,
+    /// The handles through which a failed process may have mapped a file for writing. Its dirty pages outlast the lock, and the kernel does not
+    /// say whose pages it writes back.
+    mappable_handles: BTreeMap<u64, Ino>,
     /// The processes whose open files were listed. Whatever they open afterwards is a new handle.
     examined: BTreeSet<u32>,
     verdicts: BTreeMap<u32, bool>,
@@ -73,6 +74,7 @@ impl FailedProcesses {
             can_identify_senders: can_identify_senders(),
             locks,
             failed: BTreeMap::new(),
+            mappable_handles: BTreeMap::new(),
             examined: BTreeSet::new(),
             verdicts: BTreeMap::new(),
             verdicts_since_ms: 0,
@@ -93,18 +95,22 @@ impl FailedProcesses {
 
     /// Whether a failed process may have changed the cached pages of this file.
     pub(super) fn may_have_mapped(&self, ino: Ino) -> bool {
-        self.ask(|tracker| !tracker.can_identify_senders || tracker.failed.values().any(|process| process.files.contains(&ino)))
+        self.ask(|tracker| !tracker.can_identify_senders || tracker.mappable_handles.values().any(|file| *file == ino))
     }
 
-    /// Call it when a failed handle is closed.
+    /// Call it when a handle is closed.
     pub(super) fn release(&self, number: u64) {
+        if !self.has_lost_locks.load(Ordering::Acquire) {
+            return;
+        }
         let mut guard = self.tracker.lock();
         let Some(tracker) = guard.as_mut() else { return };
         tracker.locks.retain(|(_, lock)| lock.handle != number);
         tracker.failed.values_mut().for_each(|process| process.handles.retain(|(_, handle)| *handle != number));
         tracker.failed.retain(|_, process| !process.handles.is_empty());
-        tracker.verdicts.clear();
-        if tracker.locks.is_empty() {
+        tracker.mappable_handles.remove(&number);
+        tracker.verdicts.retain(|_, has_failed| !*has_failed);
+        if tracker.locks.is_empty() && tracker.mappable_handles.is_empty() {
             *guard = None;
             self.has_lost_locks.store(false, Ordering::Release);
         }
@@ -186,7 +192,7 @@ impl Tracker {
         let mut candidates: Vec<_> = self.locks.iter().filter(may_have).collect();
         if !candidates.is_empty() {
             let open_files = self.list_files(pid, "fd");
-            candidates.retain(|(ino, lock)| open_files.as_ref().map_or(lock.pid == pid, |files| files.contains(ino)));
+            candidates.retain(|(ino, lock)| open_files.as_ref().map_or(lock.pid == pid, |files| files.iter().any(|file| file.ino == *ino)));
         }
         candidates.into_iter().map(|(ino, lock)| (*ino, lock.handle)).collect()
     }
@@ -195,8 +201,8 @@ impl Tracker {
         if !self.failed.contains_key(&pid) {
             let Ok(status) = File::open(format!("/proc/{pid}/status")) else { return };
             tracing::warn!(pid, ino, "a process has lost a file lock, and gets I/O errors until the locked file is closed");
-            let files = ["fd", "map_files"].into_iter().filter_map(|links| self.list_files(pid, links)).flatten().collect();
-            self.failed.insert(pid, FailedProcess { status, handles: BTreeSet::new(), files });
+            self.note_mappable_handles(pid);
+            self.failed.insert(pid, FailedProcess { status, handles: BTreeSet::new() });
         }
         let is_new = self.failed.get_mut(&pid).is_some_and(|process| process.handles.insert((ino, handle)));
         let entry = Entry::FailedProcess { handle, pid };
@@ -206,8 +212,21 @@ impl Tracker {
         }
     }
 
+    fn note_mappable_handles(&mut self, pid: u32) {
+        let files = ["fd", "map_files"].map(|links| self.list_files(pid, links));
+        for file in files.iter().flatten().flatten().filter(|file| file.is_read_write) {
+            for entry in self.mirror.table.lock().entries_of(file.ino) {
+                if let Entry::Handle(handle) = entry
+                    && OpenMode::from_flags(handle.flags).can_map_writable()
+                {
+                    self.mappable_handles.insert(handle.number, file.ino);
+                }
+            }
+        }
+    }
+
     /// The files of this mount behind the links in a directory of the process. `None` if they cannot be listed in time.
-    fn list_files(&self, pid: u32, links: &str) -> Option<BTreeSet<Ino>> {
+    fn list_files(&self, pid: u32, links: &str) -> Option<Vec<UsedFile>> {
         let directory = format!("/proc/{pid}/{links}");
         let device = self.device.clone();
         let (sender, listed) = mpsc::channel();
@@ -220,11 +239,18 @@ impl Tracker {
     }
 }
 
+struct UsedFile {
+    ino: Ino,
+    is_read_write: bool,
+}
+
 /// Sends no request to any file system.
-fn open_file_behind(link: &Path, device: &str) -> Option<Ino> {
+fn open_file_behind(link: &Path, device: &str) -> Option<UsedFile> {
+    const READ_WRITE: u32 = libc::S_IRUSR | libc::S_IWUSR;
     let file = statx(CWD, link, AtFlags::STATX_DONT_SYNC, StatxFlags::INO | StatxFlags::TYPE).ok()?;
     let is_on_mount = format!("{}:{}", file.stx_dev_major, file.stx_dev_minor) == device;
     // The permissions of the link are the access mode, which an `O_PATH` descriptor lacks.
-    let has_handle = || link.symlink_metadata().is_ok_and(|about| about.mode() & (libc::S_IRUSR | libc::S_IWUSR) != 0);
-    (is_on_mount && FileType::from_raw_mode(file.stx_mode.into()).is_file() && has_handle()).then_some(file.stx_ino)
+    let access = link.symlink_metadata().ok()?.mode() & READ_WRITE;
+    let is_handle = FileType::from_raw_mode(file.stx_mode.into()).is_file() && access != 0;
+    (is_on_mount && is_handle).then_some(UsedFile { ino: file.stx_ino, is_read_write: access == READ_WRITE })
 }

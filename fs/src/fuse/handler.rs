@@ -410,9 +410,8 @@ impl Filesystem for FuseHandler {
             for owner in self.owners.remove_handle(file.ino(), fh.0) {
                 locks::release_owner(&self.fs, &file.inode, fh.0, owner, || ());
             }
-        } else {
-            self.failed_processes.release(fh.0);
         }
+        self.failed_processes.release(fh.0);
         drop(precedence);
         self.fs.close_handle(to_ino(ino, self.root), fh.0);
         reply.ok();

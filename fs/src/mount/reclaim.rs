@@ -4,7 +4,7 @@
 //! - Nothing is reclaimed if the old journal lacks a batch that was durable, because the ring no longer has its writes.
 //! - The inode lock is held from the check of the writer epoch until the redo has ended.
 //! - File locks are retaken only after that check, so that a host which has lost a file does not disturb its new user.
-//! - A VM that loses the locks of one image loses all images that it writes to, so that they show one instant and can be used elsewhere.
+//! - A VM that loses the locks of a writable image loses all images that it writes to, so that they show one instant and can be used elsewhere.
 //! - The mirror stays as it is until [`Reclaimed::commit`].
 
 use super::Fs;
@@ -42,6 +42,9 @@ pub enum LossCause {
     /// The inode has a newer writer epoch.
     #[error("another host has opened it for writing or changed it")]
     Used,
+    /// The content is complete, but a change of its attributes could not be repeated.
+    #[error("another host has renamed it or changed its attributes")]
+    Attributes,
     /// A file lock could not be retaken.
     #[error("another host has locked it")]
     Locked,
@@ -129,9 +132,9 @@ impl Claim {
         self.handles.iter().any(|handle| handle.number == number && OpenMode::from_flags(handle.flags).write)
     }
 
-    /// A VM goes on without an ISO image that was deleted, because nobody has taken anything from it.
-    fn lost_locks(&self, cause: &LossCause) -> BTreeSet<LostLock> {
-        let is_harmless = |lock: &Lock| matches!(cause, LossCause::Deleted) && lock.is_of_qemu() && !self.is_writable(lock.handle);
+    /// QEMU's locks on a read-only image protect no other file, so a VM goes on without an ISO image.
+    fn lost_locks(&self) -> BTreeSet<LostLock> {
+        let is_harmless = |lock: &Lock| lock.is_of_qemu() && !self.is_writable(lock.handle);
         let lost = self.locks.iter().filter(|lock| !is_harmless(lock));
         lost.map(|lock| LostLock { handle: lock.handle, pid: lock.pid, is_of_qemu: lock.is_of_qemu() }).collect()
     }
@@ -201,7 +204,7 @@ impl Reclaimed {
                 let has_qemu_lock = claim.locks.iter().any(Lock::is_of_qemu);
                 let is_disk = claim.is_attached || has_qemu_lock || claim.handles.iter().any(|handle| handle.is_disk);
                 let handles = claim.handles.iter().map(|handle| handle.number).collect();
-                self.lost.push(LostFile { ino: claim.ino, is_disk, handles, locks: claim.lost_locks(&cause), cause });
+                self.lost.push(LostFile { ino: claim.ino, is_disk, handles, locks: claim.lost_locks(), cause });
             }
         }
         Ok(())
@@ -238,6 +241,7 @@ impl Fs {
             batch.iter().zip(results).try_for_each(|(claim, result)| reclaimed.add(claim, result))?;
         }
         if !self.io.disabled.contains(Rule::FailOtherImages) {
+            self.report_at_next_fsync(&claims, &reclaimed, &mirror.ring.files_written_after(journal_end));
             self.fail_other_images(&claims, &mut reclaimed);
         }
         // Overwrites of the previous daemon may still be in the cache of the LUN, and no later fsync would know.
@@ -252,6 +256,19 @@ impl Fs {
         // These fail harmlessly if the kernel has forgotten the inode.
         reclaimed.known_inodes.iter().for_each(|ino| drop(invalidate(*ino, ATTRIBUTES, 0)));
         reclaimed.lost.iter().map(|file| &file.ino).chain(&reclaimed.resumed).for_each(|ino| drop(invalidate(*ino, 0, 0)));
+    }
+
+    /// Nobody else would learn that the last writes to a closed file are lost.
+    fn report_at_next_fsync(&self, claims: &[Claim], reclaimed: &Reclaimed, undone: &BTreeSet<Ino>) {
+        let closed: BTreeSet<Ino> = reclaimed
+            .lost
+            .iter()
+            .filter(|file| file.handles.is_empty() && !matches!(file.cause, LossCause::Attributes))
+            .map(|file| file.ino)
+            .collect();
+        for claim in claims.iter().filter(|claim| closed.contains(&claim.ino) && undone.contains(&claim.ino)) {
+            self.io.losses.add(claim.ino, claim.generation, &FsError::Lost);
+        }
     }
 
     fn fail_other_images(self: &Arc<Self>, claims: &[Claim], reclaimed: &mut Reclaimed) {
@@ -353,7 +370,7 @@ impl Fs {
         }
         let redone = self.io.redo(inode, &claim.changes);
         if !self.io.disabled.contains(Rule::FailWithRedo) && redone? == Redone::ContentOnly {
-            return Err(LossCause::Used);
+            return Err(LossCause::Attributes);
         }
         if claim.handles.iter().any(|handle| claim.handles_with_lost_appends.contains(&handle.number)) {
             return Err(FsError::Lost.into());

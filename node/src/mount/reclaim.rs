@@ -154,6 +154,7 @@ impl Interrupted<'_> {
             cause: lost.cause.to_string(),
             is_open: true,
             has_lost_lock: lost.has_lost_lock(),
+            failed_processes: Vec::new(),
         };
         let pause_ms = resumption.update(|note| {
             note.crash_is_fatal_until_ms = self.crash_is_fatal_until_ms;

@@ -132,8 +132,14 @@ impl Resumption {
 
     pub(crate) fn status(&self) -> Resume {
         let mirror = &self.mirror;
-        let note = self.note.lock();
-        let lost_files = note.lost_files.iter().map(|file| LostFile { is_open: mirror.has_failed_handle(file.ino), ..file.clone() });
+        let note = self.note.lock().clone();
+        let describe =
+            |pid: u32| Some(format!("{pid} ({})", std::fs::read(format!("/proc/{pid}/comm")).ok()?.trim_ascii_end().escape_ascii()));
+        let lost_files = note.lost_files.iter().map(|file| LostFile {
+            is_open: mirror.has_failed_handle(file.ino),
+            failed_processes: mirror.failed_processes(file.ino).into_iter().filter_map(describe).collect(),
+            ..file.clone()
+        });
         let crash_is_fatal_for_seconds = note.crash_is_fatal_until_ms.saturating_sub(luna_lun::boottime_ms()).div_ceil(1000);
         Resume {
             is_automatic: false,

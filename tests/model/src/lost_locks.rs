@@ -1,6 +1,7 @@
 //! Model of what an application may still do after its host has resumed. [`crate::resume`] covers the content of one file.
 //!
-//! An application has two files open. It may lock the first one in any way, and the lock then protects both. With QEMU's locks of a writer,
+//! An application has two files open. It may lock the first one in any way, and the lock then protects both, unless it is that of
+//! a reading QEMU. With QEMU's locks of a writer,
 //! it is a VM, and the second file is another of its disks. A rival on a healthy host locks, writes and unlocks the first file at any time.
 //!
 //! QEMU's locks are all shared, so the lock manager sees no conflict between them. QEMU finds it by testing the other side's bytes.
@@ -160,7 +161,7 @@ impl LostLocks {
     fn fail(self, state: &mut State) -> Phase {
         state.has_handle_failed = true;
         state.granted_lock = None;
-        state.has_process_failed = state.believed_lock.is_some() && !self.is(Mutant::FailsOnlyHandle);
+        state.has_process_failed = state.believed_lock.is_some_and(|lock| lock != Lock::QemuReader) && !self.is(Mutant::FailsOnlyHandle);
         state.has_other_disk_locked &= self.is(Mutant::KeepsOtherDisks);
         Phase::Serving
     }
@@ -201,6 +202,7 @@ impl Model for LostLocks {
                 state.granted_lock = Some(lock);
                 state.has_other_disk_locked = lock == Lock::QemuWriter;
             }
+            Step::ChangeOtherFile if state.believed_lock == Some(Lock::QemuReader) => {}
             Step::Write | Step::ChangeOtherFile => {
                 state.has_written |= step == Step::Write;
                 state.has_worked_without_lock |= state.has_writer_taken_lock || state.has_conflict(Lock::excludes);

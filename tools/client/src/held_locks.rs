@@ -9,11 +9,12 @@ use parking_lot::Mutex;
 use std::fs::File;
 use std::io;
 use std::sync::{Arc, Weak};
+use std::thread::{self, ThreadId};
 use std::time::{Duration, Instant};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-static HELD: Mutex<Vec<Weak<File>>> = Mutex::new(Vec::new());
+static HELD: Mutex<Vec<(ThreadId, Weak<File>)>> = Mutex::new(Vec::new());
 
 /// A file that this process has locked. Dropping it closes the file.
 #[derive(Debug)]
@@ -24,8 +25,8 @@ impl HeldLock {
     pub fn new(file: File) -> Self {
         let file = Arc::new(file);
         let mut held = HELD.lock();
-        held.retain(|other| other.strong_count() > 0);
-        held.push(Arc::downgrade(&file));
+        held.retain(|(_, other)| other.strong_count() > 0);
+        held.push((thread::current().id(), Arc::downgrade(&file)));
         Self(file)
     }
 
@@ -43,9 +44,19 @@ fn is_lost(file: &File) -> bool {
 
 /// Fails if this process has lost one of its locks. Waits while their mount has no daemon.
 pub fn require_all() -> io::Result<()> {
-    let held: Vec<Arc<File>> = HELD.lock().iter().filter_map(Weak::upgrade).collect();
+    require(|_| true)
+}
+
+/// Like [`require_all`], for a server whose other threads work on other volumes.
+pub fn require_those_of_thread() -> io::Result<()> {
+    require(|holder| holder == thread::current().id())
+}
+
+fn require(is_relevant: impl Fn(ThreadId) -> bool) -> io::Result<()> {
+    let held: Vec<Arc<File>> =
+        HELD.lock().iter().filter(|(holder, _)| is_relevant(*holder)).filter_map(|(_, file)| file.upgrade()).collect();
     if held.iter().any(|file| is_lost(file)) {
-        return Err(io::Error::other("this command has lost its lock in a daemon crash or an eviction; see 'luna status', and try again"));
+        return Err(io::Error::other("this command has lost its lock in a daemon crash or an eviction; see 'luna status'"));
     }
     Ok(())
 }
@@ -54,7 +65,7 @@ pub fn require_all() -> io::Result<()> {
 pub fn sleep(duration: Duration) -> io::Result<()> {
     let begun = Instant::now();
     while let Some(rest) = duration.checked_sub(begun.elapsed()) {
-        std::thread::sleep(rest.min(CHECK_INTERVAL));
+        thread::sleep(rest.min(CHECK_INTERVAL));
         require_all()?;
     }
     Ok(())

@@ -149,6 +149,17 @@ impl Mirror {
         self.table.lock().entries_of(ino).any(|entry| matches!(entry, table::Entry::FailedHandle { .. }))
     }
 
+    /// Whether an application still relies on a file lock that was not resumed.
+    pub fn has_lost_locks(&self) -> bool {
+        !self.table.lock().lost_locks().is_empty()
+    }
+
+    /// The IDs of the processes that have lost a lock on this file. Some may have exited.
+    pub fn failed_processes(&self, ino: luna_format::Ino) -> std::collections::BTreeSet<u32> {
+        let process = |entry| if let table::Entry::FailedProcess { pid, .. } = entry { Some(pid) } else { None };
+        self.table.lock().entries_of(ino).filter_map(process).collect()
+    }
+
     /// What [`Self::set_note`] has stored.
     pub fn note(&self) -> Vec<u8> {
         let notes = self.notes.lock();

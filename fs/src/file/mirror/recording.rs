@@ -201,7 +201,12 @@ impl FileIo {
         let attr = op::setattr(tx, ino, set, cred)?;
         let earlier = tx.meta.attributes_after_crash(ino).filter(|_| tx.changed() > 0 && self.may_record_attributes(ino, tx.writer_epoch));
         let new = Attributes::of(&inode::get(tx, ino)?);
-        let entry = earlier.map(|earlier| Box::new(AttributeChange { new, earlier, sets_mtime: set.mtime.is_some() }));
+        // An overwrite reaches the LUN at once, and must not be readable there under the earlier mode.
+        let restricts_access =
+            |states: &[Attributes; 3]| states.iter().any(|state| state.mode & !new.mode & (libc::S_IRGRP | libc::S_IROTH) != 0);
+        let entry = earlier
+            .filter(|states| !restricts_access(states))
+            .map(|earlier| Box::new(AttributeChange { new, earlier, sets_mtime: set.mtime.is_some() }));
         Ok(ChangedAttributes { attr, entry })
     }
 

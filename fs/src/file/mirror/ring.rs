@@ -10,7 +10,7 @@ use luna_format::Ino;
 use luna_journal::Sequence;
 use luna_sys::shared_memory::{Record, SharedMemory};
 use parking_lot::Mutex;
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::io;
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
@@ -244,6 +244,13 @@ impl Ring {
             Change { ino, generation, range: start..end, content, time_ns: (time_ns != 0).then_some(time_ns.cast_signed()) }
         };
         valid.into_iter().map(decode).collect()
+    }
+
+    /// The files with an inherited write that the journal of the previous daemon lacks.
+    pub(crate) fn files_written_after(&self, journal_end: Sequence) -> BTreeSet<Ino> {
+        let records = self.records.lock();
+        let undone = records.free.iter().map(Record::load).filter(|[batch, ..]| *batch >= journal_end && *batch > self.trimmed());
+        undone.filter_map(|[_, _, ino, _, start, end, ..]| (start < end).then_some(ino)).collect()
     }
 
     /// Atomically drops those entries. The batches of another journal are numbered differently.

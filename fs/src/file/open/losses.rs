@@ -39,7 +39,7 @@ impl Losses {
         self.0.lock().count
     }
 
-    pub(in crate::file) fn add(&self, ino: Ino, generation: u64, e: &FsError) {
+    pub(crate) fn add(&self, ino: Ino, generation: u64, e: &FsError) {
         let mut files = self.0.lock();
         files.count += 1;
         let last = files.count;

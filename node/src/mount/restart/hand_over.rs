@@ -112,7 +112,16 @@ impl Restarter {
         let volume = Arc::clone(&fs.volume);
         let repair = move || crate::luns::scrub::repair_journal_header(&mount, &volume);
         run_within("reading the journal header", self.limits()?.preparation, repair)?.map_err(NodeError::from)?;
-        let state_version = self.mount.disks.all().iter().map(|(_, disk)| disk.state_version()).max().unwrap_or(1);
+        let has_lost_locks = self.mount.resumption.get().is_some_and(|resumption| resumption.mirror.has_lost_locks());
+        let state_version = self
+            .mount
+            .disks
+            .all()
+            .iter()
+            .map(|(_, disk)| disk.state_version())
+            .chain(has_lost_locks.then_some(saved::VERSION_WITH_LOST_LOCKS))
+            .max()
+            .unwrap_or(1);
         let mut requirements = Requirements::new(self.mount.host.inspect(|core, _, _| core.settings().level), state_version);
         requirements.rehearsal = Some(self.rehearsal()?);
         Ok(requirements)
@@ -146,7 +155,7 @@ impl Restarter {
         fs.volume.check_active()?;
         let level = mount.host.inspect(|core, _, _| core.settings().level);
         if level < RESTART_LEVEL {
-            return Err(RestartError::Level { level, dir: mount.options.dir.clone() });
+            return Err(RestartError::Level { level: level.max(1), dir: mount.options.dir.clone() });
         }
         if mount.is_leaving() || mount.departure.is_awaited() || !fuse.is_on_mount_point() {
             return Err(RestartError::Unmounted);

@@ -26,7 +26,9 @@ use std::os::unix::fs::FileExt;
 use zerocopy::IntoBytes;
 
 /// Version 2 adds the holders and the bare devices of attached images. A mount without them asks only for version 1, and can be downgraded.
-const STATE_VERSION: u32 = 2;
+/// Version 3 is asked for while a process has lost a file lock, because earlier releases would let it go on.
+const STATE_VERSION: u32 = VERSION_WITH_LOST_LOCKS;
+pub(super) const VERSION_WITH_LOST_LOCKS: u32 = 3;
 /// Below this key, a later release may store what its successor can do without.
 const HINTS: &str = "hints";
 /// A state with every optional part of version 1. The real one exists only during the pause, when it is too late for a refusal.

@@ -90,7 +90,7 @@ pub(super) fn resume() -> Value {
     let resume = Resume {
         obstacle: Some(String::new()),
         last,
-        lost_files: vec![LostFile { has_lost_lock: true, ..LostFile::default() }],
+        lost_files: vec![LostFile { has_lost_lock: true, failed_processes: vec![String::new()], ..LostFile::default() }],
         ..Resume::default()
     };
     json!({ "resume": json!(Status { resume: Some(resume), ..Status::default() })["resume"] })

@@ -1,7 +1,7 @@
 //! Applications rely on more than the content of one file: on their locks, and on all their images together.
 
 use super::kit::{Application, UNLIMITED, crash, hold_gap, output_of, resuming, survive, wait_for_recovery};
-use crate::restart::kit::{LIMIT, restart, two_hosts};
+use crate::restart::kit::{LIMIT, expect_failure, restart, restart_with, two_hosts};
 use anyhow::ensure;
 use libc::EIO;
 use luna_client::held_locks::{self, HeldLock};
@@ -24,7 +24,7 @@ fn rival_in_gap(cluster: &Cluster, statements: &str) -> Result<(Application, Res
 
 fn expect_lost(cluster: &Cluster, state: &Resume, names: &[&str]) -> Result {
     let expected = names.iter().map(|name| Ok(fs::metadata(cluster.path(1, name))?.ino())).collect::<Result<BTreeSet<_>>>()?;
-    let lost = state.lost_files.iter().filter(|lost| lost.is_open && lost.cause != "it was deleted");
+    let lost = state.lost_files.iter().filter(|lost| lost.is_open);
     ensure!(lost.map(|lost| lost.ino).collect::<BTreeSet<_>>() == expected, "expected {names:?}: {state:?}");
     Ok(())
 }
@@ -34,10 +34,13 @@ fn a_process_fails_with_its_lock_until_it_closes_that_file() -> Result {
     let cluster = resuming("re-lock", two_hosts(), &[UNLIMITED])?;
     fs::write(cluster.path(0, "data"), [1; 4096])?;
     let mut holder = Application::python(&cluster, 0, &format!("{LOCK}; data = os.open('data', os.O_RDWR); pages = mmap.mmap(data, 0)"))?;
+    fs::write(cluster.path(0, "only-read"), [1; 4096])?;
+    holder.expect("source = open('only-read')", 0)?;
     let mut bystander = Application::python(&cluster, 0, "lock = open('other', 'a'); fcntl.flock(lock, fcntl.LOCK_EX)")?;
     drop(rival_in_gap(&cluster, LOCK)?);
     let mut next_holder = Application::python(&cluster, 0, LOCK)?;
-    ensure!(output_of(&cluster, "status").contains("because it has lost its lock"));
+    let status = output_of(&cluster, "status");
+    ensure!(status.contains("because it has lost its lock") && status.matches(" (python").count() == 1, "{status}");
     let changes =
         [WORK, "os.pwrite(data, b'x', 0)", "os.ftruncate(data, 0)", "os.unlink('data')", "os.mkdir('dir')", "pages[0] = 2; pages.flush()"];
     let interruptions: [&dyn Fn() -> Result; 3] = [&|| Ok(()), &|| crash(&cluster).map(drop), &|| restart(&cluster, 0).map(drop)];
@@ -48,10 +51,14 @@ fn a_process_fails_with_its_lock_until_it_closes_that_file() -> Result {
         bystander.expect(WORK, 0)?;
         next_holder.expect(WORK, 0)?;
     }
-    ensure!(fs::read(cluster.path(1, "data"))? == [1; 4096]);
-    holder.ask("lock.close()")?;
+    bystander.expect("own = mmap.mmap(os.open('only-read', os.O_RDWR), 0); own[0] = 2; own.flush()", 0)?;
+    if let Some(previous) = crate::upgrade::previous_release() {
+        expect_failure(&restart_with(&cluster, &previous)?, "keeps running")?;
+    }
+    holder.ask("pages[0] = 3; lock.close()")?;
     wait_until("the process can work again", LIMIT, || holder.expect(WORK, 0).is_ok())?;
     drop((holder, bystander, next_holder));
+    ensure!(fs::read(cluster.path(1, "data"))? == [1; 4096], "dirty pages have outlasted the lock");
     cluster.finish()
 }
 
@@ -97,11 +104,11 @@ fn a_vm_is_not_resumed_under_a_copy_of_one_of_its_images() -> Result {
             copies.push(Application::start(&cluster, 1, convert.args(["convert", "-S", "0", "-m", "1", "-r", "1k", name]).arg(&target))?);
             wait_until("qemu-img has locked its source", LIMIT, || target.exists())?;
         }
-        Ok(fs::remove_file(cluster.path(1, "install.iso"))?)
+        Ok(fs::write(cluster.path(1, "install.iso"), "newer")?)
     };
     let state = survive(&cluster, || hold_gap(&cluster, start_slow_copies))?;
     ensure!(!copies.iter_mut().any(Application::has_exited));
-    expect_lost(&cluster, &state, &["system.raw", "data.raw"])?;
+    expect_lost(&cluster, &state, &["system.raw", "data.raw", "install.iso"])?;
     let can_write = |name: &str| tool("qemu-io", &["-f", "raw", "-c", "write 0 4k", &cluster.path(1, name).to_string_lossy()]).is_ok();
     ensure!(can_write("data.raw") && !can_write("other.raw"));
     drop((copied, other, copies));
@@ -130,5 +137,17 @@ fn only_an_unused_handle_survives_a_writer_on_another_host() -> Result {
     rival_in_gap(&cluster, write_all)?;
     destination.expect("os.pwrite(file, b'own', 0)", EIO)?;
     drop((destination, others));
+    cluster.finish()
+}
+
+#[test]
+fn an_append_to_a_closed_file_is_kept_or_fails_the_next_fsync() -> Result {
+    let cluster = resuming("re-closed", two_hosts(), &[])?;
+    let mut rival = Application::python(&cluster, 1, "open('log', 'w').close()")?;
+    let mut logger = Application::python(&cluster, 0, "open('log', 'a').write('one')")?;
+    survive(&cluster, || hold_gap(&cluster, || rival.expect("open('log', 'a').write('two')", 0)))?;
+    let is_kept = fs::read_to_string(cluster.path(1, "log"))? == "onetwo";
+    logger.expect("os.fsync(os.open('log', os.O_RDONLY))", if is_kept { 0 } else { EIO })?;
+    drop((rival, logger));
     cluster.finish()
 }

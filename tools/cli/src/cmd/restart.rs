@@ -4,7 +4,11 @@ use anyhow::{Context, Result, anyhow, bail};
 use luna_client::earlier_daemons::UnknownCommand;
 use luna_client::escape::escaped;
 use luna_client::{daemon, mounts};
-use luna_control::{Command, Reply, reply::Restarted, resume::ResumeMode};
+use luna_control::{
+    Command, Reply,
+    reply::Restarted,
+    resume::{ResumeMode, has_resend_fixes},
+};
 use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -66,7 +70,14 @@ fn restart(dir: &Path, program: Vec<u8>, resume: Option<ResumeMode>) -> Result<R
 fn report_resume(dir: &Path) -> Result<()> {
     match daemon::status(dir)?.fields.resume.map(|resume| resume.obstacle) {
         Some(None) => {
-            eprintln!("luna: open files now survive a daemon crash or an eviction; to keep that, add the option to /etc/fstab too")
+            eprintln!(
+                "luna: open files other than attached images now survive a daemon crash or an eviction; add the option to /etc/fstab too"
+            );
+            if !has_resend_fixes(&luna_node::resend::kernel_release()) {
+                eprintln!(
+                    "luna: warning: this kernel may lack fixes that resuming needs, and only an unmount turns it off; see 'luna doctor'"
+                );
+            }
         }
         Some(Some(obstacle)) => eprintln!("luna: the option has no effect yet: {obstacle}"),
         None => eprintln!("luna: the option has no effect on a read-only mount, or when an earlier release takes over"),

@@ -74,7 +74,7 @@ fn remove_scheduled_snapshots(dir: &Path, image: &Path) -> Result<()> {
 }
 
 pub(super) fn remove_file(path: &Path) -> Result<()> {
-    held_locks::require_all()?;
+    held_locks::require_those_of_thread()?;
     if_exists(std::fs::remove_file(path)).map(drop).with_context(|| format!("cannot delete {}", escaped(path)))
 }
 

@@ -48,7 +48,7 @@ impl Draft {
 
     /// Gives the file its name, which is durable after `Store::sync`.
     pub(super) fn publish(self, target: &Path) -> Result<()> {
-        held_locks::require_all()?;
+        held_locks::require_those_of_thread()?;
         let renamed = rustix::fs::renameat_with(CWD, &self.path, CWD, target, RenameFlags::NOREPLACE);
         renamed.with_context(|| format!("cannot create {}", escaped(target)))
     }

@@ -30,7 +30,7 @@ pub(crate) fn expand(config: &Config, request: &ExpandRequest) -> Result<ExpandR
         let old_bytes = file.metadata()?.len();
         let bytes = sizes.fit(old_bytes)?;
         if bytes > old_bytes {
-            held_locks::require_all()?;
+            held_locks::require_those_of_thread()?;
             file.set_len(bytes).with_context(|| format!("cannot grow {id} to {bytes} bytes"))?;
         }
         file.sync_all()?;

@@ -489,6 +489,10 @@ fn deleted_in_use(status: &Status, target: &str) -> Vec<Problem> {
 
 fn resume(status: &Status, _target: &str) -> Vec<Problem> {
     let Some(resume) = status.resume.as_ref().filter(|_| status.reason.is_empty()) else { return Vec::new() };
+    let culprit = |processes: &[String]| match processes {
+        [] => "that VM or process".to_owned(),
+        _ => format!("process {}", luna_client::processes::enumerate(processes.to_vec())),
+    };
     let lost = resume.lost_files.iter().filter(|lost| lost.is_open).map(|lost| Problem {
         kind: Kind::NotResumed,
         health: Health::Degraded,
@@ -498,7 +502,10 @@ fn resume(status: &Status, _target: &str) -> Vec<Problem> {
             lost.cause,
             if lost.has_lost_lock { " for all files, because it has lost its lock" } else { "" }
         ),
-        action: "stop that VM or process here; before you start it again, check that it is not running on another host".into(),
+        action: format!(
+            "stop {} here; before you start it again, check that it is not running on another host",
+            culprit(&lost.failed_processes)
+        ),
     });
     let unready = resume.obstacle.iter().filter(|_| !resume.is_automatic).map(|obstacle| {
         let (cause, action) = obstacle.split_once("; ").unwrap_or((obstacle, "unmount the volume and mount it again"));

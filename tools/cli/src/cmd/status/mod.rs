@@ -283,7 +283,7 @@ fn table(r: &Status, replication: &Replication, protection: &Protection) -> Stri
     if let Some(outage) = &r.outage {
         row("outages", outage_text(outage));
     }
-    r.resume.iter().flat_map(resume::rows).for_each(|(name, text)| row(name, text));
+    r.resume.iter().flat_map(|state| resume::rows(state, !r.disks.is_empty())).for_each(|(name, text)| row(name, text));
     if let Some(s) = &r.space {
         let used = s.total_bytes.saturating_sub(s.free_bytes);
         row("space", format!("{} of {} in use, {} free", human(used), human(s.total_bytes), human(s.free_bytes)));

@@ -5,7 +5,7 @@ use luna_client::paste::word;
 use luna_control::resume::Resume;
 
 /// The name and the text of each row.
-pub(super) fn rows(resume: &Resume) -> Vec<(&'static str, String)> {
+pub(super) fn rows(resume: &Resume, has_attached_images: bool) -> Vec<(&'static str, String)> {
     let readiness = match resume.crash_is_fatal_for_seconds {
         _ if resume.obstacle.is_some() => "not possible".to_owned(),
         0 => "ready: open files survive a daemon crash or an eviction".to_owned(),
@@ -13,6 +13,9 @@ pub(super) fn rows(resume: &Resume) -> Vec<(&'static str, String)> {
     };
     let is_silent = resume.is_automatic && resume.obstacle.is_some();
     let mut rows = Vec::from_iter((!is_silent).then_some(("resume", readiness)));
+    if has_attached_images && resume.obstacle.is_none() {
+        rows.push(("", "the attached images would not survive".to_owned()));
+    }
     if resume.unmirrored_inodes > 0 {
         rows.push(("", format!("no room to track {} closed files; a bind mount of one would become stale", resume.unmirrored_inodes)));
     }

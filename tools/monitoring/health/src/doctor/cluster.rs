@@ -77,8 +77,7 @@ pub(super) fn resume(scene: &Scene) -> Vec<Finding> {
             finding(State::Warn, &dir, "the daemon has crashed recently", &why, "look for the cause in the log of the mount")
         }
         (None, Some(_)) if !has_resend_fixes(&kernel) => {
-            let why =
-                "without the fixes f8fce75fedf7 and ed9c881f3b49, killing a process while the mount resumes can corrupt kernel memory";
+            let why = "without the fixes to FUSE_NOTIFY_RESEND up to ed9c881f3b49 (CVE-2026-80860), killing a process while the mount resumes can corrupt kernel memory";
             finding(State::Warn, &dir, format!("{CAN_RESUME}, but Linux {kernel} may lack fixes for that"), why, BOOT_FIXED_KERNEL)
         }
         (None, Some(resume)) if resume.is_automatic => finding(State::Ok, &dir, format!("resume=auto is on: {CAN_RESUME}"), "", ""),
@@ -86,7 +85,9 @@ pub(super) fn resume(scene: &Scene) -> Vec<Finding> {
         (None, None) => finding(State::Ok, &dir, "the mount option resume is not set", "", ""),
     };
     let is_noteworthy = scene.status().resume.is_some() && scene.status().reason.is_empty();
-    vec![Finding { is_noteworthy, ..found }]
+    let is_ready = scene.status().resume.as_ref().is_some_and(|resume| resume.obstacle.is_none());
+    let exception = if is_ready && !scene.status().disks.is_empty() { "; the attached images would not survive" } else { "" };
+    vec![Finding { is_noteworthy, found: found.found + exception, ..found }]
 }
 
 /// On a SAN disk the LUN itself must reject the writes of a failed host.
