@@ -106,13 +106,17 @@ fn resumed_handles_lose_nothing_and_disturb_nobody() {
 
 #[test]
 fn each_mark_is_needed() {
-    expect_need(&[Rule::MarkAtOpen, Rule::MarkAtWrite, Rule::MarkAtResize, Rule::MarkDurably, Rule::NoteUse], Kind::IgnoredRival);
-    for rule in [Rule::MarkAtLock, Rule::MarkAtRollback] {
+    expect_need(&[Rule::MarkAtOpen, Rule::MarkAtWrite, Rule::MarkDurably, Rule::NoteUse], Kind::IgnoredRival);
+    for rule in [Rule::MarkAtLock, Rule::MarkAtResize, Rule::MarkAtRollback] {
         expect_need_in(rule, Kind::IgnoredRival, |scene| {
             scene.requests(1, [OPEN_DIRECT])?;
             write_into_ring(scene)?;
             scene.crash(0)?;
-            if rule == Rule::MarkAtLock { scene.requests(1, [Lock]) } else { scene.roll_back(1) }?;
+            match rule {
+                Rule::MarkAtLock => scene.requests(1, [Lock])?,
+                Rule::MarkAtResize => scene.requests(1, [Truncate(0)])?,
+                _ => scene.roll_back(1)?,
+            }
             scene.come_back(0)
         });
     }
@@ -336,9 +340,9 @@ fn a_handle_whose_appends_the_lun_has_rejected_is_not_resumed() {
     expect_need_in(Rule::NoteLostAppends, Kind::WrongData, |scene| {
         scene.requests(0, [Open(0), Lock, write_blocks(0..2, 1), Sync, write_blocks(2..3, 2)])?;
         scene.hosts.fail_next_write(0);
-        // The background write-back tells no application of the error.
-        scene.hosts.run(0, |fs| fs.round(&mut Default::default(), Default::default()))?;
-        scene.hosts.wait(500)?;
+        // A stat(2) on another host has the buffer written, and tells no application of the error.
+        let image = scene.image;
+        scene.hosts.run(1, move |fs| fs.run(|tx| luna_fs::op::getattr(tx, image)))?;
         scene.sync_journal(0)?;
         scene.crash(0)?;
         match &reclaim(scene)?.lost[..] {
