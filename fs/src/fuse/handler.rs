@@ -186,12 +186,12 @@ impl Filesystem for FuseHandler {
             return self.fs.io.resize(inode, (size, kill_suid_gid), first, then, done);
         }
         let body = move |tx: &mut Tx<'_>| {
-            let mut changed = fs.io.set_attributes(tx, ino, &set, &cred)?;
-            changed.attr = fs.with_pending_writes(changed.attr);
-            known.check_generation(tx, ino).map(|()| changed)
+            let changed = op::setattr(tx, ino, &set, &cred)?;
+            known.check_generation(tx, ino)?;
+            Ok((fs.with_pending_writes(changed), fs.io.draft_attributes(tx, ino, set.mtime.is_some())?))
         };
         request.run_batch(Needs::new(), body, move |fs, got| match got {
-            Ok((changed, batch)) => fs.io.record_attributes(changed, batch, done),
+            Ok(((changed, draft), batch)) => fs.io.record_attributes(draft, batch, move |result| done(result.map(|()| changed))),
             Err(error) => done(Err(error)),
         });
     }

@@ -6,7 +6,7 @@
 use crate::error::FsError;
 use crate::file::{AttachedFile, OpenFile, OpenMode, WriteOptions};
 use crate::mount::Fs;
-use crate::op::{Attr, Cred, SetAttr};
+use crate::op::{self, Attr, Cred, SetAttr};
 use crate::volume::{Ticket, Wait};
 use luna_dlm::Answer;
 use luna_dlm::posix::{Op, PosixResult};
@@ -97,10 +97,13 @@ impl Fs {
 
     /// chmod(2), chown(2) and utimensat(2).
     pub fn set_attributes(&self, ino: Ino, set: &SetAttr, cred: &Cred) -> Result<Attr, FsError> {
-        let (changed, batch) = self.volume.run_seq(|tx| self.io.set_attributes(tx, ino, set, cred))?;
+        let ((changed, draft), batch) = self.volume.run_seq(|tx| {
+            let changed = op::setattr(tx, ino, set, cred)?;
+            Ok((changed, self.io.draft_attributes(tx, ino, set.mtime.is_some())?))
+        })?;
         let answer = Arc::new(Answer::default());
         let theirs = Arc::clone(&answer);
-        self.io.record_attributes(changed, batch, move |result| theirs.give(result));
+        self.io.record_attributes(draft, batch, move |result| theirs.give(result.map(|()| changed)));
         answer.take(self.volume.threads())
     }
 

@@ -19,7 +19,6 @@ use crate::metadata::extent::{Run, RunKind};
 use crate::metadata::inode;
 use crate::metadata::rule::Rule;
 use crate::metadata::transaction::Tx;
-use crate::op::{self, Attr, Cred, SetAttr};
 use luna_format::Ino;
 use luna_format::inode::MAX_SIZE;
 use luna_journal::Sequence;
@@ -68,11 +67,10 @@ pub(in crate::file) enum GivenUp {
     Lost,
 }
 
-/// The result of [`FileIo::set_attributes`].
-pub(crate) struct ChangedAttributes {
-    pub(crate) attr: Attr,
-    /// `None` if the change does not belong in the ring.
-    entry: Option<Box<AttributeChange>>,
+/// A change of attributes whose transaction has not been committed yet.
+pub(crate) struct AttributeDraft {
+    change: AttributeChange,
+    origin: Origin,
 }
 
 impl FileIo {
@@ -196,29 +194,28 @@ impl FileIo {
         is_marked && inode.writers.load(SeqCst) > 0 && !inode.has_posix_locks.load(SeqCst)
     }
 
-    /// Changes attributes in a transaction. Pass the result to [`Self::record_attributes`].
-    pub(crate) fn set_attributes(&self, tx: &mut Tx<'_>, ino: Ino, set: &SetAttr, cred: &Cred) -> Step<ChangedAttributes> {
-        let attr = op::setattr(tx, ino, set, cred)?;
+    /// Describes the change of attributes that a transaction has made, if it belongs in the ring.
+    pub(crate) fn draft_attributes(&self, tx: &mut Tx<'_>, ino: Ino, sets_mtime: bool) -> Step<Option<AttributeDraft>> {
         let earlier = tx.meta.attributes_after_crash(ino).filter(|_| tx.changed() > 0 && self.may_record_attributes(ino, tx.writer_epoch));
-        let new = Attributes::of(&inode::get(tx, ino)?);
-        let entry = earlier.map(|earlier| Box::new(AttributeChange { new, earlier, sets_mtime: set.mtime.is_some() }));
-        Ok(ChangedAttributes { attr, entry })
+        let Some(earlier) = earlier else { return Ok(None) };
+        let changed = inode::get(tx, ino)?;
+        let origin = Origin { ino, generation: changed.generation, time_ns: changed.ctime_ns };
+        Ok(Some(AttributeDraft { change: AttributeChange { new: Attributes::of(&changed), earlier, sets_mtime }, origin }))
     }
 
     /// Replies to a change of attributes as soon as it is in the ring, or else as [`Self::after_journal`] does.
     pub(crate) fn record_attributes(
         self: &Arc<Self>,
-        ChangedAttributes { attr, entry }: ChangedAttributes,
+        draft: Option<AttributeDraft>,
         batch: Sequence,
-        reply: impl FnOnce(Result<Attr, FsError>) + Send + 'static,
+        reply: impl FnOnce(Result<(), FsError>) + Send + 'static,
     ) {
         // Without a lease, this host may have been evicted, and another one may have changed the inode already.
         let mirror = self.mirror.get().filter(|_| !self.is_synchronous.load(Relaxed) && !self.volume.cluster.awaits_lease());
-        let is_recorded = mirror.zip(entry).is_some_and(|(mirror, change)| {
-            let origin = Origin { ino: attr.ino, generation: attr.generation, time_ns: change.new.ctime_ns };
+        let is_recorded = mirror.zip(draft).is_some_and(|(mirror, AttributeDraft { change, origin })| {
             self.disabled.contains(Rule::RecordAttributes) || mirror.ring.publish_attributes(&change, origin, batch)
         });
-        if is_recorded { reply(Ok(attr)) } else { self.after_journal(reply)(Ok(attr)) }
+        if is_recorded { reply(Ok(())) } else { self.after_journal(reply)(Ok(())) }
     }
 
     /// Records that fallocate(2) has zeroed a range. The caller still holds its locks.
