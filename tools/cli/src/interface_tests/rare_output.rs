@@ -42,6 +42,7 @@ fn troubled_replies() -> Vec<Value> {
         ],
     });
     let paused = json!({ "slot": 0, "state": "paused" });
+    let write_protected = json!({ "slot": 0, "state": "paused", "silent_luns": [{ "write_protected": true }] });
     let withdrawn = json!({ "slot": 0, "state": "withdrawn" });
     let read_from_lun = json!({ "members": [{ "state": "member", "silent": true }] });
     let stuck_bypass = json!({ "slot": 0, "disks": [{ "revoking_ms": 9000, "bypass_percent": 0 }] });
@@ -49,7 +50,7 @@ fn troubled_replies() -> Vec<Value> {
     let outdated = json!({ "slot": 0, "state": "member", "version": "0.2.0" });
     let counters = luna_control::counters::FileCounters { cache_lasting_miss_percent: 40, ..Default::default() };
     let small_cache = json!({ "slot": 0, "state": "member", "counters": counters });
-    vec![host, paused, withdrawn, read_from_lun, stuck_bypass, fragmented, outdated, small_cache]
+    vec![host, paused, write_protected, withdrawn, read_from_lun, stuck_bypass, fragmented, outdated, small_cache]
 }
 
 fn observe_problems(facts: &mut Facts) {
