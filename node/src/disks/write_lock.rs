@@ -68,8 +68,12 @@ impl WriteLock {
                 Err(PosixError::WouldBlock) if attempts < MAX_ATTEMPTS => std::thread::sleep(RETRY_DELAY),
                 Err(PosixError::WouldBlock) => {
                     let lock_on = |byte| client.getlk(&lock_names::posix(ino), 0, byte, byte, true).ok().flatten();
-                    let host = lock_on(WRITES_BYTE).or_else(|| lock_on(FORBIDS_WRITES_BYTE)).and_then(|lock| name_of(lock.owner.slot));
-                    return Err(AttachError::Locked(host.unwrap_or_else(|| "this host or another".into())));
+                    // If the holder has only just failed, this query waits for its recovery, and then finds the image free.
+                    let conflict = lock_on(WRITES_BYTE).or_else(|| lock_on(FORBIDS_WRITES_BYTE));
+                    if conflict.is_some() || attempts > MAX_ATTEMPTS {
+                        let host = conflict.and_then(|lock| name_of(lock.owner.slot));
+                        return Err(AttachError::Locked(host.unwrap_or_else(|| "this host or another".into())));
+                    }
                 }
                 Err(cause) => return Err(AttachError::Lock(cause)),
             }
@@ -242,6 +246,34 @@ mod tests {
             let locks = std::thread::scope(|scope| [(); 4].map(|()| scope.spawn(race)).map(|thread| thread.join().expect("no panic")));
             assert_eq!(locks.iter().flatten().count(), 1);
         }
+    }
+
+    /// Passes all requests to the test.
+    struct Master(std::sync::mpsc::Sender<(u64, Op)>);
+
+    impl luna_dlm::PosixRequester for Master {
+        fn posix(&self, token: u64, _: Name, op: Op) {
+            let _ = self.0.send((token, op));
+        }
+
+        fn cancel(&self, _: u64) {}
+    }
+
+    /// The holder has not missed a heartbeat yet, so all attempts are refused at once. Only the query for the holder waits for its recovery.
+    #[test]
+    fn the_image_of_a_host_that_has_only_just_failed_is_locked() {
+        let (sender, requests) = std::sync::mpsc::channel();
+        let client = PosixClient::new(0, Arc::new(Master(sender)));
+        let weak_client = Arc::downgrade(&client);
+        std::thread::spawn(move || {
+            let mut is_recovered = false;
+            for (token, op) in requests {
+                is_recovered |= matches!(op, Op::Get(_));
+                let Some(client) = weak_client.upgrade() else { return };
+                client.done(token, if is_recovered { Ok(None) } else { Err(PosixError::WouldBlock) });
+            }
+        });
+        assert!(WriteLock::acquire(&client, 1, LockMode::Exclusive, None, |_| None).is_ok());
     }
 
     #[test]
