@@ -5,7 +5,7 @@
 //! |---|---|
 //! | is a *partner*: it has lately exchanged awaited messages with this host | in every round |
 //! | is *busy*: it has done so with a third host | in every round if this host has a partner, and otherwise within a budget |
-//! | is the coordinator, or takes part in an election with this host | well within the election timeout |
+//! | is the coordinator, or takes part in an election with this host | within a budget of its own |
 //! | is idle | within a budget |
 //!
 //! A busy peer is likely to turn to this host next, because locks are managed by all hosts.
@@ -20,11 +20,12 @@ use std::collections::BTreeMap;
 
 /// For how long a message affects the pace.
 const MEMORY_MS: u64 = 5000;
-/// The budgets for all idle peers together, and for all busy ones.
+/// The budgets for all idle peers together, for all busy ones, and for those in an election.
 const IDLE_READS_PER_SECOND: u64 = 120;
 const BUSY_READS_PER_SECOND: u64 = 40;
+const ELECTION_READS_PER_SECOND: u64 = 20;
 const MIN_IDLE_INTERVAL_MS: u64 = 50;
-const COORDINATOR_INTERVAL_MS: u64 = 100;
+const MIN_COORDINATOR_INTERVAL_MS: u64 = 100;
 
 /// What a message says about the messages that will follow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -105,10 +106,12 @@ impl MailPace {
         let has_partner = self.0.values().any(|peer| now_ms < peer.partner_until_ms);
         let busy_peers = self.0.values().filter(|peer| now_ms < peer.busy_until_ms).count() as u64;
         let busy_interval_ms = if has_partner { 0 } else { busy_peers * 1000 / BUSY_READS_PER_SECOND };
+        let electing_peers = self.0.values().filter(|peer| now_ms < peer.coordinator_until_ms).count() as u64;
+        let coordinator_interval_ms = (electing_peers * 1000 / ELECTION_READS_PER_SECOND).max(MIN_COORDINATOR_INTERVAL_MS);
         let mut due = Vec::new();
         for (slot, peer) in &mut self.0 {
             let roles =
-                [(peer.partner_until_ms, 0), (peer.busy_until_ms, busy_interval_ms), (peer.coordinator_until_ms, COORDINATOR_INTERVAL_MS)];
+                [(peer.partner_until_ms, 0), (peer.busy_until_ms, busy_interval_ms), (peer.coordinator_until_ms, coordinator_interval_ms)];
             let intervals = roles.into_iter().filter_map(|(until_ms, interval_ms)| (now_ms < until_ms).then_some(interval_ms));
             let interval_ms = intervals.fold(idle_interval_ms, u64::min);
             if peer.read_ms.is_none_or(|read_ms| now_ms >= read_ms + interval_ms) {
