@@ -81,10 +81,10 @@ fn appends_do_not_wait_for_the_journal_and_survive() -> Result {
 fn closed_files_keep_their_content_and_attributes() -> Result {
     let cluster = resuming("re-closed", two_hosts(), &[])?;
     // Creating a file would make the changes of the others durable.
-    let files = SIZES.map(|size| File::create(cluster.path(0, &size.to_string())));
+    let files = SIZES.map(|size| File::create(cluster.path(0, size.to_string())));
     files.into_iter().zip(SIZES).try_for_each(|(file, size)| fill(&file?, size))?;
     ensure!(crash(&cluster)?.lost_files.is_empty());
-    SIZES.into_iter().try_for_each(|size| check(&cluster.path(1, &size.to_string()), size))?;
+    SIZES.into_iter().try_for_each(|size| check(&cluster.path(1, size.to_string()), size))?;
     cluster.finish()
 }
 
