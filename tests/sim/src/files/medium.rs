@@ -210,7 +210,10 @@ impl Medium {
         let old = self.blocks.get(&b).cloned();
         self.check_version(b, old.as_deref(), new.as_deref());
         self.written += 1;
-        self.last_write.insert(b, self.written);
+        // New data that is written again before its flush does not become a copy of its own copy.
+        if block_of(&old).0 != block_of(&new).0 || !self.risk.contains_key(&b) {
+            self.last_write.insert(b, self.written);
+        }
         if forced {
             self.risk.remove(&b);
         } else {
