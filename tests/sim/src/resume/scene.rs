@@ -327,6 +327,20 @@ impl<'a> Scene<'a> {
         Ok(())
     }
 
+    /// If a closed file has lost its last writes, one fsync says so. Every later one must succeed.
+    fn collect_write_error(&mut self, host: usize) -> Verdict {
+        let image = self.image;
+        self.hosts.run(host, move |fs| {
+            let file = fs.open_wait(image, libc::O_RDONLY)?;
+            let synced = match fs.fsync(&file) {
+                Err(FsError::Lost) => fs.fsync(&file),
+                first => first,
+            };
+            fs.close_file(file);
+            synced
+        })
+    }
+
     fn continue_application(&mut self, host: usize, reclaimed: &Reclaimed) -> Verdict {
         let before = std::mem::take(&mut self.applications[host]);
         let handle = before.handle;
@@ -342,6 +356,9 @@ impl<'a> Scene<'a> {
             self.coverage.too_full += u32::from(is_too_full);
             self.coverage.lost += 1;
             self.expected.note_loss(host);
+            if handle.is_none() && before.has_changed_content {
+                self.collect_write_error(host)?;
+            }
             return handle.map_or(Ok(()), |handle| self.release(host, handle));
         }
         if before.must_lose_image() {
