@@ -2,6 +2,7 @@
 
 use crate::resume::ResumeMode;
 use std::fmt;
+use std::num::NonZeroU32;
 use std::str::FromStr;
 
 /// The longest metadata pause. Guests report I/O errors if a write takes one or two minutes.
@@ -85,6 +86,10 @@ pub enum Command {
     Label(String),
     /// Ends the note about the failed host with this name. Reply: [`Forgotten`](crate::reply::Forgotten).
     Forget(String),
+    /// Records the [`HaEvent`](crate::ha::HaEvent) with this number, about this VM or host. The reply is empty. Since release 0.5.0.
+    HaEvent(u64, String),
+    /// Names the one thread whose requests do not count as waiting for a silent host. The reply is empty. Since release 0.5.0.
+    Unattended(NonZeroU32),
     /// Gives the space of free blocks back to the LUN, for a part of the volume. Reply: [`Trimmed`](crate::reply::Trimmed).
     Trim {
         /// The allocation group in which this part begins.
@@ -270,6 +275,8 @@ impl fmt::Display for Command {
             Self::Set { key, value } => write!(f, "set {key} {value}"),
             Self::Label(label) => write!(f, "label {label}"),
             Self::Forget(host) => write!(f, "forget {host}"),
+            Self::HaEvent(number, subject) => write!(f, "ha-event {number}:{}", hex(subject.as_bytes())),
+            Self::Unattended(thread) => write!(f, "unattended {thread}"),
             Self::Trim { group, segment } => write!(f, "trim {group} {segment}"),
             Self::Defrag { ino, offset } => write!(f, "defrag {ino} {offset}"),
             Self::DefragInPlace { ino, offset } => write!(f, "defrag-in-place {ino} {offset}"),
@@ -367,6 +374,11 @@ impl FromStr for Command {
                 .ok_or_else(|| ParseError::Setting(words.into()))?,
             ("label", label) => Self::Label(label.unwrap_or_default().into()),
             ("forget", Some(host)) => Self::Forget(host.into()),
+            ("ha-event", Some(words)) => words
+                .split_once(':')
+                .and_then(|(number, hex)| Some(Self::HaEvent(number.parse().ok()?, String::from_utf8(parse_hex(hex)?).ok()?)))
+                .ok_or_else(|| ParseError::UnknownCommand(line.into()))?,
+            ("unattended", Some(thread)) => Self::Unattended(thread.parse().map_err(|_| ParseError::UnknownCommand(line.into()))?),
             ("trim", Some(place)) => {
                 let numbers: Vec<u64> = place.split(' ').filter_map(|word| word.parse().ok()).collect();
                 let [group, segment] = numbers[..] else { return Err(ParseError::TrimPosition(place.into())) };

@@ -23,6 +23,7 @@ pub mod client;
 pub mod command;
 pub mod counters;
 pub mod disks;
+pub mod ha;
 pub mod locks;
 pub mod names;
 pub mod paste;

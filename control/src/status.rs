@@ -46,6 +46,9 @@ pub struct Status {
     /// `None` without the mount option `resume`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub resume: Option<crate::resume::Resume>,
+    /// Whether the mount has the option `on_evict`. `None` before release 0.5.0.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub on_evict: Option<bool>,
     /// `None` until the file system has started, like `journal`, `locks`, `counters` and `times`.
     pub space: Option<Space>,
     /// The journal of this host.
@@ -127,6 +130,11 @@ impl Status {
     /// The member or failed host in this slot.
     pub fn member(&self, slot: u16) -> Option<&Member> {
         self.members.iter().find(|member| member.slot == slot)
+    }
+
+    /// Whether a host that may hold locks is late or not recovered yet.
+    pub fn has_absent_member(&self) -> bool {
+        self.members.iter().any(Member::is_absent)
     }
 
     /// Whether I/O of the host that replied is waiting for a LUN.
@@ -235,6 +243,13 @@ pub struct Member {
     /// Its paths to the LUNs. Empty without a SAN, without a connection to the host, and for an earlier release.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub paths: Vec<LunPath>,
+}
+
+impl Member {
+    /// Whether it is late or not recovered yet.
+    pub fn is_absent(&self) -> bool {
+        self.silent || self.late || self.state != MemberState::Member
+    }
 }
 
 /// A path from a host to a LUN.

@@ -9,6 +9,8 @@ pub enum Urgency {
     Optional,
     /// Work that can wait for the failover time.
     Background,
+    /// The same for a request of a service, which keeps this urgency on the worker threads.
+    Unattended,
     /// A guest or a user. This is the default.
     Application,
 }
@@ -26,7 +28,16 @@ impl Urgency {
         result
     }
 
-    pub(crate) fn current() -> Self {
+    /// Gives this urgency to all further requests of the calling thread.
+    #[inline]
+    pub fn set(self) {
+        CURRENT.set(self);
+    }
+
+    /// That of the calling thread.
+    #[inline]
+    #[must_use]
+    pub fn current() -> Self {
         CURRENT.get()
     }
 }

@@ -20,6 +20,7 @@ pub mod program_pages;
 pub mod request_buffers;
 pub mod shared_memory;
 mod signal;
+pub mod threads;
 mod watchdog;
 mod workers;
 

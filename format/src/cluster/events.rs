@@ -64,3 +64,5 @@ pub const EVENT_BAD_BLOCK_REWRITTEN: u16 = 27;
 pub const EVENT_RESUMED: u16 = 28;
 /// Event: an open file was not resumed. `name` is the end of its path, and `argument` the number of further files that have no event.
 pub const EVENT_NOT_RESUMED: u16 = 29;
+/// Event: high availability has acted on the VM or host `name`. `argument` is the number of a `luna_control::ha::HaEvent`.
+pub const EVENT_HA: u16 = 30;

@@ -8,7 +8,7 @@
 //!
 //! Invariant: a job does not queue behind waiting jobs while there are fewer than [`MAX_THREADS`].
 
-use luna_dlm::Threads;
+use luna_dlm::{Threads, Urgency};
 use luna_sys::Workers;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -40,9 +40,10 @@ impl Pool {
 
     /// Runs `job` on a worker thread. It may wait for other hosts.
     pub(crate) fn spawn(&self, job: impl FnOnce() + Send + 'static) {
+        let urgency = if Urgency::current() == Urgency::Unattended { Urgency::Unattended } else { Urgency::Application };
         match &self.threads {
             Some(threads) => threads.spawn(Box::new(job)),
-            None => self.general.spawn(Box::new(job)),
+            None => self.general.spawn(Box::new(move || urgency.apply(job))),
         }
     }
 

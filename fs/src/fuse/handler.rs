@@ -352,7 +352,7 @@ impl Filesystem for FuseHandler {
         lock_owner: Option<LockOwner>,
         reply: ReplyData,
     ) {
-        let request = self.begin();
+        let request = self.begin_for(req);
         // The kernel sends a lock owner if an application reads, and none if it fills its page cache.
         let is_page = lock_owner.is_none();
         request.read_data(Transfer { tid: req.pid(), fh, offset, flags }, size, is_page, reply);
@@ -370,15 +370,15 @@ impl Filesystem for FuseHandler {
         _lock_owner: Option<LockOwner>,
         reply: ReplyWrite,
     ) {
-        let request = self.begin();
+        let request = self.begin_for(req);
         if is_resent(req) && flags.0 & libc::O_APPEND != 0 {
             return reply.error(Errno::EIO);
         }
         request.write_data(Transfer { tid: req.pid(), fh, offset, flags }, ino, data, write_flags, reply);
     }
 
-    fn flush(&self, _req: &Request, _ino: INodeNo, fh: FileHandle, lock_owner: LockOwner, reply: ReplyEmpty) {
-        let request = self.begin();
+    fn flush(&self, req: &Request, _ino: INodeNo, fh: FileHandle, lock_owner: LockOwner, reply: ReplyEmpty) {
+        let request = self.begin_for(req);
         match request.file(fh) {
             Some(file) => {
                 self.owners.remove(file.ino(), fh.0, lock_owner.0);
@@ -653,7 +653,7 @@ impl Filesystem for FuseHandler {
         sleep: bool,
         reply: ReplyEmpty,
     ) {
-        let request = self.begin();
+        let request = self.begin_for(req);
         let Some(file) = request.file(fh) else { return reply.error(FAILED_HANDLE) };
         let lock = LockRequest { inode: Arc::clone(&file.inode), handle: fh.0, owner: lock_owner.0, start, end, typ, pid, tid: req.pid() };
         if typ != libc::F_UNLCK {

@@ -65,7 +65,7 @@ impl LockRequest {
 /// The urgency that an application has stated when it opened this handle ([`luna_format::lock_files`]).
 fn urgency(fs: &Fs, handle: u64) -> Urgency {
     let is_standing_by = fs.files.get(handle).is_some_and(|file| fs.is_standing_by(&file));
-    if is_standing_by { Urgency::Background } else { Urgency::Application }
+    if is_standing_by { Urgency::Background } else { Urgency::current() }
 }
 
 /// The owners that have locked through each handle, as (inode, handle, owner).

@@ -25,6 +25,7 @@ use crate::mount::file_identity::File;
 use crate::op::Attr;
 use crate::volume::{Needs, RunResult, Ticket, Wait};
 use fuser::{FileHandle, ReplyCreate, ReplyEmpty, ReplyEntry, ReplyXattr, Request};
+use luna_dlm::Urgency;
 use luna_format::Ino;
 use luna_journal::Sequence;
 use luna_lun::Durability;
@@ -141,6 +142,7 @@ pub(super) struct FuseRequest<'a> {
     handler: &'a FuseHandler,
     pub(super) ticket: Ticket,
     may_pause: bool,
+    is_unattended: bool,
     /// The ID that the kernel has given a killable request.
     pub(super) id: u64,
 }
@@ -156,6 +158,9 @@ impl Drop for FuseRequest<'_> {
     fn drop(&mut self) {
         // The ticket keeps the reply, and the watcher would take the request for one that still waits.
         self.ticket = Ticket::default();
+        if self.is_unattended {
+            Urgency::Application.set();
+        }
         if !std::thread::panicking() {
             self.fs.io.poll_completions();
             while self.may_pause && self.readers.wait_while_paused(&self.fs) {
@@ -173,7 +178,17 @@ impl FuseHandler {
 
     pub(super) fn begin(&self) -> FuseRequest<'_> {
         self.readers.lanes.begin();
-        FuseRequest { handler: self, ticket: Ticket::default(), may_pause: true, id: 0 }
+        FuseRequest { handler: self, ticket: Ticket::default(), may_pause: true, is_unattended: false, id: 0 }
+    }
+
+    /// For a request that may wait for another host.
+    pub(super) fn begin_for(&self, req: &Request) -> FuseRequest<'_> {
+        let mut request = self.begin();
+        if req.pid() == self.fs.unattended_thread.load(Ordering::Relaxed) {
+            request.is_unattended = true;
+            Urgency::Unattended.set();
+        }
+        request
     }
 
     /// For a handler that `fuser` may call several times for one request. A restart in between would lose the other calls.
@@ -187,7 +202,7 @@ impl FuseHandler {
     /// Begins a request that is abandoned if its process is killed. A single transaction pins the request when it commits. Any other work must
     /// pin [`FuseRequest::ticket`] before it changes something.
     pub(super) fn begin_killable<R: Reply>(&self, req: &Request, reply: R) -> (FuseRequest<'_>, Killable<R>) {
-        let mut request = self.begin();
+        let mut request = self.begin_for(req);
         let reply = self.watcher.watch(req.pid(), reply);
         request.ticket = reply.ticket();
         request.id = first_id(req);

@@ -67,7 +67,7 @@ use luna_dlm::PosixClient;
 use luna_format::retained::printable;
 use luna_format::{BLOCK_U64, Ino};
 use luna_sys::lane::LaneCounts;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -95,6 +95,8 @@ pub struct Fs {
     has_stored_all: AtomicBool,
     /// Changes of directories are durable before the reply.
     pub(crate) syncs_names: AtomicBool,
+    /// The ID of the client thread for which no silent host is evicted before the failover time. No thread has the initial value.
+    pub unattended_thread: AtomicU32,
     /// Invalidates pages and attributes in the kernel.
     pub(crate) kernel: Arc<Kernel>,
     snapshots: snapshots::state::SnapshotState,
@@ -252,6 +254,7 @@ impl Fs {
             stopping: AtomicBool::new(false),
             has_stored_all: AtomicBool::new(false),
             syncs_names: AtomicBool::new(false),
+            unattended_thread: AtomicU32::new(u32::MAX),
             kernel,
             io,
             snapshots: snapshots::state::SnapshotState::default(),

@@ -4,15 +4,19 @@ use crate::commands::administration::{confirm_dead, forget, pause_metadata, set,
 use crate::commands::status::{contested, locks, status};
 use crate::commands::undelete;
 use crate::disks::error::AttachError;
+use crate::reports::history::tell;
 use crate::state::MountState;
 use luna_control::command::Command;
 use luna_control::disks::Disks;
 use luna_control::locks::Manager;
 use luna_control::reply;
+use luna_format::cluster::EVENT_HA;
+use serde_json::json;
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 /// Executes one request and returns the reply. `client` is the connection, for commands that last.
@@ -42,6 +46,14 @@ pub(crate) fn answer(mount: &Arc<MountState>, line: &str, client: &UnixStream) -
         Command::Set { key, value } => reply::line(set(mount, &key, value)),
         Command::Label(label) => reply::line(crate::commands::label::set(mount, &label)),
         Command::Forget(host) => reply::line(forget(mount, &host)),
+        Command::HaEvent(number, subject) => {
+            tell(mount, EVENT_HA, number, &subject, "an event of luna ha");
+            reply::success(json!({}))
+        }
+        Command::Unattended(thread) => {
+            mount.fs().inspect(|fs| fs.unattended_thread.store(thread.get(), Ordering::Relaxed));
+            reply::success(json!({}))
+        }
         Command::Trim { group, segment } => reply::line(trim(mount, group, segment)),
         Command::Defrag { ino, offset } => {
             reply::line(crate::commands::defrag::step(mount, |fs| fs.defragmenter().defragment(ino, offset)))

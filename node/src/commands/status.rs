@@ -128,6 +128,7 @@ pub(super) fn status(mount: &MountState) -> Status {
         rung: Some(fencing(mount)),
         outage: Some(outage(mount)),
         resume: mount.resume_status(),
+        on_evict: Some(mount.ending.is_awaited()),
         settings: by_name(mount),
         disks: crate::commands::attach::status(mount),
         conflicts: mount.activity.conflicts(),

@@ -5,6 +5,7 @@ use crate::luns::{find, open, slots};
 use crate::settings::in_words;
 use crate::size::human;
 use anyhow::Result;
+use luna_control::ha::HaEvent;
 use luna_format::cluster::*;
 use luna_format::past_failure::PastFailure;
 use luna_format::retained::Cause;
@@ -197,6 +198,7 @@ fn noticed(r: &Record, story: &Story) -> Option<(&'static str, String)> {
             let others = if d.event_value() > 0 { format!(" and {} more", d.event_value()) } else { String::new() };
             Some(("not-resumed", format!("{host} could not resume {subject}{others}; see 'luna status' there")))
         }
+        EVENT_HA => Some(ha_event(d.event_value(), &host, &subject)),
         EVENT_FULL => Some(("full", format!("the volume is full: a process on {host} got an error"))),
         EVENT_SPACE => Some(("space", format!("the volume has space again: {} free", human(d.event_value())))),
         EVENT_STORAGE_FULL => {
@@ -214,6 +216,20 @@ fn noticed(r: &Record, story: &Story) -> Option<(&'static str, String)> {
         EVENT_RESIGNATURED => Some(("resignatured", format!("this volume was made from a copy of volume {}", find::uuid(&d.host_id)))),
         EVENT_DECLARED_ORIGINAL => Some(("declared-original", "an administrator declared these LUNs the original".into())),
         _ => Some(("other", format!("{host}: {}", untext(&d.text)))),
+    }
+}
+
+fn ha_event(number: u64, host: &str, subject: &str) -> (&'static str, String) {
+    match HaEvent::from_number(number) {
+        Some(HaEvent::Enabled) => ("ha-setting", format!("{host} enabled high availability")),
+        Some(HaEvent::Disabled) => ("ha-setting", format!("{host} disabled high availability")),
+        Some(HaEvent::Drained) => ("ha-setting", format!("an administrator on {host} began to drain {subject}")),
+        Some(HaEvent::Undrained) => ("ha-setting", format!("an administrator on {host} let {subject} receive VMs again")),
+        Some(HaEvent::Restarted) => ("vm-restarted", format!("{host} restarted the VM {subject}")),
+        Some(HaEvent::StartFailed) => ("vm-down", format!("{host} could not start the VM {subject}; see 'luna ha'")),
+        Some(HaEvent::Held) => ("vm-down", format!("the VM {subject} is not restarted, because two hosts failed soon after starting it")),
+        Some(HaEvent::Killed) => ("vm-killed", format!("{host} killed its old instance of the VM {subject}")),
+        None => ("other", format!("{host}: an event of luna ha about {subject}")),
     }
 }
 
