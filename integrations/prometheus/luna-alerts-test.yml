@@ -248,3 +248,55 @@ tests:
             exp_annotations:
               summary: "The protection of the VMs on the volume vms is unknown"
               description: "No host could read all policies and jobs for 15 minutes. Run 'luna protect' for the cause."
+  - name: LunaVmDown fires after 2 minutes
+    interval: 1m
+    input_series:
+      - {series: 'luna_vm_down{volume="vms", vm="db1"}', values: '0x29 1x30'}
+    alert_rule_test:
+      - {eval_time: 31m, alertname: LunaVmDown}
+      - eval_time: 50m
+        alertname: LunaVmDown
+        exp_alerts:
+          - exp_labels: {severity: critical, volume: vms, vm: db1}
+            exp_annotations:
+              summary: "The VM db1 on the volume vms is down"
+              description: "Run 'luna ha' for the reason."
+  - name: LunaHaHostProblem fires after 5 minutes
+    interval: 1m
+    input_series:
+      - {series: 'luna_ha_host_problems{volume="vms", host="kvm1"}', values: '0x29 1x30'}
+    alert_rule_test:
+      - {eval_time: 33m, alertname: LunaHaHostProblem}
+      - eval_time: 50m
+        alertname: LunaHaHostProblem
+        exp_alerts:
+          - exp_labels: {severity: warning, volume: vms, host: kvm1}
+            exp_annotations:
+              summary: "High availability is at risk on kvm1, for the volume vms"
+              description: "The host lacks something, or one of its VMs is in trouble. Run 'luna ha' for the reason."
+  - name: LunaHaNoReserve fires after 15 minutes
+    interval: 1m
+    input_series:
+      - {series: 'luna_ha_reserve{volume="vms"}', values: '1x29 0x30'}
+    alert_rule_test:
+      - {eval_time: 40m, alertname: LunaHaNoReserve}
+      - eval_time: 50m
+        alertname: LunaHaNoReserve
+        exp_alerts:
+          - exp_labels: {severity: warning, volume: vms}
+            exp_annotations:
+              summary: "Not all VMs on the volume vms would come back after a host failure"
+              description: "Run 'luna ha' to see which would stay down."
+  - name: LunaHaUnknown fires after 5 minutes
+    interval: 1m
+    input_series:
+      - {series: 'luna_ha_known{volume="vms"}', values: '1x29 0x30'}
+    alert_rule_test:
+      - {eval_time: 33m, alertname: LunaHaUnknown}
+      - eval_time: 50m
+        alertname: LunaHaUnknown
+        exp_alerts:
+          - exp_labels: {severity: warning, volume: vms}
+            exp_annotations:
+              summary: "The state of the VMs on the volume vms is unknown"
+              description: "No host could read it for 5 minutes. Run 'luna status' for the cause."

@@ -212,3 +212,33 @@ groups:
         annotations:
           summary: "The protection of the VMs on the volume {{ $labels.volume }} is unknown"
           description: "No host could read all policies and jobs for 15 minutes. Run 'luna protect' for the cause."
+  - name: luna-ha
+    rules:
+      - alert: LunaVmDown
+        expr: max by (volume, vm) (luna_vm_down) > 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "The VM {{ $labels.vm }} on the volume {{ $labels.volume }} is down"
+          description: "Run 'luna ha' for the reason."
+      - alert: LunaHaHostProblem
+        expr: max by (volume, host) (luna_ha_host_problems) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "High availability is at risk on {{ $labels.host }}, for the volume {{ $labels.volume }}"
+          description: "The host lacks something, or one of its VMs is in trouble. Run 'luna ha' for the reason."
+      - alert: LunaHaNoReserve
+        expr: max by (volume) (luna_ha_reserve) == 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "Not all VMs on the volume {{ $labels.volume }} would come back after a host failure"
+          description: "Run 'luna ha' to see which would stay down."
+      - alert: LunaHaUnknown
+        expr: max by (volume) (luna_ha_known) == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The state of the VMs on the volume {{ $labels.volume }} is unknown"
+          description: "No host could read it for 5 minutes. Run 'luna status' for the cause."

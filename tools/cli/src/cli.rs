@@ -64,6 +64,8 @@ pub enum Command {
     Diff(cmd::diff::DiffArgs),
     /// Snapshot, back up and replicate all VMs by one policy, and show their state
     Protect(cmd::protect::args::ProtectArgs),
+    /// Restart the libvirt VMs of a failed host on the others (high availability)
+    Ha(cmd::ha::HaArgs),
     /// List whole VMs, roll them back, or register them on this host
     Vm(cmd::vm::VmArgs),
     /// Back up VMs to other storage, and list, verify, restore or prune backups
@@ -118,6 +120,9 @@ pub enum Command {
     /// Look after a backup repository, on behalf of luna protect
     #[command(hide = true, name = luna_protect::upkeep::COMMAND)]
     ProtectRepository(cmd::protect::args::UpkeepArgs),
+    /// Tell luna ha about a start or a stop, on behalf of libvirt or systemd
+    #[command(hide = true, name = luna_ha::hook::COMMAND)]
+    HaHook(cmd::ha::HookArgs),
     /// Write the man pages into a directory
     #[command(hide = true)]
     Man {

@@ -11,13 +11,14 @@ struct Group {
     commands: &'static [&'static str],
 }
 
-const GROUPS: [Group; 6] = [
+const GROUPS: [Group; 7] = [
     Group {
         heading: "Volumes",
         commands: &["mkfs", "mount", "umount", "restart", "grow", "trim", "freeze", "volume", "resignature", "tune"],
     },
     Group { heading: "Disk images", commands: &["import", "attach", "detach", "limit", "quota", "undelete"] },
     Group { heading: "Snapshots and clones", commands: &["snapshot", "clone", "rollback", "diff", "du", "split", "defrag"] },
+    Group { heading: "High availability", commands: &["ha"] },
     Group { heading: "Backup and replication", commands: &["protect", "vm", "backup", "replica", "export", "send"] },
     Group { heading: "Monitoring and repair", commands: &["status", "disks", "top", "events", "web", "doctor", "fsck", "confirm-dead"] },
     Group { heading: "Testing and debugging", commands: &["certify", "serve", "demo", "dump"] },

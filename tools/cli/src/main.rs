@@ -131,6 +131,8 @@ fn run(command: Command) -> anyhow::Result<()> {
         Command::Protect(a) => cmd::protect::run(&a),
         Command::ProtectJob(a) => cmd::protect::run_job(&a),
         Command::ProtectRepository(a) => cmd::protect::run_upkeep(&a),
+        Command::Ha(a) => cmd::ha::run(&a),
+        Command::HaHook(a) => cmd::ha::run_hook(&a),
         Command::Vm(a) => cmd::vm::run(&a),
         Command::Backup(a) => cmd::backup::run(&a),
         Command::Export(a) => cmd::export::run(&a),

@@ -23,6 +23,7 @@ mod fsck_overwrite;
 mod fsck_rescue;
 mod fstab_check;
 pub mod grow;
+pub mod ha;
 pub mod import;
 pub mod limit;
 pub mod man;

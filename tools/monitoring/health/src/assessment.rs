@@ -1,5 +1,6 @@
 //! Judges a volume as a whole: from the reply of its daemon and its replication sets, or from its LUN alone.
 
+use super::ha::Ha;
 use super::protection::Protection;
 use super::replication::{self, query::Readings, sets::Replication};
 use super::verdict::{self, Health, Problem};
@@ -27,6 +28,8 @@ pub struct Assessment {
     pub replication: Replication,
     /// Its protected VMs and recurring jobs.
     pub protection: Protection,
+    /// The VMs that are restarted after a failure.
+    pub ha: Ha,
     /// The verdict in one word.
     pub health: Health,
     /// The reasons for it, the worst first.
@@ -38,7 +41,7 @@ impl Assessment {
     pub fn of_mount(dir: &Path, status: Reply<Status>) -> Self {
         let readings = replication::query::of(dir, &status);
         let (health, problems) = judged_with(dir, &status, &readings);
-        Self { status, replication: readings.replication, protection: readings.protection, health, problems }
+        Self { status, replication: readings.replication, protection: readings.protection, ha: readings.ha, health, problems }
     }
 
     /// What is known about a mount whose daemon does not reply.
@@ -73,7 +76,7 @@ impl Assessment {
 
     fn without_daemon(fields: Status, health: Health, problems: Vec<Problem>) -> Self {
         let status = Reply { json: fields.json_without_daemon(), fields, unreadable: None };
-        Self { status, replication: Replication::default(), protection: Protection::default(), health, problems }
+        Self { status, replication: Replication::default(), protection: Protection::default(), ha: Ha::default(), health, problems }
     }
 }
 
@@ -87,6 +90,8 @@ struct AssessmentJson<'a> {
     replication: Option<&'a Replication>,
     #[serde(skip_serializing_if = "Protection::is_unused")]
     protection: &'a Protection,
+    #[serde(skip_serializing_if = "Ha::is_unused")]
+    ha: &'a Ha,
     format: u32,
     health: Health,
     problems: &'a [Problem],
@@ -99,6 +104,7 @@ impl Serialize for Assessment {
             status: self.status.json.as_object(),
             replication,
             protection: &self.protection,
+            ha: &self.ha,
             format: 1,
             health: self.health,
             problems: &self.problems,
@@ -124,9 +130,10 @@ pub fn judged(status: &Reply<Status>, dir: &str) -> (Health, Vec<Problem>) {
     }
 }
 
-/// Like [`judged`], with the problems of protection and replication. This is the verdict of `luna status`.
+/// Like [`judged`], with the problems of high availability, protection and replication. This is the verdict of `luna status`.
 pub fn judged_with(dir: &Path, status: &Reply<Status>, readings: &Readings) -> (Health, Vec<Problem>) {
     let (health, mut problems) = judged(status, &dir.display().to_string());
+    problems.extend(readings.ha.problems(dir));
     problems.extend(readings.protection.problems(dir));
     problems.extend(replication::problems::find(&readings.replication));
     let (worst_problem, problems) = verdict::worst_first(problems);

@@ -8,6 +8,7 @@
 
 pub mod assessment;
 pub mod doctor;
+pub mod ha;
 pub mod metrics;
 pub mod protection;
 pub mod replication;

@@ -3,6 +3,7 @@
 //!
 //! Invariant: names and labels are an interface like the JSON keys: they are only ever added. `docs/monitoring.md` lists them.
 
+use crate::ha::Ha;
 use crate::protection::Protection;
 use crate::replication::query::Readings;
 use crate::replication::sets::{Replication, Set};
@@ -12,6 +13,7 @@ use luna_control::counters::{Latency, TimeOf};
 use luna_control::disks::{Disks, OpenDisk};
 use luna_control::state::{Link, MemberState};
 use luna_control::status::{Member, Volume};
+use luna_ha::report::{Vm, VmState};
 use luna_protect::report::{JobReport, Report, State, VmReport};
 use std::collections::HashSet;
 use std::fmt::Error;
@@ -30,13 +32,14 @@ struct Reply {
     disks: Disks,
     replication: Replication,
     protection: Protection,
+    ha: Ha,
     health: u8,
 }
 
 /// The metrics as text. `health` is the state: 0 OK, 1 RECOVERING, 2 DEGRADED, 3 STOPPED.
-pub fn text(status: Status, disks: Disks, Readings { replication, protection }: Readings, health: u8) -> String {
+pub fn text(status: Status, disks: Disks, Readings { replication, protection, ha }: Readings, health: u8) -> String {
     let mut registry = Registry::default();
-    registry.register_collector(Box::new(Reply { status, disks, replication, protection, health }));
+    registry.register_collector(Box::new(Reply { status, disks, replication, protection, ha, health }));
     let mut out = String::new();
     // writing to a string cannot fail
     let _ = prometheus_client::encoding::prometheus_text::encode(&mut out, &registry);
@@ -148,6 +151,7 @@ impl Collector for Reply {
         self.hosts(&mut w)?;
         self.disks(&mut w)?;
         self.protection(&mut w)?;
+        self.ha(&mut w)?;
         self.replication(&mut w)?;
         for (kind, name, help) in TIMES {
             w.times(name, help, s.times.as_ref().and_then(kind))?;
@@ -168,6 +172,29 @@ const TIMES: [(TimeOf, &str, &str); 7] = [
 ];
 
 impl Reply {
+    fn ha(&self, w: &mut Writer<'_>) -> Result<(), Error> {
+        if self.ha.is_unused() {
+            return Ok(());
+        }
+        let report = &self.ha.report;
+        w.gauge("luna_ha_known", "1 if this host could read the state of high availability in time", Some(report.is_enabled.into()))?;
+        let has_reserve = report.is_enabled.then(|| report.shortfalls.is_empty().into());
+        w.gauge("luna_ha_reserve", "1 if the other hosts have room for the VMs of any one host", has_reserve)?;
+        let problems = report.hosts.iter().map(|host| (vec![("host", escaped(&host.name))], host.problems.len() as f64));
+        w.family(
+            "luna_ha_host_problems",
+            "What a host lacks for high availability, and its VMs in trouble",
+            MetricType::Gauge,
+            problems.collect(),
+        )?;
+        let labels = |vm: &Vm| vec![("vm", escaped(&vm.name)), ("uuid", escaped(&vm.uuid))];
+        let covered = report.vms.iter().filter(|vm| vm.state != VmState::Uncovered);
+        let down = covered.map(|vm| (labels(vm), (!matches!(vm.state, VmState::Running | VmState::Stopped)).into()));
+        w.family("luna_vm_down", "1 if a VM should run, but does not yet", MetricType::Gauge, down.collect())?;
+        let restarts = report.vms.iter().filter_map(|vm| Some((labels(vm), vm.restarted_ms? as f64 / 1000.0)));
+        w.family("luna_vm_restarted_timestamp_seconds", "When a VM came back from its last failure", MetricType::Gauge, restarts.collect())
+    }
+
     fn protection(&self, w: &mut Writer<'_>) -> Result<(), Error> {
         if self.protection.is_unused() {
             return Ok(());

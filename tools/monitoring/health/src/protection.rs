@@ -71,7 +71,7 @@ impl Protection {
     }
 }
 
-fn first_few(mut problems: impl Iterator<Item = Problem>) -> Vec<Problem> {
+pub(crate) fn first_few(mut problems: impl Iterator<Item = Problem>) -> Vec<Problem> {
     let mut first: Vec<Problem> = problems.by_ref().take(MAX_PROBLEMS_PER_KIND).collect();
     if let (further @ 1.., Some(last)) = (problems.count(), first.last_mut()) {
         last.why = format!("{} (and {further} more)", last.why);

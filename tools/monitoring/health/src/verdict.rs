@@ -132,6 +132,10 @@ pub enum Kind {
     AttachIneffective,
     /// The daemon serves the mount, but commands cannot reach it.
     SocketLost,
+    /// A VM that high availability covers does not run.
+    VmDown,
+    /// A VM might not come back after a failure, or is paused by an error.
+    HaAtRisk,
 }
 
 impl Kind {
@@ -167,6 +171,8 @@ impl Kind {
             Self::LossyNetwork => "the network is dropping messages to",
             Self::ReplicationLate => "replication is late for",
             Self::VmUnprotected => "is not protected",
+            Self::VmDown => "should be running",
+            Self::HaAtRisk => "high availability is at risk",
             Self::JobFailing => "a recurring job needs attention",
             Self::UpgradePending => "is installed, but this mount still runs",
             Self::CacheTooSmall => "the cache is too small",
@@ -200,6 +206,7 @@ impl Kind {
             Self::LowSpace | Self::StorageFull => "The volume is full",
             Self::LowMetadataSpace => "Metadata has no room",
             Self::NoConnection | Self::LossyNetwork => "The network fails",
+            Self::VmDown | Self::HaAtRisk => "A VM is down or would stay down",
             Self::VmUnprotected | Self::JobFailing => "A VM is not protected",
             Self::UpgradePending | Self::CacheTooSmall | Self::AttachIneffective | Self::Restarting => "What `luna status` says",
             Self::ReplicationLate | Self::ReplicationNoFirstCopy => "Replication needs attention",

@@ -69,12 +69,21 @@ impl Host {
 
     /// Whether libvirt would resume this domain from saved memory.
     pub(crate) fn has_managed_save(&self, id: &GuestId) -> bool {
-        matches!(id, GuestId::Libvirt(name) if self.root.join(format!("var/lib/libvirt/qemu/save/{name}.save")).exists())
+        matches!(id, GuestId::Libvirt(name) if self.managed_save(name).exists())
+    }
+
+    pub(crate) fn managed_save(&self, name: &str) -> PathBuf {
+        self.root.join(format!("var/lib/libvirt/qemu/save/{name}.save"))
+    }
+
+    /// The output of a virsh command that must succeed.
+    pub fn virsh(&self, arguments: &[&str], timeout: Duration) -> Result<String> {
+        virsh_result(self.run_virsh(arguments, timeout)?)
     }
 
     /// The output of a quick virsh command.
     pub(crate) fn ask_virsh(&self, arguments: &[&str]) -> Result<String> {
-        virsh_result(self.run_virsh(arguments, QUERY_TIMEOUT)?)
+        self.virsh(arguments, QUERY_TIMEOUT)
     }
 }
 

@@ -1,11 +1,12 @@
 //! The guests of Proxmox VE and libvirt: saves their definitions on a volume, recovers them, and freezes their file systems.
 //!
-//! Invariant: only a recovery acts on a saved definition. What is described, copied from the host and frozen follows from the platform's own
+//! Invariant: only a recovery or a failover acts on a saved definition. What is described, copied from the host and frozen follows from the platform's own
 //! files, because others than root may be able to write to the directory of a VM.
 #![forbid(unsafe_code)]
 
 mod agent;
 mod configurations;
+pub mod domains;
 mod drafts;
 mod firmware;
 mod freezing;

@@ -10,8 +10,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-const DEFINITIONS: &str = "etc/libvirt/qemu";
-const STATES: &str = "run/libvirt/qemu";
+pub(crate) const DEFINITIONS: &str = "etc/libvirt/qemu";
+pub(crate) const STATES: &str = "run/libvirt/qemu";
 /// Only the first has transient pools.
 const POOLS: [&str; 2] = ["run/libvirt/storage", "etc/libvirt/storage"];
 const TPM_STATES: &str = "var/lib/libvirt/swtpm";
@@ -140,7 +140,7 @@ pub(crate) fn parse(host: &Host, name: &str, text: &str) -> Option<Guest> {
 }
 
 /// A running domain needs both what it has now and what it would start with.
-fn merge(defined: &mut Guest, live: Guest) {
+pub(crate) fn merge(defined: &mut Guest, live: Guest) {
     let inactive = std::mem::replace(&mut defined.disks, live.disks);
     for disk in inactive {
         if defined.disks.iter().all(|live| live.path != disk.path || disk.path.is_none() && live.source != disk.source) {

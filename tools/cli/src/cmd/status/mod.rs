@@ -23,6 +23,7 @@ use luna_control::{
     status::{Member, Outage, Volume},
 };
 use luna_health::assessment::{Assessment, metrics};
+use luna_health::ha::Ha;
 use luna_health::protection::Protection;
 use luna_health::replication::rows;
 use luna_health::replication::sets::Replication;
@@ -180,7 +181,7 @@ fn show(args: &StatusArgs, target: &Path) -> Result<()> {
         report?
     };
     ensure!(!args.metrics, "{name} is a LUN, and metrics exist only for mounts; specify a mount point");
-    let Assessment { status, replication, protection, health, problems } = &assessment;
+    let Assessment { status, replication, protection, ha, health, problems } = &assessment;
     if let Some(why) = &status.unreadable {
         bail!("cannot parse the daemon's reply: {why}");
     }
@@ -188,7 +189,7 @@ fn show(args: &StatusArgs, target: &Path) -> Result<()> {
         print_json(&assessment);
         return Ok(());
     }
-    print!("{}{}", heading(status, *health, problems), table(status, replication, protection));
+    print!("{}{}", heading(status, *health, problems), table(status, replication, protection, ha));
     Ok(())
 }
 
@@ -254,7 +255,7 @@ fn with_dashes(id: &str) -> String {
 }
 
 /// The report as text.
-fn table(r: &Status, replication: &Replication, protection: &Protection) -> String {
+fn table(r: &Status, replication: &Replication, protection: &Protection, ha: &Ha) -> String {
     let mut t = String::new();
     let mut row = |key: &str, value: String| {
         if !value.is_empty() {
@@ -315,6 +316,7 @@ fn table(r: &Status, replication: &Replication, protection: &Protection) -> Stri
         let lock = if disk.locked { format!("locked{holder}, ") } else { String::new() };
         row("attached", format!("{} as {}{mode}, {size}{lock}{}{way}", disk.file, disk.device, disk.state));
     }
+    ha.row().into_iter().for_each(|text| row("ha", text));
     protection.row().into_iter().for_each(|text| row("protect", text));
     rows::of(replication).into_iter().for_each(|text| row("replica", text));
     // a withdrawn host has outdated information about the others
@@ -369,9 +371,9 @@ mod tests {
     fn reports_of_older_and_newer_daemons_are_parsed() {
         let r: Status =
             serde_json::from_str(r#"{"epoch":3,"something_new":1,"members":[{"slot":0,"name":"a"}],"leader":0,"slot":0}"#).expect("reads");
-        let t = table(&r, &Replication::default(), &Protection::default());
+        let t = table(&r, &Replication::default(), &Protection::default(), &Ha::default());
         assert!(t.contains("coordinator a") && t.contains("  0*  a "), "{t}");
-        assert!(table(&Status::default(), &Replication::default(), &Protection::default()).contains("(no label)"));
+        assert!(table(&Status::default(), &Replication::default(), &Protection::default(), &Ha::default()).contains("(no label)"));
     }
 
     #[test]

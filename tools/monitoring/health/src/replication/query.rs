@@ -4,17 +4,18 @@
 //! - Only the reader, a child process, accesses the volume, and it is not started if the daemon reports that it would block.
 //! - Figures are fresh or unknown. The only thing that is remembered is that a volume had no sets at the last reading, which keeps
 //!   replication out of its status during an outage. The reader's lock file then contains the ID of the volume. A second file has
-//!   that ID if the volume had policies or jobs.
+//!   that ID if the volume had policies or jobs, and a third if it had high availability.
 
 use super::reader::Message;
 use super::sets::{Reading, Replication, Set};
+use crate::ha::Ha;
 use crate::protection::Protection;
 use crate::replication::reader_lock::{self, TIME_LIMIT};
 use anyhow::{Context, Result, bail};
 use luna_client::escape::escaped;
 use luna_client::{failure, limited, mounts};
 use luna_control::Status;
-use luna_control::state::{HostState, MemberState};
+use luna_control::state::HostState;
 use std::collections::HashMap;
 use std::ffi::OsStr;
 use std::fs;
@@ -33,6 +34,8 @@ pub struct Readings {
     pub replication: Replication,
     /// The VMs and the recurring jobs.
     pub protection: Protection,
+    /// The VMs that are restarted after a failure.
+    pub ha: Ha,
 }
 
 impl Readings {
@@ -41,7 +44,11 @@ impl Readings {
         let output = limited::Output { bytes, is_finished: true };
         let report = messages(&output).find_map(|message| if let Message::Protection(report) = message { Some(report) } else { None });
         let report = report.context("the policies and jobs cannot be read")?;
-        Ok(Self { replication: parse(&output, dir)?, protection: Protection { report, ..Protection::default() } })
+        Ok(Self {
+            replication: parse(&output, dir)?,
+            protection: Protection { report, ..Protection::default() },
+            ha: ha_in(Ok(&output), false),
+        })
     }
 }
 
@@ -56,16 +63,39 @@ pub fn of(dir: &Path, status: &Status) -> Readings {
     };
     let memory = reader_lock::lock_path(&mount.device);
     let result = why_blocked(status).map_or_else(|| read(&mount.device), |why| bail!(why));
-    let protection = protection_in(result.as_ref().map(|(output, _)| output), &memory.with_extension("jobs"), status);
-    Readings { replication: remember_sets(result.and_then(|(output, dir)| parse(&output, &dir)), &memory, status), protection }
+    let output = result.as_ref().map(|(output, _)| output);
+    let protection = remembering(&memory.with_extension("jobs"), status, |was_used| protection_in(output, was_used), Protection::is_unused);
+    let ha = remembering(&memory.with_extension("ha"), status, |was_used| ha_in(output, was_used), Ha::is_unused);
+    Readings { replication: remember_sets(result.and_then(|(output, dir)| parse(&output, &dir)), &memory, status), protection, ha }
 }
 
 fn messages(output: &limited::Output) -> impl Iterator<Item = Message> {
     serde_json::Deserializer::from_slice(&output.bytes).into_iter().map_while(Result::ok)
 }
 
-fn protection_in(output: Result<&limited::Output, &anyhow::Error>, memory: &Path, status: &Status) -> Protection {
-    let had_jobs = fs::read(memory).is_ok_and(|id| !id.is_empty() && id == status.volume.id.as_bytes());
+/// Tells `read` whether the volume has used a feature at the last reading, and notes whether it does now.
+fn remembering<T>(memory: &Path, status: &Status, read: impl FnOnce(bool) -> T, is_unused: fn(&T) -> bool) -> T {
+    let was_used = fs::read(memory).is_ok_and(|id| !id.is_empty() && id == status.volume.id.as_bytes());
+    let reading = read(was_used);
+    if is_unused(&reading) == was_used {
+        // The note only decides whether the next outage shows a row.
+        let _ = if was_used { fs::remove_file(memory) } else { fs::write(memory, &status.volume.id) };
+    }
+    reading
+}
+
+fn ha_in(output: Result<&limited::Output, &anyhow::Error>, was_enabled: bool) -> Ha {
+    let unknown = |why| Ha { unknown: Some(why), is_unexplained: output.is_ok(), ..Ha::default() };
+    let incomplete = || unknown(output.map_or_else(failure::one_line, why_incomplete));
+    let readings = output.into_iter().flat_map(messages).filter_map(|message| match message {
+        Message::HasHa => Some(incomplete()),
+        Message::Ha(report) => Some(report.map_or_else(unknown, |report| Ha { report, ..Ha::default() })),
+        _ => None,
+    });
+    readings.last().or_else(|| was_enabled.then(incomplete)).unwrap_or_default()
+}
+
+fn protection_in(output: Result<&limited::Output, &anyhow::Error>, had_jobs: bool) -> Protection {
     let unknown = Protection { unknown: Some(output.map_or_else(failure::one_line, why_incomplete)), ..Protection::default() };
     let mut protection = if had_jobs { unknown.clone() } else { Protection::default() };
     for message in output.into_iter().flat_map(messages) {
@@ -74,10 +104,6 @@ fn protection_in(output: Result<&limited::Output, &anyhow::Error>, memory: &Path
             Message::Protection(report) => protection = Protection { report, ..Protection::default() },
             _ => {}
         }
-    }
-    if protection.is_unused() == had_jobs {
-        // The note only decides whether the next outage shows a row.
-        let _ = if had_jobs { fs::remove_file(memory) } else { fs::write(memory, &status.volume.id) };
     }
     protection
 }
@@ -110,10 +136,7 @@ pub fn why_blocked(status: &Status) -> Option<&'static str> {
         (status.is_lun_unreachable(), "the LUN is unreachable"),
         (status.state != HostState::Member || status.space.is_none(), "this host is not using the volume"),
         (status.freeze.is_some(), "the volume is frozen"),
-        (
-            status.members.iter().any(|host| host.silent || host.late || host.state != MemberState::Member),
-            "a failed host may still hold locks",
-        ),
+        (status.has_absent_member(), "a failed host may still hold locks"),
         (status.members.iter().any(|host| host.data_waits == Some(true)), "writes are waiting for space on a full LUN"),
     ];
     reasons.into_iter().find_map(|(applies, why)| applies.then_some(why))
@@ -138,7 +161,7 @@ fn parse(output: &limited::Output, mount_dir: &Path) -> Result<Replication> {
     let mut sets: Option<Vec<Set>> = None;
     for message in messages(output) {
         match message {
-            Message::HasJobs | Message::Protection(_) => {}
+            Message::HasJobs | Message::Protection(_) | Message::HasHa | Message::Ha(_) => {}
             Message::Failed(error) => return Ok(Replication { has_listing_failed: true, ..Replication::unknown(error) }),
             Message::Directories(directories) => sets = Some(unread_sets(&directories, mount_dir)),
             Message::Set { index, report } => {

@@ -29,6 +29,9 @@ pub(super) enum Message {
     /// The volume has had a policy or a job, so a [`Message::Protection`] is worth waiting for.
     HasJobs,
     Protection(luna_protect::report::Report),
+    /// High availability is enabled, so a [`Message::Ha`] is worth waiting for.
+    HasHa,
+    Ha(Result<luna_ha::report::Report, String>),
     /// The directories cannot be listed.
     Failed(String),
 }
@@ -48,6 +51,7 @@ pub fn run(dir: &Path, device: &str, coverage: Coverage, output: impl Write + Se
     let send = |message: &Message| Ok(writeln!(output.lock(), "{}", serde_json::to_string(message)?)?);
     std::thread::scope(|scope| {
         scope.spawn(|| read_protection(dir, device, coverage, &send));
+        scope.spawn(|| read_ha(dir, &send));
         read_all(dir, device, &send).or_else(|e| send(&Message::Failed(one_line(&e))))
     })
 }
@@ -63,6 +67,15 @@ fn read_protection(dir: &Path, device: &str, coverage: Coverage, send: &dyn Fn(&
     }
     ensure!(is_mounted(dir, device), "the volume is no longer mounted");
     send(&Message::Protection(report))
+}
+
+fn read_ha(dir: &Path, send: &dyn Fn(&Message) -> Result<()>) -> Result<()> {
+    let volume = luna_ha::Volume::holding(dir)?;
+    if !volume.has_policy() {
+        return send(&Message::Ha(Ok(Default::default())));
+    }
+    send(&Message::HasHa)?;
+    send(&Message::Ha(luna_ha::report::Report::read(&volume).map_err(|error| one_line(&error))))
 }
 
 fn read_all(dir: &Path, device: &str, send: &(dyn Fn(&Message) -> Result<()> + Sync)) -> Result<()> {

@@ -7,8 +7,21 @@ use luna_client::events::Event;
 use serde::Serialize;
 use std::collections::HashMap;
 
-const TROUBLE_KINDS: [&str; 10] =
-    ["evicted", "two-writers", "lun-away", "damage", "bad-block", "defrag-failed", "full", "storage-full", "freeze-broken", "not-resumed"];
+const TROUBLE_KINDS: [&str; 13] = [
+    "evicted",
+    "two-writers",
+    "lun-away",
+    "damage",
+    "bad-block",
+    "defrag-failed",
+    "full",
+    "storage-full",
+    "freeze-broken",
+    "not-resumed",
+    "vm-down",
+    "vm-killed",
+    "vm-restarted",
+];
 
 #[derive(Serialize)]
 pub(crate) struct Step<'a> {

@@ -8,11 +8,13 @@ use super::topology::Topology;
 use crate::history::{Chart, Load};
 use crate::observations::{Freshness, Observations};
 use luna_control::status::Space;
+use luna_ha::report::{Vm, VmState};
 use serde::Serialize;
 use std::cmp::{Ordering, Reverse};
 use std::time::Instant;
 
 const LISTED_ROWS: usize = 5;
+const MAX_NOTABLE_VMS: usize = 20;
 /// Trouble of this age goes before newer routine events, so that the night's failure is still there in the morning.
 const RECENT_TROUBLE_MS: u64 = 24 * 3600 * 1000;
 
@@ -55,6 +57,35 @@ impl Capacity {
 }
 
 #[derive(Serialize)]
+pub(crate) struct HighAvailability<'a> {
+    pub freshness: Freshness,
+    pub needs_attention: bool,
+    pub summary: String,
+    pub reserve: String,
+    /// Those that are down, then those that were recently restarted, then those that are not covered.
+    pub notable_vms: Vec<&'a Vm>,
+}
+
+impl<'a> HighAvailability<'a> {
+    fn new(seen: &'a Observations, now_ms: i64) -> Option<Self> {
+        let report = Some(&seen.protection.value.ha.report).filter(|report| report.is_enabled)?;
+        let is_restarted = |vm: &Vm| vm.restarted_ms.is_some_and(|time_ms| time_ms.abs_diff(now_ms) < RECENT_TROUBLE_MS);
+        let is_notable = |vm: &&Vm| is_restarted(vm) || !matches!(vm.state, VmState::Running | VmState::Stopped);
+        let mut notable_vms: Vec<&Vm> = report.vms.iter().filter(is_notable).collect();
+        notable_vms.sort_by_key(|vm| (!vm.state.needs_attention(), Reverse(vm.restarted_ms)));
+        notable_vms.truncate(MAX_NOTABLE_VMS);
+        let freshness = seen.protection.freshness(seen.volume_obstacle());
+        Some(Self {
+            freshness,
+            needs_attention: report.needs_attention(),
+            summary: report.summary(),
+            reserve: report.reserve(),
+            notable_vms,
+        })
+    }
+}
+
+#[derive(Serialize)]
 pub(crate) struct Overview<'a> {
     pub topology: Topology<'a>,
     pub capacity: Option<Capacity>,
@@ -67,6 +98,8 @@ pub(crate) struct Overview<'a> {
     pub events_freshness: Freshness,
     pub events: Vec<Entry<'a>>,
     pub protection: Tally,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub ha: Option<HighAvailability<'a>>,
 }
 
 impl<'a> Overview<'a> {
@@ -86,6 +119,7 @@ impl<'a> Overview<'a> {
             events_freshness: seen.events.freshness(seen.lun_obstacle()),
             events: notable_events(seen, now_ms.cast_unsigned()),
             protection: Tally::new(seen),
+            ha: HighAvailability::new(seen, now_ms),
         }
     }
 }

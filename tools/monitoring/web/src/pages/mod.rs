@@ -6,6 +6,7 @@
 mod charts;
 mod events;
 mod figures;
+mod ha;
 mod image;
 mod images;
 pub(crate) mod layout;

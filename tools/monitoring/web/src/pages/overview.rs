@@ -3,7 +3,7 @@
 use super::figures::{self, or_none, percent};
 use super::layout::{self, View};
 use super::widgets::{age_note, bar, empty, image_link};
-use super::{charts, events, protection, topology};
+use super::{charts, events, ha, protection, topology};
 use crate::model::images::Row;
 use crate::model::overview::{Capacity, Overview};
 use crate::model::query::Query;
@@ -31,6 +31,7 @@ impl View for Overview<'_> {
                     @if let Some(figures) = &self.capacity { (capacity(figures)) }
                 }
             }
+            @if let Some(state) = &self.ha { (ha::card(state)) }
             (charts::all(&self.chart, self.load))
             .thirds {
                 (busiest(self))

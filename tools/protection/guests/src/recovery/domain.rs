@@ -15,7 +15,7 @@ const CHARACTER_DEVICES: [&str; 4] = ["serial", "console", "channel", "parallel"
 const PRIVATE_BACKENDS: [&str; 6] = ["pty", "null", "vc", "spicevmc", "spiceport", "qemu-vdagent"];
 
 /// Where libvirt keeps the UEFI variables if the definition does not say.
-pub(super) fn default_nvram(host: &Host, name: &str) -> PathBuf {
+pub(crate) fn default_nvram(host: &Host, name: &str) -> PathBuf {
     host.root.join(format!("var/lib/libvirt/qemu/nvram/{name}_VARS.fd"))
 }
 

@@ -2,7 +2,7 @@
 
 use super::{configuration, domain};
 use crate::guest::{Guest, GuestId};
-use crate::host::{Host, entries, read_file, replace, virsh_result};
+use crate::host::{Host, entries, read_file, replace};
 use crate::proxmox;
 use anyhow::{Context, Result, bail, ensure};
 use luna_client::escape::escaped;
@@ -53,12 +53,12 @@ impl Guest {
 
 impl Host {
     /// Defines a guest that this platform does not have.
-    pub(super) fn define(&self, guest: &Guest, content: &[u8]) -> Result<()> {
+    pub(crate) fn define(&self, guest: &Guest, content: &[u8]) -> Result<()> {
         if matches!(guest.id, GuestId::Libvirt(_)) {
             let scratch = Scratch::create()?;
             let file = scratch.path().join("domain.xml");
             fs::write(&file, content)?;
-            return virsh_result(self.run_virsh(&["define", &file.to_string_lossy()], DEFINE_TIMEOUT)?).map(drop);
+            return self.virsh(&["define", &file.to_string_lossy()], DEFINE_TIMEOUT).map(drop);
         }
         let path = self.root.join("etc/pve").join(directory_name(guest)).join(guest.id.file_name());
         ensure!(dir_of(&path).exists(), "this host is no Proxmox VE node");
@@ -66,11 +66,11 @@ impl Host {
     }
 
     /// A domain does not start with a volume that its storage pool has not listed yet.
-    pub(super) fn refresh_pools(&self, guest: &Guest) -> Result<()> {
+    pub(crate) fn refresh_pools(&self, guest: &Guest) -> Result<()> {
         let Some(domain) = str::from_utf8(&guest.configuration).ok().and_then(|text| roxmltree::Document::parse(text).ok()) else {
             return Ok(());
         };
-        let virsh = |arguments: &[&str]| virsh_result(self.run_virsh(arguments, DEFINE_TIMEOUT)?);
+        let virsh = |arguments: &[&str]| self.virsh(arguments, DEFINE_TIMEOUT);
         for (pool, volume) in domain.descendants().filter_map(|source| source.attribute("pool").zip(source.attribute("volume"))) {
             let refreshed = virsh(&["vol-path", "--pool", pool, "--vol", volume]).or_else(|_| virsh(&["pool-refresh", "--pool", pool]));
             refreshed.with_context(|| format!("cannot refresh the storage pool {}, which {} needs", escaped(pool), guest.id))?;
@@ -104,7 +104,7 @@ fn directory_name(guest: &Guest) -> &'static str {
 }
 
 /// A replaced file keeps its owner and its permissions, because libvirt may be configured not to set those.
-pub(super) fn write_firmware(path: &Path, content: &[u8]) -> Result<()> {
+pub(crate) fn write_firmware(path: &Path, content: &[u8]) -> Result<()> {
     let directory = dir_of(path);
     DirBuilder::new().recursive(true).mode(0o711).create(directory)?;
     let old = path.metadata().ok();

@@ -24,12 +24,16 @@ pub(crate) const DEFINITION_SUFFIX: &str = "definition";
 
 /// Also covers the copies beside the disks, and the catalog.
 pub(crate) fn lock(store: &JobStore) -> Result<StoreLock> {
+    lock_within(store, MAX_LOCK_WAIT)
+}
+
+pub(crate) fn lock_within(store: &JobStore, limit: Duration) -> Result<StoreLock> {
     let start = Instant::now();
     loop {
         if let Some(lock) = store.try_lock(STORE)? {
             return Ok(lock);
         }
-        ensure!(start.elapsed() < MAX_LOCK_WAIT, "another process has been saving definitions for {} s", MAX_LOCK_WAIT.as_secs());
+        ensure!(start.elapsed() < limit, "another process has been saving definitions for {} s", limit.as_secs());
         std::thread::sleep(LOCK_POLL_INTERVAL);
     }
 }

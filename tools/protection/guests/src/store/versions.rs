@@ -144,6 +144,11 @@ impl History {
         self.current_version(suffix).map(|current| Ok((self.directory.read_version(suffix, &current.file)?, current.time_ms))).transpose()
     }
 
+    /// The suffixes of the firmware state.
+    pub(crate) fn firmware_suffixes(&self) -> impl Iterator<Item = &str> {
+        self.index.keys().map(String::as_str).filter(|suffix| *suffix != DEFINITION_SUFFIX)
+    }
+
     /// Where the current version was read.
     pub(crate) fn origin(&self, suffix: &str) -> Option<&Origin> {
         self.current_version(suffix)?.origin.as_ref()

@@ -1,0 +1,212 @@
+//! `luna ha`: enables [`luna_ha`], changes its settings, and reports on hosts and VMs.
+
+use crate::output::print_json;
+use crate::output::table::{self, fitted};
+use anyhow::{Result, ensure};
+use clap::{ArgGroup, Args, ValueEnum};
+use luna_client::escape::escaped;
+use luna_client::{mounts, paste};
+use luna_ha::report::Report;
+use luna_ha::{Priority, Settings, Volume, admin, drain, hook, service, shutdown};
+use std::io::Read;
+use std::path::{Path, PathBuf};
+
+const MAX_NAME_BYTES: usize = 64;
+const MAX_XML_BYTES: u64 = 16 << 20;
+const AFTER_HELP: &str = "\
+Without options, it shows the hosts and the VMs, and exits with 1 if a VM is down or might not come back after a failure.
+Keep using virsh to define, start, stop and migrate VMs.
+
+Examples:
+  luna ha /srv/vms --enable
+  luna ha /srv/vms db1 --priority high --apart db
+  luna ha /srv/vms --drain kvm1";
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+enum PriorityArg {
+    High,
+    Normal,
+    Low,
+}
+
+fn parse_name(text: &str) -> Result<String, String> {
+    let name = text.trim();
+    let is_valid = (1..=MAX_NAME_BYTES).contains(&name.len()) && !name.contains(char::is_control);
+    if is_valid { Ok(name.to_owned()) } else { Err(format!("a name has 1 to {MAX_NAME_BYTES} bytes, and no control characters")) }
+}
+
+/// The arguments of `luna ha`.
+#[derive(Debug, Args)]
+#[command(after_help = AFTER_HELP)]
+#[command(group(ArgGroup::new("of_volume").conflicts_with_all(["vm", "of_vm"])))]
+#[command(group(ArgGroup::new("of_vm").multiple(true).requires("vm")))]
+pub struct HaArgs {
+    /// The mount point [default: the only Luna mount]
+    dir: Option<PathBuf>,
+    /// The name or UUID of a libvirt domain
+    vm: Option<String>,
+    /// Cover all present and future VMs on this volume
+    #[arg(long, group = "of_volume")]
+    enable: bool,
+    /// Restart no more VMs, and forget their settings; running VMs are not affected
+    #[arg(long, group = "of_volume")]
+    disable: bool,
+    /// Migrate the VMs of this host to the others, and give it no new ones, even after a reboot
+    #[arg(long, value_name = "HOST", group = "of_volume")]
+    drain: Option<String>,
+    /// Let a drained host receive VMs again
+    #[arg(long, value_name = "HOST", group = "of_volume")]
+    undrain: Option<String>,
+    /// VMs with a higher priority get memory first, and start first [default: normal]
+    #[arg(long, group = "of_vm")]
+    priority: Option<PriorityArg>,
+    /// Prefer a host that runs no other VM of this anti-affinity group; 'none' removes the VM from its group
+    #[arg(long, value_name = "GROUP", group = "of_vm", value_parser = parse_name)]
+    apart: Option<String>,
+    /// Restart the VM only on these hosts, separated by commas; 'all' removes the limit
+    #[arg(long, value_delimiter = ',', group = "of_vm", value_parser = parse_name)]
+    hosts: Vec<String>,
+    /// Leave the VM alone
+    #[arg(long, group = "of_vm", conflicts_with_all = ["include", "start"])]
+    exclude: bool,
+    /// Cover an excluded VM again
+    #[arg(long, group = "of_vm")]
+    include: bool,
+    /// Start the VM on the best host, and wait until it runs
+    #[arg(long, group = "of_vm", conflicts_with = "stop")]
+    start: bool,
+    /// End the attempts to restart a VM that is down
+    #[arg(long, group = "of_vm")]
+    stop: bool,
+    /// Keep restarting VMs, for all mounts; this is luna-ha.service
+    #[arg(long, exclusive = true)]
+    serve: bool,
+    /// Print the report as JSON
+    #[arg(long)]
+    json: bool,
+}
+
+impl HaArgs {
+    fn changes_settings(&self) -> bool {
+        self.priority.is_some() || self.apart.is_some() || !self.hosts.is_empty() || self.exclude || self.include
+    }
+
+    fn edit(&self, settings: &mut Settings) {
+        settings.priority = match self.priority {
+            Some(PriorityArg::High) => Priority::High,
+            Some(PriorityArg::Normal) => Priority::Normal,
+            Some(PriorityArg::Low) => Priority::Low,
+            None => settings.priority,
+        };
+        if let Some(group) = &self.apart {
+            settings.apart = Some(group.clone()).filter(|group| group != "none");
+        }
+        if !self.hosts.is_empty() {
+            settings.hosts = self.hosts.iter().filter(|_| self.hosts != ["all"]).cloned().collect();
+        }
+        if self.exclude || self.include {
+            settings.is_excluded = self.exclude;
+        }
+    }
+
+    /// Returns whether there was a change.
+    fn apply(&self, volume: &Volume) -> Result<bool> {
+        if let Some(vm) = self.vm.as_ref().filter(|_| self.changes_settings()) {
+            admin::configure(volume, vm, |settings| self.edit(settings))?;
+        }
+        match self {
+            Self { enable: true, .. } => admin::enable(volume)?,
+            Self { disable: true, .. } => admin::disable(volume)?,
+            Self { drain: Some(host), .. } => drain::drain(volume, host)?,
+            Self { undrain: Some(host), .. } => drain::undrain(volume, host)?,
+            Self { vm: Some(vm), start: true, .. } => admin::start(volume, vm)?,
+            Self { vm: Some(vm), stop: true, .. } => admin::stop(volume, vm)?,
+            _ => return Ok(self.changes_settings()),
+        }
+        Ok(true)
+    }
+}
+
+fn print(dir: &Path, report: &Report) {
+    if !report.is_enabled {
+        return println!("High availability is not enabled. To enable it, run: luna ha {} --enable", paste::path(dir));
+    }
+    for host in &report.hosts {
+        println!("host     {}: {}", escaped(&host.name), host.text);
+        host.problems.iter().for_each(|problem| println!("         {}", escaped(problem)));
+    }
+    println!("reserve  {}", escaped(report.reserve()));
+    report.shortfalls.iter().skip(1).for_each(|shortfall| println!("         {}", escaped(shortfall)));
+    if report.vms.is_empty() {
+        return println!("\nNo VM has run on this volume yet. Each one is covered from its first start.");
+    }
+    println!();
+    let rows =
+        report.vms.iter().map(|vm| [vm.name.as_str(), vm.host.as_deref().unwrap_or("-"), &vm.settings_text(), &vm.text].map(escaped));
+    table::print(["VM", "HOST", "SETTINGS", "STATE"].map(fitted), rows);
+}
+
+/// Runs the command.
+pub fn run(args: &HaArgs) -> Result<()> {
+    ensure!(rustix::process::geteuid().is_root(), "only root can see and change the high availability of VMs");
+    if args.serve {
+        return service::serve();
+    }
+    let dir = args.dir.clone().map_or_else(|| mounts::chosen(None).map(|mount| mount.dir), Ok)?;
+    let volume = Volume::holding(&dir)?;
+    volume.require_settled()?;
+    let is_change = args.apply(&volume)?;
+    let mut report = Report::read(&volume)?;
+    if let Some(name) = args.vm.as_ref().filter(|_| report.is_enabled) {
+        report.vms.retain(|vm| vm.name == *name || vm.uuid == *name);
+        ensure!(!report.vms.is_empty(), "no VM called {} has run since HA was enabled; 'luna ha' lists those that have", escaped(name));
+    }
+    if args.json {
+        print_json(&report);
+    } else {
+        print(&dir, &report);
+    }
+    ensure!(is_change || !report.needs_attention(), "the high availability of {} needs attention", escaped(&dir));
+    Ok(())
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+enum Occasion {
+    Migrate,
+    Prepare,
+    Started,
+    Release,
+    StopVms,
+    Withdraw,
+}
+
+/// The arguments of the hidden command for libvirt's hook and for systemd.
+#[derive(Debug, Args)]
+pub struct HookArgs {
+    /// The operation of libvirt, whose XML is the input, or the step of systemd
+    occasion: Occasion,
+    /// The domain is the destination of a live migration
+    #[arg(long)]
+    incoming: bool,
+    /// Why the domain has stopped
+    #[arg(long)]
+    reason: Option<String>,
+}
+
+/// For `prepare`, any output is a refusal.
+pub fn run_hook(args: &HookArgs) -> Result<()> {
+    let xml = || {
+        let mut bytes = Vec::new();
+        std::io::stdin().take(MAX_XML_BYTES).read_to_end(&mut bytes).map(|_| bytes)
+    };
+    match args.occasion {
+        Occasion::Migrate if hook::gates(&xml()?)? => println!("gated"),
+        Occasion::Migrate => {}
+        Occasion::Prepare => hook::prepare(&xml()?, args.incoming)?.into_iter().for_each(|refusal| println!("{refusal}")),
+        Occasion::Started => hook::started(&xml()?)?,
+        Occasion::Release => hook::release(&xml()?, args.reason.as_deref().filter(|reason| !["", "-"].contains(reason)))?,
+        Occasion::StopVms => shutdown::stop_vms()?,
+        Occasion::Withdraw => shutdown::withdraw()?,
+    }
+    Ok(())
+}

@@ -1,0 +1,280 @@
+//! What the volume knows about one VM. It is stored as JSON, so the names of the fields are a format.
+
+use crate::rules::Rule;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+
+const MINUTE_MS: u64 = 60_000;
+/// A VM that has run for this long is not in a crash loop.
+const MIN_STABLE_RUN_MS: u64 = 10 * MINUTE_MS;
+/// A VM may be the reason why its host has failed within this time of its start.
+const SUSPICION_MS: u64 = 5 * MINUTE_MS;
+const MAX_LOST_HOSTS: usize = 2;
+const PROMPT_ATTEMPTS: u32 = 3;
+const MAX_DELAY_MS: u64 = 30 * MINUTE_MS;
+
+/// The host that changes a record.
+#[derive(Clone, Debug)]
+pub struct Actor {
+    /// Its name in the cluster.
+    pub host: String,
+    /// Its open files would survive a daemon crash or an eviction.
+    pub can_resume: bool,
+    /// The hosts that have the volume mounted or are not recovered yet. They must be read under the lock of the record.
+    pub members: BTreeSet<String>,
+    /// The wall clock. Nothing but delays depends on it.
+    pub now_ms: i64,
+}
+
+/// The order in which VMs get memory and start.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Priority {
+    /// First.
+    High,
+    /// The default.
+    #[default]
+    Normal,
+    /// Last.
+    Low,
+}
+
+/// What an administrator has chosen for a VM.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Settings {
+    /// `--priority`.
+    pub priority: Priority,
+    /// Its anti-affinity group.
+    pub apart: Option<String>,
+    /// The only hosts that may restart it. Empty for all.
+    pub hosts: BTreeSet<String>,
+    /// HA leaves it alone.
+    pub is_excluded: bool,
+}
+
+/// Why a VM cannot be restarted elsewhere.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Obstacle {
+    /// It has no persistent definition.
+    Transient,
+    /// OpenStack has defined it.
+    OtherManager,
+    /// The writable disk with this name is not on a Luna volume.
+    ForeignDisk(String),
+    /// It has a device of its host. The same address may be something else on a host that the administrator has not named.
+    HostDevice,
+}
+
+/// What follows from the definition of a VM.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Profile {
+    /// That of the domain.
+    pub name: String,
+    /// As configured.
+    pub memory_bytes: u64,
+    /// The IDs of the volumes that hold its disks.
+    pub volumes: BTreeSet<String>,
+    /// See [`Record::obstacle`].
+    pub obstacle: Option<Obstacle>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) enum Role {
+    /// The service is installing the definition.
+    Claimed,
+    Starting {
+        former_home: String,
+        was_current: bool,
+    },
+    Incoming,
+    Running,
+}
+
+/// A QEMU that may exist.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Instance {
+    pub(crate) role: Role,
+    pub(crate) can_resume: bool,
+}
+
+/// Why a VM went down.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Cause {
+    /// Its host has failed.
+    HostFailure,
+    /// Its host was shut down or rebooted.
+    HostShutdown,
+    /// QEMU has crashed or was killed.
+    Crash,
+    /// It was stopped, and an administrator has asked for its start.
+    Request,
+}
+
+/// The last time that a VM was down.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Outage {
+    /// What has happened.
+    pub cause: Cause,
+    /// Where.
+    pub host: String,
+    /// When it was noticed.
+    pub began_ms: i64,
+    /// When the VM ran again.
+    pub ended_ms: Option<i64>,
+}
+
+/// The default is a VM of which nothing is known.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Record {
+    /// As its home has last seen it.
+    pub profile: Profile,
+    /// They follow the VM from host to host.
+    pub settings: Settings,
+    /// It should run.
+    pub is_wanted: bool,
+    /// The host on which it has last run.
+    pub home: String,
+    /// `None` after a deliberate stop.
+    pub outage: Option<Outage>,
+    /// Why the last attempt to restart it has failed, for people.
+    pub error: Option<String>,
+    /// By host.
+    pub(crate) instances: BTreeMap<String, Instance>,
+    /// The hosts that must not start it from what they have. Right after a migration, the home is one of them.
+    pub(crate) stale: BTreeSet<String>,
+    pub(crate) started_ms: i64,
+    pub(crate) failures: Failures,
+}
+
+/// Those since its last stable run.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Failures {
+    pub(crate) count: u32,
+    last_ms: i64,
+    /// Where it has crashed or failed to start, the most recent last.
+    pub(crate) hosts: Vec<String>,
+    /// The hosts that have failed soon after they started it.
+    pub(crate) lost_hosts: BTreeSet<String>,
+}
+
+impl Failures {
+    pub(crate) fn add(&mut self, actor: &Actor) {
+        self.count = self.count.saturating_add(1);
+        self.last_ms = actor.now_ms;
+        self.hosts.retain(|host| *host != actor.host);
+        self.hosts.push(actor.host.clone());
+    }
+
+    /// The time until the next attempt. A wrong clock can at most double it.
+    pub(crate) fn delay_ms(&self, now_ms: i64) -> u64 {
+        let Some(doublings) = self.count.checked_sub(PROMPT_ATTEMPTS).filter(|_| Rule::BackOff.applies()) else { return 0 };
+        MINUTE_MS.saturating_mul(2_u64.saturating_pow(doublings)).min(MAX_DELAY_MS).saturating_sub(self.last_ms.abs_diff(now_ms))
+    }
+}
+
+impl Record {
+    /// Why HA cannot cover it.
+    pub fn obstacle(&self) -> Option<&Obstacle> {
+        self.profile.obstacle.as_ref().filter(|obstacle| **obstacle != Obstacle::HostDevice || self.settings.hosts.is_empty())
+    }
+
+    /// Any other VM is only observed.
+    pub fn is_covered(&self) -> bool {
+        !self.settings.is_excluded && self.obstacle().is_none()
+    }
+
+    /// Whether its QEMU may exist on this host.
+    pub fn lists(&self, host: &str) -> bool {
+        self.instances.contains_key(host)
+    }
+
+    /// Whether this host may have something to account for.
+    pub fn concerns(&self, host: &str) -> bool {
+        self.home == host || self.lists(host) || self.stale.contains(host)
+    }
+
+    /// Whether this host's own definition and firmware state are the newest ones.
+    pub fn is_current_on(&self, host: &str) -> bool {
+        self.home == host && !self.stale.contains(host)
+    }
+
+    /// The listed hosts that have not been recovered.
+    pub fn live_hosts<'a>(&'a self, members: &'a BTreeSet<String>) -> impl Iterator<Item = &'a String> {
+        self.instances.keys().filter(|host| members.contains(*host))
+    }
+
+    pub(crate) fn is_down(&self, members: &BTreeSet<String>) -> bool {
+        self.is_wanted && self.is_covered() && self.live_hosts(members).next().is_none()
+    }
+
+    pub(crate) fn is_held(&self) -> bool {
+        self.failures.lost_hosts.len() >= MAX_LOST_HOSTS && Rule::HoldSuspect.applies()
+    }
+
+    pub(crate) fn role(&self, host: &str) -> Option<&Role> {
+        self.instances.get(host).map(|instance| &instance.role)
+    }
+
+    pub(crate) fn is_starting_on(&self, host: &str) -> bool {
+        matches!(self.role(host), Some(Role::Claimed | Role::Starting { .. }))
+    }
+
+    pub(crate) fn list(&mut self, actor: &Actor, role: Role) {
+        self.instances.insert(actor.host.clone(), Instance { role, can_resume: actor.can_resume });
+    }
+
+    pub(crate) fn move_home(&mut self, host: &str) {
+        let former = std::mem::replace(&mut self.home, host.to_owned());
+        if former != host && !former.is_empty() {
+            self.stale.insert(former);
+        }
+    }
+
+    /// Notes that the instance at its home has ended against the will of the user.
+    pub(crate) fn interrupt(&mut self, cause: Cause, actor: &Actor) {
+        let run_ms = self.started_ms.abs_diff(actor.now_ms);
+        if run_ms >= SUSPICION_MS {
+            self.failures.lost_hosts.clear();
+        }
+        match cause {
+            _ if run_ms >= MIN_STABLE_RUN_MS => self.failures = Failures::default(),
+            Cause::Crash => self.failures.add(actor),
+            Cause::HostFailure if run_ms < SUSPICION_MS => _ = self.failures.lost_hosts.insert(self.home.clone()),
+            _ => {}
+        }
+        self.outage = Some(Outage { cause, host: self.home.clone(), began_ms: actor.now_ms, ended_ms: None });
+    }
+
+    /// Removes the hosts that have been recovered. Their instances are killed if they return.
+    pub(crate) fn remove_failed(&mut self, actor: &Actor) {
+        if self.is_wanted && self.lists(&self.home) && !actor.members.contains(&self.home) {
+            self.interrupt(Cause::HostFailure, actor);
+        }
+        self.instances.retain(|host, _| actor.members.contains(host));
+    }
+
+    /// `luna ha --start`: the best host starts it without any delay.
+    pub fn request_start(&mut self, actor: &Actor) {
+        if self.live_hosts(&actor.members).next().is_none() {
+            self.instances.clear();
+            self.give_up();
+            self.is_wanted = true;
+            self.outage = Some(Outage { cause: Cause::Request, host: actor.host.clone(), began_ms: actor.now_ms, ended_ms: None });
+        }
+    }
+
+    /// It stays off once it has no instance.
+    pub fn give_up(&mut self) {
+        self.is_wanted = false;
+        self.outage = None;
+        self.error = None;
+        self.failures = Failures::default();
+    }
+}

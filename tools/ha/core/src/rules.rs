@@ -1,0 +1,80 @@
+//! Names the rules, so that a test can show what goes wrong without each of them. A release build applies them all.
+
+use std::cell::Cell;
+
+macro_rules! rules {
+    ($($(#[$doc:meta])* $name:ident,)*) => {
+        /// A rule of the protocol.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+        pub enum Rule {
+            $($(#[$doc])* $name,)*
+        }
+
+        pub(crate) const ALL: &[Rule] = &[$(Rule::$name,)*];
+    };
+}
+
+rules! {
+    /// A VM does not start while another live host is listed.
+    RefuseSecondStart,
+    /// Nor on a host that it has left.
+    RefuseFormerHome,
+    /// Nor from saved memory, except at its home.
+    RefuseSavedMemory,
+    /// Nor from a definition that is older than the stored one.
+    RefuseOlderDefinition,
+    /// Any host but the home gets the stored firmware state.
+    InstallFirmware,
+    /// The destination of a migration may have an old definition.
+    DistrustDestination,
+    /// A failed start does not cost the former home its definition and saved memory.
+    RevertFailedStart,
+    /// A deliberate stop ends the restarts.
+    KeepStopped,
+    /// libvirt also destroys the destination of a broken migration, which is no deliberate stop.
+    OnlyHomeStops,
+    /// Only the home saves the state of a VM.
+    OnlyHomeSaves,
+    /// The plan may be outdated by the time that a host has the lock.
+    RecheckPlan,
+    /// A host that has rebooted removes its entries.
+    ClearAfterReboot,
+    /// An isolated host suspends its VMs.
+    Suspend,
+    /// On its return, it kills those that it has lost.
+    KillOusted,
+    /// The service does not wait for a late host as an application would.
+    Patience,
+    /// A host that may resume gets the time for that.
+    ResumeGrace,
+    /// So does a host that may still be booting.
+    BootGrace,
+    /// The next host acts if the first one does not.
+    SecondPlace,
+    /// The delay between failed starts grows.
+    BackOff,
+    /// A VM that may have killed two hosts gets no third one.
+    HoldSuspect,
+    /// Memory is not overcommitted.
+    FitMemory,
+    /// The VMs of a group run on different hosts.
+    KeepApart,
+    /// A priority waits for the one above.
+    AwaitPriority,
+}
+
+thread_local! {
+    pub(crate) static OMITTED: Cell<Option<Rule>> = Cell::new(named_by_test());
+}
+
+fn named_by_test() -> Option<Rule> {
+    let name = std::env::var("LUNA_HA_OMIT_RULE").ok()?;
+    ALL.iter().copied().find(|rule| format!("{rule:?}") == name)
+}
+
+impl Rule {
+    /// False only in a test.
+    pub fn applies(self) -> bool {
+        !cfg!(any(test, debug_assertions)) || OMITTED.get() != Some(self)
+    }
+}

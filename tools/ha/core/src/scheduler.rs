@@ -1,0 +1,136 @@
+//! Decides when one service reads the volume, renews its presence, and starts its share of the VMs that are down.
+//!
+//! Every service computes the same plan. The timers here only avoid needless races, which [`Record::claim`] settles.
+
+use crate::placement::Cluster;
+use crate::record::{Cause, Record};
+use crate::rules::Rule;
+use std::collections::BTreeMap;
+
+/// How often an idle service reads the records, and renews its presence.
+pub const RENEWAL_MS: u64 = 30_000;
+/// The head start of each host over the next one.
+const RANK_DELAY_MS: u64 = 10_000;
+/// After a power loss of the site, the first host to boot must not take all VMs.
+const BOOT_GRACE_MS: u64 = 180_000;
+/// The time in which a new daemon joins, once its predecessor can write no more.
+const REJOIN_MS: u64 = 15_000;
+/// Nothing waits longer for the starts of other VMs.
+const MAX_START_MS: u64 = 60_000;
+const MAX_CONCURRENT_STARTS: usize = 4;
+
+/// A member, as the daemon of this host sees it.
+#[derive(Clone, Debug)]
+pub struct Peer {
+    /// Its name in the cluster.
+    pub name: String,
+    /// The age of its last heartbeat. `None` once it has been evicted.
+    pub silent_ms: Option<u64>,
+    /// It is late, or not recovered yet.
+    pub is_absent: bool,
+}
+
+#[derive(Debug)]
+struct Wait {
+    due_since_ms: u64,
+    /// Since when the best host could have started the VM.
+    idle_since_ms: u64,
+}
+
+/// The timers of one service on one volume. They use a monotonic clock.
+#[derive(Debug, Default)]
+pub struct Scheduler {
+    now_ms: u64,
+    joined_ms: Option<u64>,
+    renewed_ms: Option<u64>,
+    resume_grace_ms: u64,
+    /// The last heartbeat of each host that this service has seen.
+    heard_ms: BTreeMap<String, u64>,
+    waits: BTreeMap<String, Wait>,
+}
+
+impl Scheduler {
+    /// Begins a round, and returns whether the service may access the volume. A silent host can write no more after `fencing_ms`.
+    pub fn observe(&mut self, peers: &[Peer], fencing_ms: u64, monotonic_ms: u64) -> bool {
+        self.now_ms = monotonic_ms;
+        self.joined_ms.get_or_insert(monotonic_ms);
+        self.resume_grace_ms = fencing_ms + REJOIN_MS;
+        self.heard_ms.extend(peers.iter().filter_map(|peer| Some((peer.name.clone(), monotonic_ms.saturating_sub(peer.silent_ms?)))));
+        let must_wait = peers.iter().any(|peer| peer.is_absent) && Rule::Patience.applies();
+        if must_wait {
+            self.waits.clear();
+        }
+        !must_wait
+    }
+
+    /// True once in every [`RENEWAL_MS`].
+    pub fn take_renewal(&mut self) -> bool {
+        let is_due = self.renewed_ms.is_none_or(|renewed_ms| self.now_ms - renewed_ms >= RENEWAL_MS) || !Rule::Patience.applies();
+        if is_due {
+            self.renewed_ms = Some(self.now_ms);
+        }
+        is_due
+    }
+
+    /// Whether the host of a VM may still come back for it.
+    fn awaits_host(&self, record: &Record) -> bool {
+        let mut resumable = record.instances.iter().filter(|(_, instance)| instance.can_resume);
+        let is_recent = |host| self.heard_ms.get(host).is_some_and(|heard_ms| self.now_ms - heard_ms < self.resume_grace_ms);
+        let may_resume = resumable.any(|(host, _)| is_recent(host)) && Rule::ResumeGrace.applies();
+        let is_requested = record.outage.as_ref().is_some_and(|outage| outage.cause == Cause::Request && outage.ended_ms.is_none());
+        let is_newcomer = self.joined_ms.is_none_or(|joined_ms| self.now_ms - joined_ms < BOOT_GRACE_MS);
+        let may_be_booting = is_newcomer && !is_requested && !self.heard_ms.contains_key(&record.home) && Rule::BootGrace.applies();
+        may_resume || may_be_booting
+    }
+
+    /// A host that has just mounted the volume has yet to start libvirt, and is then the best one for its own VMs.
+    fn head_start_ms(cluster: &Cluster, record: &Record, rank: usize) -> u64 {
+        let has_failed = record.outage.as_ref().is_none_or(|outage| outage.cause == Cause::HostFailure || outage.ended_ms.is_some());
+        let is_home_unready = has_failed && cluster.members.contains(&record.home) && !cluster.receivers.contains_key(&record.home);
+        (rank as u64 + u64::from(is_home_unready)) * RANK_DELAY_MS
+    }
+
+    /// The UUIDs of the VMs that this host is to claim now.
+    pub fn starts(&mut self, cluster: &Cluster, host: &str, wall_clock_ms: i64) -> Vec<String> {
+        let placements = cluster.place(|record| cluster.is_due(record, wall_clock_ms) && !self.awaits_host(record), None);
+        let mut earlier_waits = std::mem::take(&mut self.waits);
+        let mut starts = Vec::new();
+        if placements.is_empty() {
+            return starts;
+        }
+        let mut in_progress = BTreeMap::<&str, usize>::new();
+        let mut priorities = Vec::new();
+        for record in cluster.records.values().filter(|record| record.started_ms.abs_diff(wall_clock_ms) < MAX_START_MS) {
+            for starter in record.live_hosts(&cluster.members).filter(|starter| record.is_starting_on(starter)) {
+                *in_progress.entry(starter).or_default() += 1;
+                priorities.push(record.settings.priority);
+            }
+        }
+        let mut first_priority = priorities.into_iter().min();
+        for placement in placements {
+            let Ok(hosts) = placement.hosts else { continue };
+            let record = &cluster.records[placement.uuid];
+            let priority = record.settings.priority;
+            let mut wait = earlier_waits.remove(placement.uuid).unwrap_or(Wait { due_since_ms: self.now_ms, idle_since_ms: self.now_ms });
+            let is_behind = first_priority.is_some_and(|first| first < priority) && Rule::AwaitPriority.applies();
+            let must_yield = is_behind && self.now_ms - wait.due_since_ms < MAX_START_MS;
+            first_priority = first_priority.into_iter().chain([priority]).min();
+            if must_yield || in_progress.contains_key(hosts[0]) {
+                wait.idle_since_ms = self.now_ms;
+            }
+            let rank = hosts.iter().position(|candidate| *candidate == host).filter(|rank| *rank == 0 || Rule::SecondPlace.applies());
+            let waited_ms = self.now_ms - if rank == Some(0) { wait.due_since_ms } else { wait.idle_since_ms };
+            let has_turn = rank.is_some_and(|rank| waited_ms >= Self::head_start_ms(cluster, record, rank));
+            // The plan has reserved memory only on the best host, so a stand-in takes one VM, and then plans again.
+            let limit = if rank == Some(0) { MAX_CONCURRENT_STARTS } else { 1 };
+            if has_turn && !must_yield && in_progress.get(host).unwrap_or(&0) + starts.len() < limit {
+                starts.push(placement.uuid.to_owned());
+                if rank != Some(0) {
+                    in_progress.insert(host, MAX_CONCURRENT_STARTS);
+                }
+            }
+            self.waits.insert(placement.uuid.to_owned(), wait);
+        }
+        starts
+    }
+}

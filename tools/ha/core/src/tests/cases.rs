@@ -1,0 +1,172 @@
+//! What the manual promises about times and placement.
+
+use super::world::{FAILOVER_S, GIB, Phase, World};
+use crate::*;
+
+pub(super) const ALL: [fn(); 13] = [
+    an_outage_within_the_long_limit_restarts_nothing,
+    a_daemon_that_resumes_keeps_its_vms,
+    each_host_gets_its_own_vms_after_a_blackout,
+    the_next_host_stands_in_for_a_dead_service,
+    failed_starts_move_on_and_slow_down,
+    a_vm_that_has_cost_two_hosts_waits,
+    priorities_decide_the_order_and_who_gets_memory,
+    a_group_is_kept_apart_while_that_is_possible,
+    only_allowed_hosts_with_all_volumes_qualify,
+    an_overcommitted_host_restarts_its_own_vms_four_at_a_time,
+    a_failed_start_elsewhere_keeps_the_saved_memory,
+    autostart_on_a_former_home_does_not_revive_a_stopped_vm,
+    an_excluded_vm_is_left_alone,
+];
+
+fn lose(world: &mut World, host: usize) {
+    world.power_off(host);
+    world.pass(FAILOVER_S + 25);
+}
+
+fn condition(world: &World, vm: usize) -> Condition<'_> {
+    world.cluster.conditions(world.now_s as i64 * 1000)[vm.to_string().as_str()].clone()
+}
+
+fn an_outage_within_the_long_limit_restarts_nothing() {
+    let mut world = World::running(2, 1);
+    world.isolate(0);
+    world.pass(71);
+    assert_eq!(world.runner(0), None);
+    world.connect(0);
+    world.pass(1);
+    assert_eq!((world.runner(0), world.vms[0].attempts), (Some(0), 1));
+}
+
+fn a_daemon_that_resumes_keeps_its_vms() {
+    let mut world = World::running(2, 1);
+    world.hosts[0].can_resume = true;
+    world.pass(1);
+    world.isolate(0);
+    world.evict(0);
+    world.pass(30);
+    world.connect(0);
+    world.pass(10);
+    assert_eq!((world.runner(0), world.vms[0].attempts), (Some(0), 1));
+}
+
+fn each_host_gets_its_own_vms_after_a_blackout() {
+    let mut world = World::running(3, 3);
+    for host in 0..3 {
+        world.power_off(host);
+        world.evict(host);
+    }
+    world.connect(1);
+    world.pass(150);
+    world.connect(0);
+    world.pass(10);
+    assert_eq!([0, 1, 2].map(|vm| world.runner(vm)), [Some(0), Some(1), None]);
+    world.pass(40);
+    assert!(world.runner(2).is_some());
+}
+
+fn the_next_host_stands_in_for_a_dead_service() {
+    let mut world = World::running(3, 1);
+    world.kill_service(1);
+    lose(&mut world, 0);
+    assert_eq!(world.runner(0), Some(2));
+}
+
+fn failed_starts_move_on_and_slow_down() {
+    let mut world = World::running(3, 1);
+    world.domain(0, 0).fails_to_start = true;
+    world.domain(1, 0).fails_to_start = true;
+    world.enter(0, 0, Phase::Ended(Ending::Interrupted(Cause::Crash)));
+    world.pass(20);
+    assert_eq!((world.runner(0), world.vms[0].attempts), (Some(2), 4));
+    world.domain(2, 0).fails_to_start = true;
+    world.enter(2, 0, Phase::Ended(Ending::Interrupted(Cause::Crash)));
+    world.pass((1 + 2 + 4 + 8 + 16 + 30 + 1) * 60);
+    assert_eq!(world.vms[0].attempts, 10);
+    assert!(matches!(condition(&world, 0), Condition::Down(Err(Hindrance::BackingOff { failures: 9, .. }))));
+}
+
+fn a_vm_that_has_cost_two_hosts_waits() {
+    let mut world = World::running(4, 1);
+    for host in 0..3 {
+        assert_eq!(world.runner(0), Some(host));
+        lose(&mut world, host);
+    }
+    world.pass(900);
+    assert_eq!(condition(&world, 0), Condition::Down(Err(Hindrance::Held(["1".into(), "2".into()].into()))));
+    world.change(3, 0, Record::request_start);
+    world.pass(6);
+    assert_eq!(world.runner(0), Some(3));
+}
+
+fn priorities_decide_the_order_and_who_gets_memory() {
+    let mut world = World::running(2, 6);
+    world.hosts[1].memory_bytes = 5 * GIB;
+    world.record(0).settings.priority = Priority::Low;
+    world.record(4).settings.priority = Priority::High;
+    world.pass(30);
+    let shortage = Hindrance::NoMemory { host: "1".into(), free_bytes: 0 };
+    assert_eq!(world.cluster.evacuation("0")[2], Placement { uuid: "0", hosts: Err(shortage.clone()) });
+    lose(&mut world, 0);
+    assert!(world.vms[4].launches_s[1] < world.vms[2].launches_s[1]);
+    assert_eq!(condition(&world, 0), Condition::Down(Err(shortage)));
+}
+
+fn a_group_is_kept_apart_while_that_is_possible() {
+    let mut world = World::running(3, 2);
+    world.hosts[2].memory_bytes = 2 * GIB;
+    (0..2).for_each(|vm| world.record(vm).settings.apart = Some("db".into()));
+    world.pass(30);
+    lose(&mut world, 0);
+    assert_eq!(world.runner(0), Some(2));
+    lose(&mut world, 2);
+    assert_eq!(world.runner(0), Some(1));
+}
+
+fn only_allowed_hosts_with_all_volumes_qualify() {
+    let mut world = World::running(3, 1);
+    world.record(0).settings.hosts = ["0".into(), "2".into()].into();
+    assert_eq!(world.cluster.evacuation("0")[0].hosts, Ok(vec!["2"]));
+    world.record(0).profile.volumes.insert("second".into());
+    assert_eq!(world.cluster.evacuation("0")[0].hosts, Err(Hindrance::NoHost));
+}
+
+fn an_overcommitted_host_restarts_its_own_vms_four_at_a_time() {
+    let mut world = World::running(1, 6);
+    world.hosts[0].memory_bytes = 2 * GIB;
+    world.power_off(0);
+    world.connect(0);
+    for expected in [4, 6] {
+        world.pass(6);
+        assert_eq!((0..6).filter_map(|vm| world.runner(vm)).count(), expected);
+    }
+}
+
+fn a_failed_start_elsewhere_keeps_the_saved_memory() {
+    let mut world = World::running(2, 1);
+    world.domain(0, 0).saved_memory = Some(world.vms[0].disk);
+    world.enter(0, 0, Phase::Ended(Ending::Deliberate));
+    world.account(0, 0);
+    world.domain(1, 0).definition = world.domain(0, 0).definition;
+    world.domain(1, 0).fails_to_start = true;
+    assert!(world.prepare(1, 0, Phase::Prepared));
+    world.pass(5);
+    assert!(world.domain(0, 0).saved_memory.is_some() && world.prepare(0, 0, Phase::Prepared));
+}
+
+fn autostart_on_a_former_home_does_not_revive_a_stopped_vm() {
+    let mut world = World::running(2, 1);
+    lose(&mut world, 0);
+    world.enter(1, 0, Phase::Ended(Ending::Deliberate));
+    world.pass(1);
+    world.connect(0);
+    assert!(!world.prepare(0, 0, Phase::Prepared));
+}
+
+fn an_excluded_vm_is_left_alone() {
+    let mut world = World::running(2, 1);
+    world.record(0).settings.is_excluded = true;
+    lose(&mut world, 0);
+    assert_eq!(condition(&world, 0), Condition::Stopped);
+    assert!(world.prepare(1, 0, Phase::Prepared));
+}

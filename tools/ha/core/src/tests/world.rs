@@ -1,0 +1,435 @@
+//! Hosts with libvirt on one volume. Each step is one access under the lock of a record, or one action of libvirt.
+//!
+//! The disks have no locks here, so the records alone must keep a VM from running twice. States are version numbers.
+
+use crate::*;
+use std::collections::{BTreeMap, BTreeSet};
+
+pub(super) const GIB: u64 = 1 << 30;
+const LATE_S: u64 = 2;
+const SHORT_LIMIT_S: u64 = 8;
+pub(super) const LEASE_S: u64 = 12;
+pub(super) const FAILOVER_S: u64 = 75;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Phase {
+    Claimed,
+    Installed,
+    /// The hook has yet to be asked.
+    Requested,
+    Prepared,
+    /// The guest runs, but the hook has not been told.
+    Launched,
+    Incoming {
+        source: usize,
+        is_persistent: bool,
+    },
+    Running,
+    /// The guest has moved on.
+    Left,
+    Ended(Ending),
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct Process {
+    pub(super) phase: Phase,
+    incarnation: u64,
+    is_suspended: bool,
+    has_migrated_definition: bool,
+    is_automatic: bool,
+}
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct Domain {
+    pub(super) definition: Option<u64>,
+    pub(super) firmware: u64,
+    /// The version of the disk that it belongs to.
+    pub(super) saved_memory: Option<u64>,
+    pub(super) process: Option<Process>,
+    pub(super) fails_to_start: bool,
+}
+
+#[derive(Default)]
+pub(super) struct Host {
+    pub(super) is_on: bool,
+    pub(super) can_resume: bool,
+    pub(super) silent_since_s: Option<u64>,
+    pub(super) service: Option<Scheduler>,
+    pub(super) memory_bytes: u64,
+    pub(super) domains: BTreeMap<usize, Domain>,
+    incarnation: u64,
+    is_awaited: bool,
+    /// What the service has planned, and not yet claimed.
+    plan: Vec<usize>,
+}
+
+#[derive(Clone, Default)]
+pub(super) struct Vm {
+    pub(super) stored_definition: u64,
+    pub(super) stored_firmware: u64,
+    pub(super) disk: u64,
+    /// The user has stopped it, and the hook has recorded that.
+    pub(super) must_stay_off: bool,
+    /// It was recorded as running, and no user has stopped it since.
+    pub(super) must_run: bool,
+    pub(super) launches_s: Vec<u64>,
+    pub(super) attempts: u32,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Writes {
+    pub(super) records: u64,
+    pub(super) states: u64,
+    pub(super) presence: u64,
+}
+
+#[derive(Default)]
+pub(super) struct World {
+    pub(super) now_s: u64,
+    pub(super) hosts: Vec<Host>,
+    pub(super) vms: Vec<Vm>,
+    pub(super) cluster: Cluster,
+    pub(super) writes: Writes,
+    pub(super) is_traced: bool,
+    version: u64,
+}
+
+impl World {
+    /// VM `n` has 1 GiB, and has long been running on host `n % hosts`.
+    pub(super) fn running(hosts: usize, vms: usize) -> Self {
+        let mut world = Self { vms: vec![Vm::default(); vms], ..Self::default() };
+        for host in 0..hosts {
+            world.hosts.push(Host { memory_bytes: 64 * GIB, ..Host::default() });
+            world.connect(host);
+        }
+        for vm in 0..vms {
+            world.domain(vm % hosts, vm).definition = Some(world.new_version());
+            world.prepare(vm % hosts, vm, Phase::Prepared);
+        }
+        world.pass(2);
+        world.now_s += 3600;
+        world.pass(1);
+        world
+    }
+
+    pub(super) fn new_version(&mut self) -> u64 {
+        self.version += 1;
+        self.version
+    }
+
+    pub(super) fn domain(&mut self, host: usize, vm: usize) -> &mut Domain {
+        self.hosts[host].domains.entry(vm).or_default()
+    }
+
+    pub(super) fn record(&mut self, vm: usize) -> &mut Record {
+        self.cluster.records.entry(vm.to_string()).or_default()
+    }
+
+    fn process(&self, host: usize, vm: usize) -> Option<&Process> {
+        self.hosts[host].domains.get(&vm)?.process.as_ref()
+    }
+
+    pub(super) fn phase(&self, host: usize, vm: usize) -> Option<Phase> {
+        self.process(host, vm).map(|process| process.phase)
+    }
+
+    pub(super) fn enter(&mut self, host: usize, vm: usize, phase: Phase) {
+        let incarnation = self.hosts[host].incarnation;
+        let new =
+            Process { phase, incarnation, is_suspended: false, has_migrated_definition: false, is_automatic: phase == Phase::Claimed };
+        self.domain(host, vm).process.get_or_insert(new).phase = phase;
+        if self.is_traced {
+            let Domain { definition, firmware, .. } = self.domain(host, vm);
+            println!("VM {vm}, host {host}: {phase:?} with definition {definition:?} and firmware {firmware}");
+        }
+    }
+
+    /// The host on which the processors of the guest run.
+    pub(super) fn runner(&self, vm: usize) -> Option<usize> {
+        let runs = |process: &Process| matches!(process.phase, Phase::Launched | Phase::Running) && !process.is_suspended;
+        let mut runners = (0..self.hosts.len()).filter(|host| self.process(*host, vm).is_some_and(runs));
+        let runner = runners.next();
+        assert_eq!(runners.next(), None, "VM {vm} runs twice");
+        runner
+    }
+
+    pub(super) fn is_connected(&self, host: usize) -> bool {
+        self.hosts[host].is_on && self.hosts[host].silent_since_s.is_none()
+    }
+
+    fn is_member(&self, host: usize) -> bool {
+        self.cluster.members.contains(&host.to_string())
+    }
+
+    pub(super) fn change<T>(&mut self, host: usize, vm: usize, change: impl FnOnce(&mut Record, &Actor) -> T) -> T {
+        assert!(self.is_connected(host));
+        let members = std::mem::take(&mut self.cluster.members);
+        let actor = Actor { host: host.to_string(), can_resume: self.hosts[host].can_resume, members, now_ms: self.now_s as i64 * 1000 };
+        let before = self.record(vm).clone();
+        let result = change(self.record(vm), &actor);
+        if before != *self.record(vm) {
+            self.writes.records += 1;
+            if self.is_traced {
+                let Record { home, instances, stale, is_wanted, .. } = self.record(vm);
+                println!("VM {vm}, host {host}: home {home}, stale {stale:?}, wanted {is_wanted}, {instances:?}");
+            }
+        }
+        self.cluster.members = actor.members;
+        result
+    }
+
+    pub(super) fn isolate(&mut self, host: usize) {
+        self.hosts[host].silent_since_s.get_or_insert(self.now_s);
+    }
+
+    pub(super) fn power_off(&mut self, host: usize) {
+        self.isolate(host);
+        self.hosts[host].is_on = false;
+        self.hosts[host].domains.values_mut().for_each(|domain| domain.process = None);
+        self.kill_service(host);
+    }
+
+    pub(super) fn kill_service(&mut self, host: usize) {
+        self.hosts[host].service = None;
+        self.hosts[host].plan.clear();
+        for process in self.hosts[host].domains.values_mut().filter_map(|domain| domain.process.as_mut()) {
+            if matches!(process.phase, Phase::Claimed | Phase::Installed) {
+                process.phase = Phase::Ended(Ending::FailedStart);
+            }
+        }
+    }
+
+    pub(super) fn evict(&mut self, host: usize) {
+        self.cluster.members.remove(&host.to_string());
+        self.cluster.receivers.remove(&host.to_string());
+    }
+
+    /// Boots a host or ends its outage, and starts its service.
+    pub(super) fn connect(&mut self, number: usize) {
+        let rejoins = !self.is_member(number) || !self.hosts[number].is_on;
+        let host = &mut self.hosts[number];
+        host.is_on = true;
+        host.is_awaited = false;
+        host.silent_since_s = None;
+        host.service.get_or_insert_default();
+        if !rejoins {
+            return;
+        }
+        host.incarnation += 1;
+        for process in host.domains.values_mut().filter_map(|domain| domain.process.as_mut()) {
+            process.phase = match process.phase {
+                Phase::Running if host.can_resume => continue,
+                Phase::Claimed | Phase::Installed | Phase::Left | Phase::Ended(_) => continue,
+                // QEMU's own locks decide a start that has waited through an eviction.
+                Phase::Requested | Phase::Prepared => Phase::Ended(Ending::FailedStart),
+                _ => Phase::Ended(Ending::Interrupted(Cause::Crash)),
+            };
+        }
+        self.evict(number);
+        self.cluster.members.insert(number.to_string());
+    }
+
+    /// The hook, before a start or an incoming migration.
+    pub(super) fn prepare(&mut self, host: usize, vm: usize, phase: Phase) -> bool {
+        if self.phase(host, vm) != Some(Phase::Requested) && self.record(vm).concerns(&host.to_string()) {
+            self.account(host, vm);
+        }
+        let domain = self.domain(host, vm).clone();
+        let start = Start {
+            is_incoming: phase != Phase::Prepared,
+            has_saved_memory: domain.saved_memory.is_some(),
+            has_older_definition: domain.definition < Some(self.vms[vm].stored_definition),
+        };
+        let Ok(needs_firmware) = self.change(host, vm, |record, actor| record.admit(actor, start)) else { return false };
+        if needs_firmware {
+            self.domain(host, vm).firmware = self.vms[vm].stored_firmware;
+        }
+        self.domain(host, vm).saved_memory.take_if(|_| start.is_incoming);
+        self.enter(host, vm, phase);
+        true
+    }
+
+    /// What the hook and the service share.
+    pub(super) fn account(&mut self, host: usize, vm: usize) -> Option<Chore> {
+        let domain = self.domain(host, vm).clone();
+        let incarnation = self.hosts[host].incarnation;
+        let run = match self.phase(host, vm) {
+            None => Run::Absent,
+            Some(Phase::Running | Phase::Launched) => Run::Running,
+            Some(Phase::Ended(ending)) => Run::Ended(ending),
+            Some(_) => Run::InTransition,
+        };
+        let local = Local {
+            run,
+            profile: (domain.definition.is_some() || run == Run::Running).then(|| Profile { memory_bytes: GIB, ..Profile::default() }),
+            has_migrated_definition: domain.process.as_ref().is_some_and(|process| process.has_migrated_definition),
+            has_rejoined: domain.process.as_ref().is_some_and(|process| process.incarnation != incarnation),
+        };
+        let duties = self.change(host, vm, |record, actor| record.account(actor, &local));
+        let Vm { stored_definition, stored_firmware, .. } = &mut self.vms[vm];
+        let definition = domain.definition.filter(|_| duties.saves_definition);
+        let firmware = Some(domain.firmware).filter(|_| duties.saves_firmware && local.profile.is_some());
+        for (stored, saved) in [(stored_definition, definition), (stored_firmware, firmware)] {
+            let Some(saved) = saved.filter(|saved| saved != stored) else { continue };
+            assert!(saved > *stored, "host {host} replaces the state of VM {vm} with an older one");
+            *stored = saved;
+            self.writes.states += 1;
+        }
+        match run {
+            Run::Ended(_) => self.domain(host, vm).process = None,
+            Run::Running if duties.chore != Some(Chore::Kill) => {
+                self.domain(host, vm).process.as_mut().unwrap().incarnation = incarnation;
+                self.vms[vm].must_run = true;
+                self.vms[vm].must_stay_off = false;
+            }
+            _ => {}
+        }
+        duties.chore
+    }
+
+    fn install(&mut self, host: usize, vm: usize) {
+        let Vm { stored_definition, stored_firmware, .. } = self.vms[vm];
+        let is_running = self.phase(host, vm) == Some(Phase::Running);
+        let is_home = self.record(vm).home == host.to_string();
+        let domain = self.domain(host, vm);
+        domain.definition = Some(stored_definition);
+        domain.saved_memory.take_if(|_| !is_home);
+        if !is_running {
+            domain.firmware = stored_firmware;
+        }
+    }
+
+    fn launch(&mut self, host: usize, number: usize) {
+        let domain = self.domain(host, number).clone();
+        self.vms[number].attempts += 1;
+        if domain.fails_to_start {
+            return self.enter(host, number, Phase::Ended(Ending::FailedStart));
+        }
+        assert!(self.record(number).lists(&host.to_string()), "VM {number} starts on a host that is not listed");
+        let disk = self.new_version();
+        let vm = &mut self.vms[number];
+        assert!(!(vm.must_stay_off && domain.process.unwrap().is_automatic), "VM {number} was stopped by the user");
+        assert!(domain.definition >= Some(vm.stored_definition), "VM {number} starts from an outdated definition");
+        assert!(domain.firmware >= vm.stored_firmware, "VM {number} starts with an outdated TPM");
+        assert!(domain.saved_memory.is_none_or(|saved| saved == vm.disk), "VM {number} starts from outdated memory");
+        vm.disk = disk;
+        vm.launches_s.push(self.now_s);
+        self.domain(host, number).saved_memory = None;
+        self.enter(host, number, Phase::Launched);
+    }
+
+    fn finish_migration(&mut self, source: usize, host: usize, vm: usize, is_persistent: bool) {
+        if self.runner(vm) != Some(source) || self.phase(source, vm) != Some(Phase::Running) || !self.is_connected(source) {
+            return self.enter(host, vm, Phase::Ended(Ending::Deliberate));
+        }
+        let original = self.domain(source, vm).clone();
+        let domain = self.domain(host, vm);
+        domain.firmware = original.firmware;
+        if is_persistent {
+            domain.definition = original.definition;
+            domain.process.as_mut().unwrap().has_migrated_definition = true;
+        }
+        self.enter(source, vm, Phase::Left);
+        self.enter(host, vm, Phase::Running);
+    }
+
+    /// The next step of a start or a migration.
+    pub(super) fn advance(&mut self, host: usize, vm: usize) {
+        let is_suspended = self.process(host, vm).is_some_and(|process| process.is_suspended);
+        match self.phase(host, vm).filter(|_| self.is_connected(host) && !is_suspended) {
+            Some(Phase::Claimed) => {
+                if !self.record(vm).is_current_on(&host.to_string()) || self.domain(host, vm).definition.is_none() {
+                    self.install(host, vm);
+                }
+                self.enter(host, vm, Phase::Installed);
+            }
+            Some(Phase::Installed) if self.change(host, vm, Record::admit_installed) => self.enter(host, vm, Phase::Requested),
+            Some(Phase::Requested) if self.prepare(host, vm, Phase::Prepared) => {}
+            Some(Phase::Installed | Phase::Requested) => self.enter(host, vm, Phase::Ended(Ending::FailedStart)),
+            Some(Phase::Prepared) => self.launch(host, vm),
+            Some(Phase::Launched) => {
+                self.enter(host, vm, Phase::Running);
+                self.account(host, vm);
+            }
+            Some(Phase::Incoming { source, is_persistent }) => self.finish_migration(source, host, vm, is_persistent),
+            Some(Phase::Left) => self.enter(host, vm, Phase::Ended(Ending::Migrated)),
+            _ => {}
+        }
+    }
+
+    /// One round of a service, up to its plan.
+    pub(super) fn serve(&mut self, host: usize) {
+        let silence_s = |name: &String| self.hosts[name.parse::<usize>().unwrap()].silent_since_s.map_or(0, |since_s| self.now_s - since_s);
+        let peer =
+            |name: &String| Peer { name: name.clone(), silent_ms: Some(silence_s(name) * 1000), is_absent: silence_s(name) > LATE_S };
+        let peers: Vec<Peer> = self.cluster.members.iter().map(peer).collect();
+        let is_connected = self.is_connected(host);
+        let Some(scheduler) = self.hosts[host].service.as_mut().filter(|_| is_connected) else { return };
+        if !scheduler.observe(&peers, 16_400, self.now_s * 1000) {
+            return;
+        }
+        if scheduler.take_renewal() || !self.cluster.receivers.contains_key(&host.to_string()) {
+            self.cluster
+                .receivers
+                .insert(host.to_string(), Capacity { memory_bytes: self.hosts[host].memory_bytes, volumes: BTreeSet::new() });
+            self.writes.presence += 1;
+        }
+        peers.iter().filter(|peer| peer.is_absent).for_each(|peer| self.hosts[peer.name.parse::<usize>().unwrap()].is_awaited = true);
+        for vm in Vec::from_iter(self.hosts[host].domains.keys().copied()) {
+            match self.account(host, vm) {
+                Some(Chore::Kill) => self.enter(host, vm, Phase::Ended(Ending::Interrupted(Cause::Crash))),
+                Some(Chore::Install) => {
+                    self.install(host, vm);
+                    self.change(host, vm, |record, actor| record.note_installed(&actor.host));
+                }
+                Some(Chore::Retire) => {
+                    self.domain(host, vm).definition = None;
+                    self.domain(host, vm).saved_memory = None;
+                }
+                Some(Chore::Forget) => panic!("VM {vm} is forgotten, although no user has undefined it"),
+                None => {}
+            }
+        }
+        let plan = self.hosts[host].service.as_mut().unwrap().starts(&self.cluster, &host.to_string(), self.now_s as i64 * 1000);
+        self.hosts[host].plan = plan.iter().map(|uuid| uuid.parse().unwrap()).collect();
+    }
+
+    pub(super) fn claim(&mut self, host: usize) {
+        for vm in std::mem::take(&mut self.hosts[host].plan) {
+            if self.is_connected(host) && self.phase(host, vm).is_none() && self.change(host, vm, Record::claim) == Claim::Granted {
+                self.enter(host, vm, Phase::Claimed);
+            }
+        }
+    }
+
+    /// Lets a second pass for the membership and for the threads that suspend VMs.
+    pub(super) fn tick(&mut self) {
+        self.now_s += 1;
+        let has_survivor = (0..self.hosts.len()).any(|host| self.is_connected(host));
+        for number in 0..self.hosts.len() {
+            let host = &mut self.hosts[number];
+            let silent_s = host.silent_since_s.map_or(0, |since_s| self.now_s - since_s);
+            let contact = if silent_s >= SHORT_LIMIT_S { Contact::Isolated { is_outlasted: false } } else { Contact::Member };
+            for process in host.domains.values_mut().filter_map(|domain| domain.process.as_mut()) {
+                let is_guest = matches!(process.phase, Phase::Launched | Phase::Running);
+                let has_rejoined = process.incarnation != host.incarnation;
+                process.is_suspended = is_guest && treatment(&[contact], process.is_suspended, has_rejoined) == Treatment::Suspend;
+            }
+            if has_survivor && silent_s >= if host.is_awaited { LEASE_S } else { FAILOVER_S } {
+                self.evict(number);
+            }
+        }
+    }
+
+    /// Everything takes one step in each second.
+    pub(super) fn pass(&mut self, seconds: u64) {
+        for _ in 0..seconds {
+            self.tick();
+            for host in 0..self.hosts.len() {
+                Vec::from_iter(self.hosts[host].domains.keys().copied()).into_iter().for_each(|vm| self.advance(host, vm));
+                self.serve(host);
+                self.claim(host);
+            }
+        }
+    }
+}

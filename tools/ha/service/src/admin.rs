@@ -1,0 +1,135 @@
+//! The changes that `luna ha` makes.
+
+use crate::bookkeeping::{Entry, record_root};
+use crate::report::{drop_dead_services, hindrance_text, why_uncovered};
+use crate::store::Survey;
+use crate::volume::Volume;
+use anyhow::{Context, Result, bail, ensure};
+use luna_client::escape::escaped;
+use luna_client::local_time::now_ms;
+use luna_client::{paste, progress};
+use luna_control::ha::HaEvent;
+use luna_guests::Host;
+use luna_guests::domains::DomainCache;
+use luna_ha_core::{Actor, Condition, Record, Settings};
+use std::time::{Duration, Instant};
+
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// A running service has announced itself by then.
+const MAX_ROLL_CALL: Duration = Duration::from_secs(15);
+const MAX_START_WAIT: Duration = Duration::from_secs(300);
+
+/// Enables HA, and waits until the services have reported their hosts and VMs.
+pub fn enable(volume: &Volume) -> Result<()> {
+    let advice = || format!("the daemon is of an earlier release; run 'luna restart {}' first", paste::path(&volume.root));
+    volume.status.on_evict.with_context(advice)?;
+    volume.store.enable(volume.status.volume.slots)?;
+    volume.tell(HaEvent::Enabled, "");
+    progress::notice("waiting for the services of all hosts");
+    let deadline = Instant::now() + MAX_ROLL_CALL;
+    let mut known_vms = None;
+    while Instant::now() < deadline {
+        let survey = volume.survey()?;
+        let is_complete = survey.presences.len() == survey.cluster.members.len();
+        if is_complete && known_vms.replace(survey.cluster.records.len()) == Some(survey.cluster.records.len()) {
+            break;
+        }
+        std::thread::sleep(2 * POLL_INTERVAL);
+    }
+    Ok(())
+}
+
+/// The VMs keep running where they are.
+pub fn disable(volume: &Volume) -> Result<()> {
+    if volume.has_policy() {
+        volume.store.disable()?;
+        volume.tell(HaEvent::Disabled, "");
+    }
+    Ok(())
+}
+
+/// The UUID of the VM with this name or UUID. It need not have a record if it is defined on this host.
+fn find(volume: &Volume, survey: &Survey, vm: &str) -> Result<String> {
+    let keeper = volume.keeper()?;
+    let recorded = survey.cluster.records.iter().filter(|(uuid, record)| *uuid == vm || record.profile.name == vm).map(|(uuid, _)| uuid);
+    let damaged = survey.damaged.iter().filter(|uuid| *uuid == vm || keeper.stored(uuid).is_ok_and(|domain| domain.name == vm));
+    let mut uuids = Vec::from_iter(recorded.chain(damaged).cloned());
+    ensure!(uuids.len() <= 1, "several VMs are called {}; specify one of their UUIDs: {}", escaped(vm), uuids.join(", "));
+    if let Some(uuid) = uuids.pop() {
+        return Ok(uuid);
+    }
+    let domain = DomainCache::default().list(&Host::default())?.into_values().find(|domain| domain.name == vm || domain.uuid == vm);
+    let domain = domain.with_context(|| {
+        format!("no VM is called {}; if it has not run since HA was enabled, run this command on the host where it is defined", escaped(vm))
+    })?;
+    ensure!(record_root(&domain).as_ref() == Some(&volume.root), "the first disk of {} is not on {}", escaped(vm), escaped(&volume.root));
+    let mut entry = Entry::lock(volume, &keeper, &domain.uuid)?;
+    if entry.record().home.is_empty() {
+        entry.locked.record.home.clone_from(&volume.host);
+    }
+    entry.settle(Some(&domain))?.saved.map(|()| domain.uuid.clone())
+}
+
+/// Returns the UUID. A damaged record is rebuilt from the stored definition.
+fn change(volume: &Volume, vm: &str, change: impl FnOnce(&mut Record, &Actor) -> Result<()>) -> Result<String> {
+    let uuid = find(volume, &volume.survey()?, vm)?;
+    let keeper = volume.keeper()?;
+    let mut entry = Entry::lock(volume, &keeper, &uuid)?;
+    if entry.record().profile.name.is_empty() {
+        let profile = &mut entry.locked.record.profile;
+        let stored = keeper.stored(&uuid).ok();
+        profile.memory_bytes = stored.as_ref().map_or(0, |stored| stored.memory_bytes);
+        profile.name = stored.map_or_else(|| uuid.clone(), |stored| stored.name);
+    }
+    change(&mut entry.locked.record, &entry.actor)?;
+    entry.locked.commit().map(|()| uuid.clone())
+}
+
+/// Changes the settings of a VM.
+pub fn configure(volume: &Volume, vm: &str, edit: impl FnOnce(&mut Settings)) -> Result<()> {
+    let apply = |record: &mut Record, actor: &Actor| {
+        edit(&mut record.settings);
+        let unknown = record.settings.hosts.difference(&actor.members);
+        unknown.for_each(|host| progress::warn(format!("no host called {host} has the volume mounted now")));
+        Ok(())
+    };
+    change(volume, vm, apply).map(drop)
+}
+
+/// Has the best host start a VM, and waits for that.
+pub fn start(volume: &Volume, vm: &str) -> Result<()> {
+    let shown = escaped(vm);
+    let uuid = change(volume, vm, |record, actor| {
+        ensure!(record.is_covered(), "HA does not cover {shown}, because {}; start it with virsh", why_uncovered(record));
+        record.request_start(actor);
+        Ok(())
+    })?;
+    let deadline = Instant::now() + MAX_START_WAIT;
+    while Instant::now() < deadline {
+        let mut survey = volume.survey()?;
+        drop_dead_services(&mut survey);
+        let record = survey.cluster.records.get(&uuid).with_context(|| format!("{shown} was undefined meanwhile"))?;
+        match &survey.cluster.conditions(now_ms())[uuid.as_str()] {
+            Condition::Running(_) => return Ok(()),
+            Condition::Stopped => bail!("{shown} was stopped meanwhile"),
+            Condition::Down(Err(hindrance)) => {
+                let reasons = Vec::from_iter(record.error.clone().into_iter().chain([hindrance_text(record, hindrance)]));
+                bail!("{shown} has not started: {}; HA keeps trying until you use --stop", escaped(reasons.join("; ")))
+            }
+            Condition::Down(Ok(_)) | Condition::Starting(_) => std::thread::sleep(POLL_INTERVAL),
+        }
+    }
+    bail!("{shown} has not started within {} s; see 'journalctl -u luna-ha' on the hosts", MAX_START_WAIT.as_secs())
+}
+
+/// Ends the attempts to restart a VM that is down.
+pub fn stop(volume: &Volume, vm: &str) -> Result<()> {
+    let give_up = |record: &mut Record, actor: &Actor| {
+        if let Some(host) = record.live_hosts(&actor.members).next() {
+            bail!("{} is running or starting on {host}; stop it there with 'virsh shutdown'", escaped(vm));
+        }
+        record.give_up();
+        Ok(())
+    };
+    change(volume, vm, give_up).map(drop)
+}

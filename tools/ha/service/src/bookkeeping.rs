@@ -1,0 +1,149 @@
+//! Tells the record of a VM what this host has of it, and saves its state. The hook and the service share this, and it never calls libvirt.
+
+use crate::libvirt;
+use crate::marks::{Mark, Membership};
+use crate::store::LockedRecord;
+use crate::volume::{Volume, root_of};
+use anyhow::{Context, Result};
+use luna_client::daemon;
+use luna_guests::domains::{Activity, Domain, Keeper, Saving};
+use luna_ha_core::{Actor, Chore, Ending, Local, Obstacle, Profile, Record, Run};
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::time::SystemTime;
+
+/// The mount point of the volume that has the record of a domain: that of its first writable disk on Luna.
+pub(crate) fn record_root(domain: &Domain) -> Option<PathBuf> {
+    domain.writable_disks().find_map(|(_, path)| root_of(path?))
+}
+
+/// One VM under the lock of its record.
+pub(crate) struct Entry<'a> {
+    volume: &'a Volume,
+    keeper: &'a Keeper,
+    uuid: &'a str,
+    pub(crate) locked: LockedRecord<'a>,
+    pub(crate) actor: Actor,
+    membership: Membership,
+}
+
+/// What is left to do.
+pub(crate) struct Balance {
+    pub(crate) chore: Option<Chore>,
+    /// The record is updated even if the state cannot be saved.
+    pub(crate) saved: Result<()>,
+}
+
+fn roots(keeper: &Keeper, domain: &Domain) -> BTreeSet<PathBuf> {
+    domain.images().filter_map(|path| root_of(&keeper.resolve(path))).collect()
+}
+
+pub(crate) fn obstacle(keeper: &Keeper, domain: &Domain) -> Option<Obstacle> {
+    let foreign = domain.writable_disks().find(|(_, path)| path.and_then(|path| root_of(&keeper.resolve(path))).is_none());
+    let obstacles = [
+        domain.has_other_manager.then_some(Obstacle::OtherManager),
+        domain.defined.is_none().then_some(Obstacle::Transient),
+        foreign.map(|(name, _)| Obstacle::ForeignDisk(name.to_owned())),
+        domain.has_host_device.then_some(Obstacle::HostDevice),
+    ];
+    obstacles.into_iter().flatten().next()
+}
+
+impl<'a> Entry<'a> {
+    pub(crate) fn lock(volume: &'a Volume, keeper: &'a Keeper, uuid: &'a str) -> Result<Self> {
+        let locked = volume.store.lock_record(uuid)?;
+        let (actor, membership) = volume.actor()?;
+        Ok(Self { volume, keeper, uuid, locked, actor, membership })
+    }
+
+    pub(crate) fn record(&self) -> &Record {
+        &self.locked.record
+    }
+
+    pub(crate) fn profile(&self, domain: &Domain) -> Profile {
+        let id_of = |root: &PathBuf| match *root == self.volume.root {
+            true => Some(self.volume.status.volume.id.clone()),
+            false => daemon::prompt_status(root).ok().map(|status| status.fields.volume.id),
+        };
+        let known = &self.record().profile;
+        let volumes: Option<BTreeSet<String>> = roots(self.keeper, domain).iter().map(id_of).collect();
+        let obstacle = obstacle(self.keeper, domain);
+        // A disk on a volume that this host has lost looks like a local one. Only a running domain proves the difference.
+        let is_doubtful =
+            matches!(obstacle, Some(Obstacle::ForeignDisk(_))) && domain.activity == Activity::Stopped && known.volumes.len() > 1;
+        let profile = Profile { name: domain.name.clone(), memory_bytes: domain.memory_bytes, ..known.clone() };
+        match volumes.filter(|_| !is_doubtful) {
+            Some(volumes) => Profile { volumes, obstacle, ..profile },
+            None => profile,
+        }
+    }
+
+    /// The mark of a run that begins now.
+    pub(crate) fn new_mark(&self, domain: Option<&Domain>) -> Mark {
+        let record = self.record();
+        let root = self.volume.root.clone();
+        Mark {
+            name: domain.map_or(&record.profile.name, |domain| &domain.name).clone(),
+            created: SystemTime::now(),
+            roots: domain.into_iter().flat_map(|domain| roots(self.keeper, domain)).chain([root.clone()]).collect(),
+            root,
+            membership: self.membership,
+            is_incoming: false,
+            has_run: false,
+            priority: record.is_covered().then_some(record.settings.priority),
+        }
+    }
+
+    fn run(&self, domain: Option<&Domain>, mark: Option<&Mark>) -> Run {
+        let activity = domain.map_or(Activity::Stopped, |domain| domain.activity);
+        let has_process = domain.is_some_and(|domain| libvirt::process(&domain.name, self.uuid).is_some());
+        match (mark.and_then(|mark| self.volume.marks.ending(self.uuid, mark)), activity) {
+            (Some(ending), _) => Run::Ended(ending),
+            (None, Activity::Running | Activity::Paused | Activity::Stuck) if has_process => Run::Running,
+            (None, Activity::Stopped) if mark.is_none() => Run::Absent,
+            _ => Run::InTransition,
+        }
+    }
+
+    /// `domain` must have been read under this lock, or come from the hook.
+    pub(crate) fn settle(&mut self, domain: Option<&Domain>) -> Result<Balance> {
+        let marks = &self.volume.marks;
+        let mark = marks.get(self.uuid);
+        let mut run = self.run(domain, mark.as_ref());
+        // Its first disk was moved to other storage, so this record must not restart it from the old one.
+        let has_left = domain.is_some_and(|domain| record_root(domain).as_ref() != Some(&self.volume.root));
+        if has_left && run == Run::Running {
+            run = Run::Ended(Ending::Deliberate);
+        }
+        let domain = domain.filter(|_| !has_left);
+        let arrival = mark.as_ref().filter(|mark| mark.is_incoming).map(|mark| mark.created);
+        let local = Local {
+            run,
+            profile: domain.map(|domain| self.profile(domain)),
+            has_migrated_definition: arrival.is_some() && domain.is_some_and(|domain| domain.defined >= arrival),
+            has_rejoined: mark.as_ref().is_some_and(|mark| mark.membership != self.membership),
+        };
+        let duties = self.locked.record.account(&self.actor, &local);
+        // QEMU writes the migrated UEFI variables to their file only when the guest continues.
+        let has_variables = arrival.is_none() || domain.is_none_or(|domain| domain.activity != Activity::Paused);
+        let saving =
+            Saving { definition: duties.saves_definition, firmware: duties.saves_firmware && has_variables, is_in_use: run != Run::Absent };
+        let saved =
+            domain.map_or(Ok(()), |domain| self.keeper.save(domain, saving)).context("cannot save its definition and firmware state");
+        if self.record().lists(&self.actor.host) && (mark.is_some() || run == Run::Running) {
+            let mut new = self.new_mark(domain);
+            new.has_run = run == Run::Running;
+            if let Some(old) = &mark {
+                new = Mark { created: old.created, is_incoming: old.is_incoming, has_run: old.has_run || new.has_run, ..new };
+            }
+            if mark.as_ref() != Some(&new) {
+                marks.set(self.uuid, &new)?;
+            }
+        }
+        self.locked.commit()?;
+        if matches!(run, Run::Ended(_)) {
+            marks.remove(self.uuid);
+        }
+        Ok(Balance { chore: duties.chore, saved })
+    }
+}

@@ -1,0 +1,88 @@
+//! The processes of libvirt on this host: whether it is ready, and what has become of a QEMU.
+
+use crate::marks::Mark;
+use crate::store::Lack;
+use anyhow::Result;
+use luna_client::limited;
+use luna_guests::Host;
+use luna_ha_core::{Cause, Ending};
+use rustix::process::{Pid, Signal, kill_process};
+use std::fs::{self, File};
+use std::os::unix::fs::{FileExt, PermissionsExt};
+use std::path::Path;
+use std::process::Command;
+use std::time::{Duration, SystemTime};
+
+const HOOKS: &str = "/etc/libvirt/hooks/qemu.d";
+const PID_FILES: [&str; 2] = ["/run/libvirtd.pid", "/run/virtqemud.pid"];
+pub(crate) const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
+const LOG_TAIL_BYTES: u64 = 4096;
+/// File times come from a coarser clock.
+const CLOCK_TICK: Duration = Duration::from_millis(10);
+
+pub(crate) fn virsh(arguments: &[&str], timeout: Duration) -> Result<String> {
+    Host::default().virsh(arguments, timeout)
+}
+
+/// The QEMU of a domain.
+pub(crate) fn process(name: &str, uuid: &str) -> Option<Pid> {
+    let pid: i32 = fs::read_to_string(format!("/run/libvirt/qemu/{name}.pid")).ok()?.trim().parse().ok()?;
+    let command_line = fs::read(format!("/proc/{pid}/cmdline")).ok()?;
+    // `-uuid` has another value if the domain has a hardware UUID.
+    let name_argument = format!("guest={},", name.replace(',', ",,"));
+    let is_own = |argument: &[u8]| argument == uuid.as_bytes() || argument.starts_with(name_argument.as_bytes());
+    command_line.split(|byte| *byte == 0).any(is_own).then(|| Pid::from_raw(pid))?
+}
+
+/// Returns whether the domain had a process.
+pub(crate) fn signal(name: &str, uuid: &str, signal: Signal) -> bool {
+    process(name, uuid).is_some_and(|pid| kill_process(pid, signal).is_ok())
+}
+
+pub(crate) fn is_host_shutting_down() -> bool {
+    let state = || limited::output(Command::new("systemctl").arg("is-system-running"), QUERY_TIMEOUT);
+    Path::new("/run/systemd/system").exists() && state().is_some_and(|state| state.trim_ascii() == b"stopping")
+}
+
+/// Before version 10.5, libvirt does not tell its hook the reason, but has just written it to the log of the domain.
+fn logged_reason(mark: &Mark) -> Option<String> {
+    let log = File::open(format!("/var/log/libvirt/qemu/{}.log", mark.name)).ok()?;
+    let metadata = log.metadata().ok().filter(|metadata| metadata.modified().is_ok_and(|time| time + CLOCK_TICK >= mark.created))?;
+    let mut tail = vec![0; metadata.len().min(LOG_TAIL_BYTES) as usize];
+    log.read_exact_at(&mut tail, metadata.len().saturating_sub(LOG_TAIL_BYTES)).ok()?;
+    let tail = String::from_utf8_lossy(&tail);
+    let mut last_run = tail.lines().rev().take_while(|line| !line.contains(": starting up libvirt version"));
+    last_run.find_map(|line| Some(line.split_once(": shutting down, reason=")?.1.to_owned()))
+}
+
+/// `reason` is the name of a `virDomainShutoffReason`. Only those that are known to be deliberate keep a VM off.
+pub(crate) fn ending(mark: &Mark, reason: Option<&str>) -> Ending {
+    match reason.map(String::from).or_else(|| logged_reason(mark)).as_deref() {
+        Some("migrated") => Ending::Migrated,
+        Some("failed") | None if !mark.has_run => Ending::FailedStart,
+        _ if is_host_shutting_down() => Ending::Interrupted(Cause::HostShutdown),
+        Some("shutdown" | "destroyed" | "saved" | "from snapshot" | "from-snapshot") => Ending::Deliberate,
+        _ => Ending::Interrupted(Cause::Crash),
+    }
+}
+
+/// The UUIDs of the domains that are running or starting.
+pub(crate) fn active_domains() -> Result<String> {
+    virsh(&["list", "--uuid"], QUERY_TIMEOUT)
+}
+
+/// What keeps libvirt from working with HA.
+pub(crate) fn lack() -> Option<Lack> {
+    // This also makes libvirt probe QEMU now, and not during the first failover.
+    if virsh(&["capabilities"], 6 * QUERY_TIMEOUT).is_err() {
+        return Some(Lack::Libvirt);
+    }
+    let hook = Path::new(HOOKS).join("luna");
+    let is_executable = hook.metadata().is_ok_and(|metadata| metadata.permissions().mode() & 0o100 != 0);
+    if !is_executable || !fs::read_to_string(&hook).is_ok_and(|script| script.contains("luna ha-hook")) {
+        return Some(Lack::Hook);
+    }
+    // libvirt looks for hooks only when it starts. An upgrade replaces the file, but not its directory.
+    let started: SystemTime = PID_FILES.iter().filter_map(|path| fs::metadata(path).ok()?.modified().ok()).max()?;
+    (started < fs::metadata(HOOKS).ok()?.created().ok()?).then_some(Lack::LoadedHook)
+}

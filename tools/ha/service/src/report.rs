@@ -1,0 +1,299 @@
+//! What `luna ha`, `luna status`, the metrics and the dashboard say. The names of the fields are JSON keys.
+//!
+//! Invariant: it follows from the records and the membership, so it is true even if no service is running.
+
+use crate::store::{Lack, Survey};
+use crate::volume::Volume;
+use anyhow::Result;
+use luna_client::duration::approximate;
+use luna_client::local_time::{from_unix_ms, now_ms};
+use luna_client::paste;
+use luna_client::processes::enumerate;
+use luna_client::size::human;
+use luna_ha_core::{Cause, Condition, Hindrance, Obstacle, Outage, Priority, RENEWAL_MS, Record, Settings};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+/// A service renews nothing while a host is silent.
+const MAX_PRESENCE_AGE_MS: u64 = 4 * RENEWAL_MS;
+
+/// The state of a VM in one word.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum VmState {
+    /// It would be restarted.
+    Running,
+    /// A host is starting it.
+    Starting,
+    /// It should run, but does not.
+    Down,
+    /// By the user.
+    Stopped,
+    /// HA would not restart it.
+    Uncovered,
+    /// Its record is damaged.
+    Unknown,
+}
+
+impl VmState {
+    /// With their names in JSON.
+    pub const ALL: [(Self, &str); 6] = [
+        (Self::Running, "running"),
+        (Self::Starting, "starting"),
+        (Self::Down, "down"),
+        (Self::Stopped, "stopped"),
+        (Self::Uncovered, "uncovered"),
+        (Self::Unknown, "unknown"),
+    ];
+
+    /// Whether the VM is down, or may be.
+    pub fn needs_attention(self) -> bool {
+        matches!(self, Self::Down | Self::Unknown)
+    }
+}
+
+/// One VM.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Vm {
+    /// That of its domain.
+    pub name: String,
+    /// That of its domain.
+    pub uuid: String,
+    /// Where it runs, or is defined while it is stopped.
+    pub host: Option<String>,
+    /// For scripts.
+    pub state: VmState,
+    /// The state and its reasons, for people.
+    pub text: String,
+    /// When it came back from its last failure.
+    pub restarted_ms: Option<i64>,
+    /// As configured.
+    pub memory_bytes: u64,
+    /// What the administrator has chosen.
+    pub settings: Settings,
+}
+
+impl Vm {
+    /// Those that differ from the defaults.
+    pub fn settings_text(&self) -> String {
+        let Settings { priority, apart, hosts, .. } = &self.settings;
+        let parts = [
+            (*priority == Priority::High).then(|| "high".to_owned()),
+            (*priority == Priority::Low).then(|| "low".to_owned()),
+            apart.as_ref().map(|group| format!("apart={group}")),
+            (!hosts.is_empty()).then(|| format!("hosts={}", Vec::from_iter(hosts.clone()).join(","))),
+        ];
+        parts.into_iter().flatten().reduce(|all, part| format!("{all} {part}")).unwrap_or_else(|| "-".into())
+    }
+}
+
+/// One host.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Host {
+    /// Its name in the cluster.
+    pub name: String,
+    /// It receives VMs.
+    pub is_ready: bool,
+    /// `--drain` is in effect.
+    pub is_drained: bool,
+    /// The memory for further VMs.
+    pub free_bytes: u64,
+    /// Its state, for people.
+    pub text: String,
+    /// What it lacks, and what is wrong with its VMs.
+    pub problems: Vec<String>,
+}
+
+/// The default is a volume without HA.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Report {
+    /// Otherwise, all else is empty.
+    pub is_enabled: bool,
+    /// Sorted by name.
+    pub hosts: Vec<Host>,
+    /// Sorted by name.
+    pub vms: Vec<Vm>,
+    /// A sentence for each host whose VMs would not all find a place if it failed.
+    pub shortfalls: Vec<String>,
+}
+
+pub(crate) fn hindrance_text(record: &Record, hindrance: &Hindrance) -> String {
+    match hindrance {
+        Hindrance::Held(hosts) => {
+            format!("{} failed soon after starting it, so it waits for --start", enumerate(Vec::from_iter(hosts.clone())))
+        }
+        Hindrance::BackingOff { failures, delay_ms } => {
+            format!("it has failed {failures} times in a row, and the next attempt is in {}", approximate(delay_ms / 1000))
+        }
+        Hindrance::NoHost if !record.settings.hosts.is_empty() => "no host that --hosts allows is ready for it".into(),
+        Hindrance::NoHost if record.profile.volumes.len() > 1 => "no host with all its volumes is ready for it".into(),
+        Hindrance::NoHost => "no host is ready for it".into(),
+        Hindrance::NoMemory { host, free_bytes } => {
+            format!("it needs {}, and {host} has {} free", human(record.profile.memory_bytes), human(*free_bytes))
+        }
+    }
+}
+
+pub(crate) fn why_uncovered(record: &Record) -> String {
+    match record.obstacle() {
+        None => "it is excluded".into(),
+        Some(Obstacle::Transient) => "it is a transient domain".into(),
+        Some(Obstacle::OtherManager) => "OpenStack manages it".into(),
+        Some(Obstacle::ForeignDisk(disk)) => format!("its disk {disk} is not on a Luna volume"),
+        Some(Obstacle::HostDevice) => "it has a device of its host; name the hosts that have the same one with --hosts".into(),
+    }
+}
+
+fn cause_text(outage: &Outage) -> String {
+    match outage.cause {
+        Cause::HostFailure => format!("{} failed", outage.host),
+        Cause::HostShutdown => format!("{} was shut down", outage.host),
+        Cause::Crash => format!("it crashed or was killed on {}", outage.host),
+        Cause::Request => "its start was requested".into(),
+    }
+}
+
+fn lack_text(lack: Lack, volume: &Volume) -> String {
+    match lack {
+        Lack::Service => {
+            "the service is not running; run 'systemctl enable --now luna-ha' there, or --drain a host that is to run no VMs".into()
+        }
+        Lack::Libvirt => "libvirt does not answer; check 'virsh version' there".into(),
+        Lack::Hook => "/etc/libvirt/hooks/qemu.d/luna is missing or outdated; install that of this release, and restart libvirt".into(),
+        Lack::LoadedHook => "libvirt was started before Luna's hook was installed; run 'systemctl restart libvirtd' there".into(),
+        Lack::OnEvict => "the mount lacks the option on_evict=/usr/libexec/luna/stop-vms; add it to /etc/fstab, and mount again".into(),
+        Lack::CurrentDaemon => format!("its daemon is of an earlier release; run 'luna restart {}' there", paste::path(&volume.root)),
+    }
+}
+
+fn down_text(volume: &Volume, record: &Record, prospect: &Result<&str, Hindrance>) -> String {
+    let outage = record.outage.as_ref().filter(|outage| outage.ended_ms.is_none());
+    let lost = volume.status.lost.iter().find(|lost| lost.name == record.home && lost.at_ms > 0);
+    let since_ms = outage.map(|outage| outage.began_ms).or(lost.map(|lost| lost.at_ms as i64));
+    let duration = since_ms.map(|since_ms| format!(" for {}", approximate(since_ms.abs_diff(now_ms()) / 1000))).unwrap_or_default();
+    let cause = outage.map_or_else(|| format!("{} failed", record.home), cause_text);
+    let prospect = match prospect {
+        Ok(host) if volume.status.members.iter().any(|member| member.name == record.home) => format!("{host} is to start it"),
+        Ok(host) => format!("{host} is to start it, unless {} returns first", record.home),
+        Err(hindrance) => hindrance_text(record, hindrance),
+    };
+    Vec::from_iter([format!("down{duration}, since {cause}"), prospect].into_iter().chain(record.error.clone())).join("; ")
+}
+
+fn describe_vm(volume: &Volume, uuid: &str, record: &Record, condition: &Condition<'_>) -> Vm {
+    let restart = record.outage.as_ref().filter(|outage| outage.cause != Cause::Request);
+    let restarted_ms = restart.and_then(|outage| outage.ended_ms);
+    let (state, text) = match (condition, restart.zip(restarted_ms.and_then(from_unix_ms))) {
+        _ if !record.is_covered() => (VmState::Uncovered, format!("not covered: {}", why_uncovered(record))),
+        (Condition::Running(_), Some((outage, time))) => {
+            (VmState::Running, format!("running; restarted at {time}, because {}", cause_text(outage)))
+        }
+        (Condition::Running(_), None) => (VmState::Running, "running".into()),
+        (Condition::Starting(_), _) => (VmState::Starting, "starting".into()),
+        (Condition::Stopped, _) => (VmState::Stopped, "stopped".into()),
+        (Condition::Down(prospect), _) => (VmState::Down, down_text(volume, record, prospect)),
+    };
+    let host = match condition {
+        Condition::Running(host) | Condition::Starting(host) => Some((*host).to_owned()),
+        Condition::Stopped => Some(record.home.clone()).filter(|home| !home.is_empty()),
+        Condition::Down(_) => None,
+    };
+    let Record { profile, settings, .. } = record.clone();
+    Vm { name: profile.name, uuid: uuid.to_owned(), host, state, text, restarted_ms, memory_bytes: profile.memory_bytes, settings }
+}
+
+fn describe_member(volume: &Volume, survey: &Survey, name: &str) -> Host {
+    let vms = Vec::from_iter(survey.cluster.records.values().filter(|record| record.lists(name)));
+    let presence = survey.presences.get(name);
+    let is_ready = survey.cluster.receivers.contains_key(name);
+    let is_drained = survey.policy.drained.contains(name);
+    let memory_bytes = presence.map_or(0, |presence| presence.capacity.memory_bytes);
+    let free_bytes = vms.iter().fold(memory_bytes, |rest, record| rest.saturating_sub(record.profile.memory_bytes));
+    let problems = match presence {
+        _ if is_drained && !vms.iter().any(|record| record.is_covered()) => Vec::new(),
+        None => vec![lack_text(Lack::Service, volume)],
+        Some(presence) => presence.lacks.iter().map(|lack| lack_text(*lack, volume)).chain(presence.troubles.clone()).collect(),
+    };
+    let text = match presence {
+        _ if is_drained => "drained".into(),
+        _ if is_ready => format!("ready, {} of {} free", human(free_bytes), human(memory_bytes)),
+        Some(presence) if presence.is_shutting_down => "shutting down".into(),
+        _ => "not ready".into(),
+    };
+    Host { name: name.to_owned(), is_ready, is_drained, free_bytes, text, problems }
+}
+
+fn describe_hosts(volume: &Volume, survey: &Survey) -> Vec<Host> {
+    let absent =
+        |name: &String, text| Host { name: name.clone(), is_drained: survey.policy.drained.contains(name), text, ..Host::default() };
+    let drained = survey.policy.drained.iter().map(|name| absent(name, "drained, and not mounted".into()));
+    let time_of = |at_ms: u64| from_unix_ms(at_ms as i64).filter(|_| at_ms > 0).map(|time| format!(" at {time}")).unwrap_or_default();
+    let failed = volume.status.lost.iter().map(|lost| absent(&lost.name, format!("failed{}", time_of(lost.at_ms))));
+    let members = survey.cluster.members.iter().map(|name| describe_member(volume, survey, name));
+    BTreeMap::from_iter(drained.chain(failed).chain(members).map(|host| (host.name.clone(), host))).into_values().collect()
+}
+
+fn shortfall(survey: &Survey, host: &str) -> Option<String> {
+    let placements = survey.cluster.evacuation(host).into_iter();
+    let homeless = Vec::from_iter(placements.filter_map(|vm| Some((&survey.cluster.records[vm.uuid], vm.hosts.err()?))));
+    let (first, hindrance) = homeless.first()?;
+    let others = if homeless.len() > 1 { format!("; so would {} more", homeless.len() - 1) } else { String::new() };
+    Some(format!("if {host} failed, {} would stay down, because {}{others}", first.profile.name, hindrance_text(first, hindrance)))
+}
+
+/// A service plans with those too, so that a wrong clock cannot prevent a restart.
+pub(crate) fn drop_dead_services(survey: &mut Survey) {
+    survey.presences.retain(|_, presence| presence.time_ms.abs_diff(now_ms()) <= MAX_PRESENCE_AGE_MS);
+    survey.cluster.receivers.retain(|host, _| survey.presences.contains_key(host));
+}
+
+impl Report {
+    /// Reads the volume, which blocks unless it is [settled](Volume::require_settled).
+    pub fn read(volume: &Volume) -> Result<Self> {
+        let volume = &Volume::open(&volume.root)?;
+        let Some(mut survey) = volume.store.survey(&volume.status, None)? else { return Ok(Self::default()) };
+        drop_dead_services(&mut survey);
+        let conditions = survey.cluster.conditions(now_ms());
+        let mut vms = Vec::from_iter(
+            survey.cluster.records.iter().map(|(uuid, record)| describe_vm(volume, uuid, record, &conditions[uuid.as_str()])),
+        );
+        let mut groups = BTreeMap::<_, Vec<&mut Vm>>::new();
+        for vm in vms.iter_mut().filter(|vm| vm.state == VmState::Running) {
+            let Some(group) = vm.settings.apart.clone() else { continue };
+            groups.entry((group, vm.host.clone())).or_default().push(vm);
+        }
+        for ((group, _), together) in groups.into_iter().filter(|(_, together)| together.len() > 1) {
+            together.into_iter().for_each(|vm| vm.text += &format!("; shares its host with another VM of the group {group}"));
+        }
+        for uuid in &survey.damaged {
+            let name = volume.keeper()?.stored(uuid).map_or_else(|_| uuid.clone(), |domain| domain.name);
+            let text = "its record is damaged; the host that runs it repairs that, and otherwise --start or --stop does".into();
+            vms.push(Vm { name, state: VmState::Unknown, text, ..describe_vm(volume, uuid, &Record::default(), &Condition::Stopped) });
+        }
+        vms.sort_by(|left, right| left.name.cmp(&right.name));
+        let shortfalls = survey.cluster.members.iter().filter_map(|host| shortfall(&survey, host)).collect();
+        Ok(Self { is_enabled: true, hosts: describe_hosts(volume, &survey), vms, shortfalls })
+    }
+
+    /// Whether a VM is down, or might not come back after a failure.
+    pub fn needs_attention(&self) -> bool {
+        let has_problem = self.hosts.iter().any(|host| !host.problems.is_empty());
+        has_problem || !self.shortfalls.is_empty() || self.vms.iter().any(|vm| vm.state.needs_attention())
+    }
+
+    /// The number of VMs in a state.
+    pub fn count(&self, state: VmState) -> usize {
+        self.vms.iter().filter(|vm| vm.state == state).count()
+    }
+
+    /// Such as `3 running, 1 down`.
+    pub fn summary(&self) -> String {
+        let states = VmState::ALL.iter().filter(|(state, _)| self.count(*state) > 0 || *state == VmState::Running);
+        Vec::from_iter(states.map(|(state, word)| format!("{} {word}", self.count(*state)))).join(", ")
+    }
+
+    /// One line about the failover reserve.
+    pub fn reserve(&self) -> String {
+        self.shortfalls.first().map_or_else(|| "enough for the failure of any one host".into(), |first| format!("too small: {first}"))
+    }
+}

@@ -1,0 +1,98 @@
+//! Tells the other hosts what this one offers and lacks.
+
+use super::local_vms::LocalVms;
+use crate::restart::shortened;
+use crate::store::{Lack, Presence, Survey};
+use crate::volume::{self, Volume};
+use crate::{libvirt, shutdown};
+use anyhow::Result;
+use luna_client::local_time::now_ms;
+use luna_guests::domains::Activity;
+use luna_ha_core::Capacity;
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+/// The host keeps this much memory for itself and for the overhead of QEMU, and also a share.
+const RESERVED_BYTES: u64 = 1 << 30;
+const RESERVED_PERCENT: u64 = 3;
+const MAX_TROUBLES: usize = 6;
+/// An administrator is waiting for the result while something lacks.
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+
+/// What takes a while to find out, because libvirt or another daemon may hang.
+struct Probe {
+    time: Instant,
+    lack: Option<Lack>,
+    roots: Vec<PathBuf>,
+    volumes: BTreeSet<String>,
+}
+
+impl Probe {
+    fn run() -> Self {
+        let lack = libvirt::lack();
+        let roots = volume::roots().unwrap_or_default();
+        let volumes = roots.iter().filter_map(|root| Volume::open(root).ok()).filter(Volume::is_usable);
+        Self { volumes: volumes.map(|volume| volume.status.volume.id).collect(), time: Instant::now(), lack, roots }
+    }
+
+    fn is_outdated(&self) -> bool {
+        let is_complete =
+            || self.lack.is_none() && self.volumes.len() == self.roots.len() && volume::roots().is_ok_and(|now| now == self.roots);
+        self.time.elapsed() > RETRY_INTERVAL && !is_complete()
+    }
+}
+
+#[derive(Default)]
+pub(super) struct Announcer {
+    probe: Option<Probe>,
+    next_probe: Option<JoinHandle<Probe>>,
+}
+
+fn memory_for_vms() -> u64 {
+    let system = rustix::system::sysinfo();
+    let total_bytes = system.totalram as u64 * u64::from(system.mem_unit);
+    total_bytes.saturating_sub(RESERVED_BYTES + total_bytes / 100 * RESERVED_PERCENT)
+}
+
+impl Announcer {
+    /// Returns `false` until it knows whether libvirt works.
+    pub(super) fn announce(&mut self, volume: &Volume, survey: &Survey, local: &LocalVms, is_renewal: bool) -> Result<bool> {
+        if let Some(finished) = self.next_probe.take_if(|thread| thread.is_finished()) {
+            self.probe = finished.join().ok();
+        }
+        if is_renewal || self.probe.as_ref().is_none_or(Probe::is_outdated) {
+            self.next_probe.get_or_insert_with(|| std::thread::spawn(Probe::run));
+        }
+        let Some(probe) = &self.probe else { return Ok(false) };
+        let active = local.domains.values().filter(|domain| domain.activity != Activity::Stopped);
+        let unrecorded = active.filter(|domain| !survey.cluster.records.contains_key(&domain.uuid));
+        let mount_lack = match volume.status.on_evict {
+            None => Some(Lack::CurrentDaemon),
+            Some(false) => Some(Lack::OnEvict),
+            Some(true) => None,
+        };
+        let stored = survey.presences.get(&volume.host);
+        let presence = Presence {
+            incarnation: volume.membership.incarnation,
+            time_ms: stored.map_or(0, |stored| stored.time_ms),
+            address: rustix::system::uname().nodename().to_string_lossy().into_owned(),
+            capacity: Capacity {
+                memory_bytes: unrecorded.fold(memory_for_vms(), |rest, domain| rest.saturating_sub(domain.memory_bytes)),
+                volumes: probe.volumes.iter().chain([&volume.status.volume.id]).cloned().collect(),
+            },
+            is_shutting_down: shutdown::has_begun(),
+            lacks: probe.lack.into_iter().chain(mount_lack).collect(),
+            troubles: local.troubles(survey).take(MAX_TROUBLES).map(|trouble| shortened(&trouble)).collect(),
+        };
+        let has_changed = stored != Some(&presence);
+        if has_changed || is_renewal {
+            volume.store.write_presence(volume.membership.slot, &Presence { time_ms: now_ms(), ..presence })?;
+        }
+        if has_changed {
+            volume.store.announce_change();
+        }
+        Ok(true)
+    }
+}

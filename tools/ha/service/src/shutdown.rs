@@ -1,0 +1,66 @@
+//! What systemd runs around the end of the service.
+
+use crate::libvirt::{self, QUERY_TIMEOUT};
+use crate::marks::{self, Mark, Marks};
+use crate::store::Presence;
+use crate::volume::{self, Volume};
+use anyhow::Result;
+use luna_client::{concurrent, progress};
+use luna_ha_core::Priority;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+/// For the guests of one priority. `libvirt-guests` then deals with those that are left.
+const MAX_SHUTDOWN_TIME: Duration = Duration::from_secs(120);
+/// A guest that is still booting misses the request.
+const REQUEST_INTERVAL: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+fn flag() -> PathBuf {
+    Path::new(marks::DIRECTORY).join("host.stopping")
+}
+
+pub(crate) fn has_begun() -> bool {
+    flag().exists()
+}
+
+fn running(priority: Priority) -> Vec<(String, Mark)> {
+    let unended =
+        |marks: Marks| marks.all().into_iter().filter(move |(uuid, mark)| marks.ending(uuid, mark).is_none() && !marks.is_suspended(uuid));
+    Marks::of_all_volumes().flat_map(unended).filter(|(_, mark)| mark.priority == Some(priority)).collect()
+}
+
+/// If the host is shutting down, shuts its VMs down. They stay marked to run, so other hosts start them at once.
+pub fn stop_vms() -> Result<()> {
+    if !libvirt::is_host_shutting_down() {
+        return Ok(());
+    }
+    std::fs::write(flag(), "")?;
+    for priority in [Priority::Low, Priority::Normal, Priority::High] {
+        let deadline = Instant::now() + MAX_SHUTDOWN_TIME;
+        let mut next_request = Instant::now();
+        running(priority).iter().for_each(|(_, mark)| progress::notice(format!("shutting down {}", mark.name)));
+        while !running(priority).is_empty() && Instant::now() < deadline {
+            if Instant::now() >= next_request {
+                concurrent::map(running(priority), |(uuid, _)| libvirt::virsh(&["shutdown", &uuid], QUERY_TIMEOUT));
+                next_request = Instant::now() + REQUEST_INTERVAL;
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        }
+        running(priority).iter().for_each(|(_, mark)| progress::warn(format!("{} has not shut down in time", mark.name)));
+    }
+    Ok(())
+}
+
+/// Tells the other hosts that the service has exited. Otherwise, they notice it by the age of its presence.
+pub fn withdraw() -> Result<()> {
+    // A soft reboot keeps `/run`.
+    let _ = std::fs::remove_file(flag());
+    for volume in volume::roots()?.iter().filter_map(|root| Volume::open(root).ok()) {
+        if volume.require_settled().is_ok() && volume.has_policy() {
+            volume.store.write_presence(volume.membership.slot, &Presence::default())?;
+            volume.store.announce_change();
+        }
+    }
+    Ok(())
+}

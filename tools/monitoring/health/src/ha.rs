@@ -1,0 +1,50 @@
+//! What `luna status` says about high availability. The verdicts are those of [`luna_ha::report`].
+//!
+//! Invariant: these problems are left out of the metric `luna_health`, which describes one host.
+
+use crate::protection::first_few;
+use crate::verdict::{Health, Kind, Problem};
+use luna_client::escape::escaped;
+use luna_client::paste;
+use luna_ha::report::Report;
+use serde::Serialize;
+use std::path::Path;
+
+/// The default is a volume without HA.
+#[derive(Clone, Debug, Default, Serialize)]
+pub struct Ha {
+    /// Empty while it is unknown.
+    #[serde(flatten)]
+    pub report: Report,
+    /// Why the volume could not be read.
+    pub unknown: Option<String>,
+    /// No other problem explains that.
+    #[serde(skip)]
+    pub is_unexplained: bool,
+}
+
+impl Ha {
+    /// Whether HA is known to be disabled.
+    pub fn is_unused(&self) -> bool {
+        !self.report.is_enabled && self.unknown.is_none()
+    }
+
+    /// The line in the table of `luna status`.
+    pub fn row(&self) -> Option<String> {
+        let reserve = if self.report.shortfalls.is_empty() { "any one host may fail" } else { "the reserve is too small" };
+        let known = self.report.is_enabled.then(|| format!("VMs: {}; {reserve}", self.report.summary()));
+        known.or(self.unknown.as_ref().map(|why| format!("unknown: {why}")))
+    }
+
+    /// The problems of the volume that is mounted on `dir`.
+    pub fn problems(&self, dir: &Path) -> Vec<Problem> {
+        let action = format!("correct the cause; 'luna ha {}' shows all hosts and VMs", paste::path(dir));
+        let problem = |kind, why: String| Problem { kind, health: Health::Degraded, why: escaped(why), action: action.clone() };
+        let at_risk = |why: &String| problem(Kind::HaAtRisk, format!("high availability is at risk: {why}"));
+        let vms = self.report.vms.iter().filter(|vm| vm.state.needs_attention());
+        let vms = vms.map(|vm| problem(Kind::VmDown, format!("the VM {} should be running: {}", vm.name, vm.text)));
+        let hosts = self.report.hosts.iter().flat_map(|host| host.problems.iter().map(|why| at_risk(&format!("on {}, {why}", host.name))));
+        let unknown = self.unknown.iter().filter(|_| self.is_unexplained);
+        [first_few(vms), first_few(hosts), first_few(unknown.chain(&self.report.shortfalls).map(at_risk))].concat()
+    }
+}
