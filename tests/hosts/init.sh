@@ -27,9 +27,9 @@ touch "$root/usr/local/sbin/luna"
 mount --bind "$luna" "$root/usr/local/sbin/luna"
 for link in mkfs.luna fsck.luna mount.luna; do ln -sf /usr/local/sbin/luna "$root/usr/sbin/$link"; done
 { echo "127.0.0.1 localhost"; cat "$dir.hosts"; } >"$root/etc/hosts"
-# libvirt distinguishes hosts by the time of their boot: another hour for each
-printf '[2] [00000] [~~  ] [reboot  ] [~           ] [0.0                 ] [0.0.0.0        ] [2026-01-01T%02d:00:00,000000+00:00]\n' \
-    $(($(printf '%d' "'${name: -1}") - 97)) | utmpdump -r >"$root/run/utmp" 2>/dev/null
+# libvirt distinguishes hosts by the time of their boot: another hour for each, and another second for each boot
+printf '[2] [00000] [~~  ] [reboot  ] [~           ] [0.0                 ] [0.0.0.0        ] [2026-01-01T%02d:%s,000000+00:00]\n' \
+    $(($(printf '%d' "'${name: -1}") - 97)) "$(date +%M:%S)" | utmpdump -r >"$root/run/utmp" 2>/dev/null
 pivot_root "$root" "$root/old"
 cd /
 umount -l /old

@@ -128,7 +128,7 @@ pub fn install(machines: &Machines) -> Result {
     let built = tempfile::tempdir()?;
     tool(&format!("{SOURCES}/build.sh"), &[built.path()])?;
     fs::copy(format!("{SOURCES}/create.sh"), built.path().join("create.sh"))?;
-    for directory in machines.all.iter().map(|host| host.path(INSTALLED)) {
+    for directory in machines.all.iter().filter(|host| host.is_running()).map(|host| host.path(INSTALLED)) {
         fs::create_dir_all(&directory)?;
         for name in ["vmlinuz", "initrd", "create.sh"] {
             fs::copy(built.path().join(name), directory.join(name))?;

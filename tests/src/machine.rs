@@ -35,7 +35,8 @@ pub struct Machines {
     /// The control groups of the machines with systemd.
     groups: Vec<PathBuf>,
     is_successful: bool,
-    net: Net,
+    /// Host `n` of it is machine `n`.
+    pub net: Net,
 }
 
 /// One simulated machine.
@@ -59,6 +60,14 @@ pub fn layers() -> Vec<(u32, PathBuf)> {
     let mut found: Vec<_> = fs::read_dir(target).into_iter().flatten().flatten().filter_map(layer).collect();
     found.sort();
     found
+}
+
+/// Assembles `tests/hosts/guest.S` into a disk image.
+pub fn build_guest(image: &Path) -> Result {
+    let (source, object) = (Path::new(env!("CARGO_MANIFEST_DIR")).join("hosts/guest.S"), image.with_extension("o"));
+    let (source, object, image) = (source.display().to_string(), object.display().to_string(), image.display().to_string());
+    tool("as", &["--32", "-o", &object, &source])?;
+    tool("ld", &["-m", "elf_i386", "-Ttext=0x7c00", "--oformat=binary", "-o", &image, &object]).map(drop)
 }
 
 impl Machines {
@@ -95,7 +104,7 @@ impl Machines {
 
     fn boot(&self, name: &str, namespace: &str, layer: &Path, names: &str, lun: &str) -> Result<Machine> {
         let dir = self.dir.join(name);
-        fs::create_dir(&dir)?;
+        fs::create_dir_all(&dir)?;
         fs::write(self.dir.join(format!("{name}.hosts")), names)?;
         let log = self.dir.join(format!("{name}.log"));
         let out = File::create(&log)?;
@@ -118,6 +127,15 @@ impl Machines {
         Ok(machine)
     }
 
+    /// Replaces a machine that is off with a newly installed one of the same name.
+    pub fn power_on(&mut self, number: usize, layer: &Path) -> Result {
+        self.all[number].parent.wait()?;
+        let Machine { name, lun, .. } = &self.all[number];
+        let names = fs::read_to_string(self.dir.join(format!("{name}.hosts")))?;
+        self.all[number] = self.boot(name, &self.net.namespaces[number], layer, &names, lun)?;
+        Ok(())
+    }
+
     /// Makes systemd the first process of a machine. Call it before anything else runs there.
     pub fn start_systemd(&mut self, number: usize) -> Result {
         let machine = &self.all[number];
@@ -135,9 +153,17 @@ impl Machines {
 
     /// Starts libvirt and an SSH server on all machines.
     pub fn start_libvirt(&self) -> Result {
-        let first = &self.all[0];
-        first.sh("ssh-keygen -q -t ed25519 -N '' -f /tmp/key")?.ok("ssh-keygen")?;
-        let keys = [fs::read(first.path("/tmp/key"))?, fs::read(first.path("/tmp/key.pub"))?];
+        self.start_libvirt_on(&self.all)
+    }
+
+    /// The same on some of them.
+    pub fn start_libvirt_on(&self, machines: &[Machine]) -> Result {
+        let key = self.dir.join("key");
+        if !key.exists() {
+            machines[0].sh("ssh-keygen -q -t ed25519 -N '' -f /tmp/key")?.ok("ssh-keygen")?;
+            ["key", "key.pub"].iter().try_for_each(|name| fs::copy(machines[0].path("/tmp").join(name), self.dir.join(name)).map(drop))?;
+        }
+        let keys = [fs::read(&key)?, fs::read(key.with_extension("pub"))?];
         let script = fs::read(Path::new(env!("CARGO_MANIFEST_DIR")).join("hosts/libvirt.sh"))?;
         let start = |machine: &Machine| -> Result {
             for (name, content) in [("key", &keys[0]), ("key.pub", &keys[1]), ("libvirt.sh", &script)] {
@@ -146,7 +172,7 @@ impl Machines {
             machine.sh("bash /tmp/libvirt.sh /tmp/key")?.ok(&format!("starting libvirt on {}", machine.name)).map(drop)
         };
         std::thread::scope(|scope| {
-            let threads: Vec<_> = self.all.iter().map(|machine| scope.spawn(|| start(machine))).collect();
+            let threads: Vec<_> = machines.iter().map(|machine| scope.spawn(|| start(machine))).collect();
             threads.into_iter().try_for_each(|t| t.join().expect("no panic"))
         })
     }
@@ -154,6 +180,11 @@ impl Machines {
     /// The machine called `name`.
     pub fn named(&self, name: &str) -> Result<&Machine> {
         self.all.iter().find(|m| m.name == name).with_context(|| format!("no machine is called {name}"))
+    }
+
+    /// Drops the machines without printing their logs.
+    pub fn dismiss(mut self) {
+        self.is_successful = true;
     }
 
     /// Unmounts the volume everywhere and checks it.

@@ -1,9 +1,6 @@
 //! Network namespaces for hosts, connected by a bridge in another namespace. They are removed when dropped.
 
 use crate::{Result, proc::tool};
-use std::sync::atomic::{AtomicU32, Ordering};
-
-static NEXT: AtomicU32 = AtomicU32::new(0);
 
 /// Namespaces with one veth interface each, in `10.77.0.0/24`. Host `n` (from 0) has the address `10.77.0.(n+1)`.
 #[derive(Debug)]
@@ -16,7 +13,8 @@ pub struct Net {
 impl Net {
     /// Creates `hosts` namespaces and the bridge.
     pub fn new(hosts: usize) -> Result<Self> {
-        let id = format!("lt{}-{}", std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
+        // Tests in different PID namespaces may have the same process ID.
+        let id = format!("lt{}-{}", std::process::id(), fastrand::u32(..));
         let hub = format!("{id}-hub");
         let namespaces = (0..hosts).map(|n| format!("{id}-{n}")).collect();
         let net = Self { hub, namespaces };

@@ -18,6 +18,7 @@ pub mod check;
 mod cpu;
 pub mod data_path;
 pub mod fio;
+pub mod ha;
 pub mod hosts;
 pub mod large;
 pub mod limits;

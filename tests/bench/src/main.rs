@@ -12,7 +12,7 @@ use clap::builder::PossibleValuesParser;
 use clap::{Args, Parser, Subcommand};
 use luna_bench::report::Limits;
 use luna_bench::site::Kind;
-use luna_bench::{age, bare_fuse, busy, check, large, luns, raw, replication, run, takeover, versions};
+use luna_bench::{age, bare_fuse, busy, check, ha, large, luns, raw, replication, run, takeover, versions};
 use luna_lun::LunSpec;
 use luna_serve::{Listen, ServeOptions};
 
@@ -37,6 +37,15 @@ enum Command {
         /// Fencing methods to measure
         #[arg(long, value_enum, value_delimiter = ',', default_value = "target,power,storage-daemon,lease")]
         rung: Vec<takeover::FencingMethod>,
+    },
+    /// Powers hosts off, and measures how soon luna ha starts their VM (needs root and 'make setup-test-all')
+    Ha {
+        /// Failovers
+        #[arg(long, default_value_t = 5)]
+        runs: usize,
+        /// Further records of stopped VMs on the volume
+        #[arg(long, default_value_t = 1000)]
+        records: usize,
     },
     /// Measures what snapshots and clones cost (needs root and fio)
     Versions {
@@ -230,6 +239,7 @@ fn command(command: Command) -> anyhow::Result<()> {
             disk: args.disk,
             json: args.json,
         }),
+        Command::Ha { runs, records } => ha::run(runs, records),
         Command::Check { dir, gib, disks, files, runs, luna } => {
             check::run(&check::Shape { dir, bytes: gib << 30, disks, files, runs, luna })
         }

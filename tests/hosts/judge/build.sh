@@ -11,7 +11,7 @@ cp /sbin/e2fsck "$root/"
 ldd "$root/e2fsck" | grep -o '/[^ ]*' | xargs cp -L --parents -t "$root"
 # The guest loads the modules in the order of their names.
 position=0
-for module in efivarfs virtio_ring virtio virtio_pci_modern_dev virtio_pci_legacy_dev virtio_pci virtio_blk; do
+for module in button efivarfs virtio_ring virtio virtio_pci_modern_dev virtio_pci_legacy_dev virtio_pci virtio_blk; do
     find "$kernel/modules/" -name "$module.ko" -exec cp {} "$root/modules/$((position++))-$module.ko" \;
 done
 (cd "$root" && find . | busybox cpio -o -H newc) >"$1/initrd"

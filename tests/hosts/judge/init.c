@@ -21,6 +21,7 @@
 #include <string.h>
 #include <sys/ioctl.h>
 #include <sys/mount.h>
+#include <sys/reboot.h>
 #include <sys/syscall.h>
 #include <sys/wait.h>
 #include <termios.h>
@@ -325,11 +326,23 @@ static void start_system(void)
     tcsetattr(STDIN_FILENO, TCSAFLUSH, &console);
 }
 
+static void obey_power_button(void)
+{
+    FILE *file = fopen("/sys/firmware/acpi/interrupts/ff_pwr_btn", "r");
+    unsigned presses = 0;
+    if (!file)
+        return;
+    if (fscanf(file, "%u", &presses) == 1 && presses > 0)
+        reboot(RB_POWER_OFF);
+    fclose(file);
+}
+
 int main(void)
 {
     start_system();
     examine();
     for (;;) {
+        obey_power_button();
         count();
         printf("judge: request=%s name=%s uuid=%s boot=%s found=%lu counter=%lu secret=%s tpm=%s uefi=%s attached=%s faults=%s end\n",
                request, disks[0].name, uuid, boot_id, counter_at_boot, counter, disks[0].secret, tpm_secret, variable.secret,

@@ -4,12 +4,13 @@
 //! `tests/hosts/setup.sh` has unpacked the libvirt of this Debian release, and that of its backports if it is another one.
 
 use anyhow::{Context, ensure};
+use luna_tests::machine::build_guest;
 use luna_tests::{
     Cluster, Result,
     machine::{Machines, layers},
     posix::{Mode, file_lock, flock},
     recipe::Recipe,
-    tool, wait_until,
+    wait_until,
 };
 use rustix::fs::FlockOperation;
 use std::{
@@ -182,14 +183,6 @@ virsh undefine vm1";
     // back to where the page expects it
     b.sh("virsh destroy vm1; virsh undefine vm1")?.ok("destroy")?;
     a.sh("virsh define moved.xml; virsh start vm1")?.ok("start").map(drop)
-}
-
-/// Assembles `tests/hosts/guest.S` into a disk image.
-fn build_guest(image: &Path) -> Result {
-    let (source, object) = (Path::new(env!("CARGO_MANIFEST_DIR")).join("hosts/guest.S"), image.with_extension("o"));
-    let (source, object, image) = (source.display().to_string(), object.display().to_string(), image.display().to_string());
-    tool("as", &["--32", "-o", &object, &source])?;
-    tool("ld", &["-m", "elf_i386", "-Ttext=0x7c00", "--oformat=binary", "-o", &image, &object]).map(drop)
 }
 
 fn run_with(is_wanted: impl Fn(u32) -> bool, way: &str, other: &str) -> Result {

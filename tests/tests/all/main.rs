@@ -41,6 +41,7 @@ mod golden_protection;
 mod golden_releases;
 mod grow;
 mod guests;
+mod ha;
 mod idle_vm_space;
 mod image_users;
 mod images;

@@ -1,6 +1,6 @@
 //! What an administrator and his programs see of a volume: status, disks, events, `luna top`, metrics, alert rules and the dashboard.
 
-use super::monitoring_kit::{add_failing_set, add_recurring_jobs, http};
+use super::monitoring_kit::{add_failing_set, add_ha, add_recurring_jobs, http};
 use anyhow::{Context, ensure};
 use luna_tests::{Cluster, Output, Result, Setup, luna_bin, run, run_in, tool, wait_until};
 use rustix::process::{Pid, Signal, kill_process};
@@ -354,6 +354,7 @@ fn metrics_match_the_documents_the_alerts_and_the_dashboard() -> Result {
     c.command(c.mount_command(0, "a").args(["-o", &format!("metrics=127.0.0.1:{port}")]))?.ok("mount with metrics")?;
     add_failing_set(&c)?;
     add_recurring_jobs(&c)?;
+    add_ha(&c)?;
     fs::write(c.path(0, "a.raw"), vec![1; DISK as usize])?;
     let mut open = File::options().write(true).open(c.path(0, "a.raw"))?;
     open.write_all(&[2; 4096])?;

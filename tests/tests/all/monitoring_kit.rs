@@ -1,6 +1,7 @@
 //! What the tests of the status and the metrics share: a replication set to report on, and a scraper.
 
 use anyhow::Context;
+use luna_tests::ha::write_fixed_file;
 use luna_tests::{Cluster, Result, luna_bin, wait_until};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
@@ -66,4 +67,17 @@ pub(crate) fn http(port: u16, path: &str) -> Result<String> {
     let mut reply = String::new();
     stream.read_to_string(&mut reply)?;
     Ok(reply)
+}
+
+/// Enables high availability with the records of `tests/golden/ha.jsonl`, without a service. `HOST` in them is the first host.
+pub(crate) fn add_ha(cluster: &Cluster) -> Result {
+    let status: serde_json::Value =
+        serde_json::from_str(&cluster.luna(&["status", &cluster.path(0, "").to_string_lossy(), "--json"])?.out)?;
+    let store = cluster.path(0, ".luna-protect/ha");
+    std::fs::create_dir_all(store.join("vms"))?;
+    write_fixed_file(&store.join("policy"), &format!(r#"{{"volume":{},"drained":["kvm9"]}}"#, status["volume"]["id"]))?;
+    for (number, line) in include_str!("../../golden/ha.jsonl").lines().enumerate() {
+        write_fixed_file(&store.join(format!("vms/{number}")), &line.replace(r#""HOST""#, &status["members"][0]["name"].to_string()))?;
+    }
+    Ok(())
 }

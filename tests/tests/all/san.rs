@@ -322,3 +322,9 @@ fn a_lost_volume_comes_back_from_an_nfs_share_twice_in_a_row() -> Result {
 fn a_guest_survives_crashes_and_evictions_with_failed_paths() -> Result {
     case(2, "resume", &[("SAN_rounds", "4")])
 }
+
+#[test]
+#[ignore = "emulates a Linux guest inside the guest, for minutes: make test-release"]
+fn vms_come_back_when_their_host_has_lost_all_paths() -> Result {
+    case(2, "ha", &[])
+}

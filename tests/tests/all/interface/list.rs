@@ -28,6 +28,7 @@ pub(crate) enum Part {
     DeadDaemon,
     Fsck,
     FullLun,
+    Ha,
     Helpers,
     Images,
     Import,
@@ -57,6 +58,7 @@ const PREFIXES: &[(Part, &[&str])] = &[
     ),
     (Part::Fsck, &["exit fsck:", "json dump ", "json fsck:"]),
     (Part::FullLun, &["exit full-lun:"]),
+    (Part::Ha, &["exit ha:", "json ha", "value ha "]),
     (Part::Helpers, &["exit helper:", "flag fsck.luna:", "flag mount.luna:", "flag umount.fuse.luna:"]),
     (
         Part::Images,

@@ -3,12 +3,13 @@
 use super::images::open_image;
 use super::list::{self, Facts, Part};
 use super::observer::{Observer, TIMEOUT, small_cluster};
-use crate::monitoring_kit::{add_failing_set, add_recurring_jobs};
+use crate::monitoring_kit::{add_failing_set, add_ha, add_recurring_jobs};
 use luna_tests::{Result, wait_until};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// These metrics appear only after the daemon has noticed the open image or the other host, or if the sets were read in time.
-const LATE_METRICS: [&str; 6] = [
+const LATE_METRICS: [&str; 7] = [
+    "luna_vm_down",
     "luna_vm_protection",
     "luna_disk_size_bytes",
     "luna_disk_allocated_bytes",
@@ -51,6 +52,7 @@ fn metrics_are_as_listed() -> Result {
     let observer = Observer::new(&cluster);
     add_failing_set(&cluster)?;
     add_recurring_jobs(&cluster)?;
+    add_ha(&cluster)?;
     let image = open_image(&cluster.path(0, "vm.raw"))?;
     let mut text = String::new();
     let waited = wait_until("the metrics of the image and of the other host", TIMEOUT, || {

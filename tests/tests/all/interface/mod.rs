@@ -11,6 +11,7 @@ mod certify;
 mod dead_daemon;
 mod fsck;
 mod full_lun;
+mod ha;
 mod helpers;
 mod history;
 mod images;

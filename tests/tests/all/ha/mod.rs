@@ -1,0 +1,10 @@
+//! `luna ha` with the real libvirt and QEMU. `tools/ha/core` has the simulation.
+
+mod failures;
+mod operations;
+mod outages;
+
+/// Succeeds if the processor of the VM `web` is stopped by a signal.
+const IS_SUSPENDED: &str = r"grep -q '(CPU 0/TCG) T' /proc/$(cat /run/libvirt/qemu/web.pid)/task/*/stat";
+/// Succeeds once a host has removed its outdated definition of that VM.
+const IS_RETIRED: &str = "test ! -e /etc/libvirt/qemu/web.xml -a ! -e /run/libvirt/qemu/web.pid";

@@ -1,0 +1,140 @@
+//! Outages that a VM must survive, and those after which it must move. A control leaves out one rule, and expects the opposite.
+
+use super::{IS_RETIRED, IS_SUSPENDED};
+use anyhow::ensure;
+use luna_tests::Result;
+use luna_tests::ha::{Layout, Site, disk};
+use std::thread::sleep;
+use std::time::Duration;
+
+/// Each thread declares itself unattended, and then waits for the silent host in another way. The files were opened before the outage.
+const CAUGHT_ACCESSES: &str = r#"
+import fcntl, glob, os, socket, threading, time
+files = [os.open(f"/srv/vms/held/{n}", os.O_RDWR) for n in range(3)]
+open("opened", "w")
+while not os.path.exists("cut"): time.sleep(0.05)
+def unattended(access):
+    with socket.socket(socket.AF_UNIX) as daemon:
+        daemon.connect(glob.glob("/run/luna/mounts/*.sock")[0])
+        daemon.sendall(f"unattended {threading.get_native_id()}\n".encode())
+        daemon.recv(100)
+    access()
+for access in [lambda: os.read(files[0], 9), lambda: (os.write(files[1], b"x"), os.fsync(files[1])), lambda: fcntl.flock(files[2], fcntl.LOCK_EX),
+               lambda: os.stat("/srv/vms/held/3"), lambda: os.listdir("/srv/vms/held")]:
+    threading.Thread(target=unattended, args=[access]).start()
+    time.sleep(1)
+"#;
+
+fn with_web(layout: Layout, test: impl FnOnce(&Site) -> Result) -> Result {
+    Site::run(layout, |site| {
+        site.define(0, "web", "")?;
+        site.sh(0, "virsh start web")?;
+        ensure!(site.boots(0, "web")? == 1);
+        test(site)
+    })
+}
+
+fn isolate(site: &Site, hosts: &[usize], seconds: u64) -> Result {
+    hosts.iter().try_for_each(|host| site.machines.net.cut(*host))?;
+    sleep(Duration::from_secs(seconds));
+    hosts.iter().try_for_each(|host| site.machines.net.heal(*host))
+}
+
+fn has_survived(site: &Site) -> Result {
+    ensure!(site.boots(0, "web")? == 1 && !site.sh(1, "luna events /srv/vms")?.contains("the VM web"));
+    Ok(())
+}
+
+#[test]
+fn outages_within_the_limits_restart_no_vm() -> Result {
+    with_web(Layout { failover: "75s", ..Layout::default() }, |site| {
+        isolate(site, &[0], 65)?;
+        has_survived(site)?;
+        site.sh(0, "grep 'suspended web' /run/luna/ha.log; grep 'continued web' /run/luna/ha.log")?;
+        site.set_lun_link(0, 0, false)?;
+        site.fails(0, &format!("sleep 20; {IS_SUSPENDED}"), "")?;
+        site.set_lun_link(0, 0, true)?;
+        has_survived(site)?;
+        site.sh(0, "luna restart /srv/vms")?;
+        isolate(site, &[0, 1], 90)?;
+        has_survived(site)
+    })
+}
+
+#[test]
+fn an_access_that_an_outage_catches_gets_no_host_evicted() -> Result {
+    with_web(Layout { failover: "75s", ..Layout::default() }, |site| {
+        // The script takes the place of the service.
+        site.kill_service(1)?;
+        std::fs::write(site.host(1).path("caught.py"), CAUGHT_ACCESSES)?;
+        site.sh(1, "mkdir /srv/vms/held; touch /srv/vms/held/{0..2}; setsid -f python3 caught.py >/run/luna/caught.log 2>&1")?;
+        site.until(1, "test -e opened")?;
+        site.sh(0, "echo text | tee /srv/vms/held/{0..3}; setsid -f flock /srv/vms/held/2 sleep 30 >/dev/null 2>&1; sleep 1")?;
+        site.machines.net.cut(0)?;
+        ensure!(site.sh(1, "touch cut; sleep 25; ls /proc/$(pgrep -xf 'python3 caught.py')/task | wc -l")? == "6", "some did not wait");
+        site.machines.net.heal(0)?;
+        site.until(1, "! pgrep -xf 'python3 caught.py'")?;
+        has_survived(site)
+    })
+}
+
+#[test]
+#[ignore = "a control: make test-release"]
+fn a_service_that_polls_like_an_application_gets_the_host_evicted() -> Result {
+    with_web(Layout { failover: "75s", omitted_rule: "Patience", ..Layout::default() }, |site| {
+        isolate(site, &[0], 30)?;
+        ensure!(site.boots(1, "web")? == 2);
+        site.until(0, IS_RETIRED)
+    })
+}
+
+#[test]
+#[ignore = "a control: make test-release"]
+fn without_the_suspension_both_instances_run() -> Result {
+    with_web(Layout { omitted_rule: "Suspend", ..Layout::default() }, |site| {
+        site.machines.net.cut(0)?;
+        ensure!(site.boots(1, "web")? == 2);
+        site.sh(0, &IS_SUSPENDED.replace(") T", ") [RS]"))?;
+        site.machines.net.heal(0)?;
+        site.until(0, IS_RETIRED)
+    })
+}
+
+/// The new daemon cannot join for 15 s.
+fn crash_daemon(site: &Site) -> Result {
+    site.set_lun_link(0, 0, false)?;
+    site.sh(0, "pkill -KILL --full -- '--successor$'; sleep 15")?;
+    site.set_lun_link(0, 0, true)
+}
+
+#[test]
+fn a_vm_that_resume_saves_is_not_taken() -> Result {
+    with_web(Layout { mount_options: "resume", ..Layout::default() }, |site| crash_daemon(site).and_then(|()| has_survived(site)))
+}
+
+#[test]
+#[ignore = "a control: make test-release"]
+fn without_the_resume_grace_the_vm_is_restarted() -> Result {
+    with_web(Layout { mount_options: "resume", omitted_rule: "ResumeGrace", ..Layout::default() }, |site| {
+        crash_daemon(site)?;
+        ensure!(site.boots(1, "web")? == 2);
+        site.until(0, IS_RETIRED)
+    })
+}
+
+#[test]
+fn a_host_that_loses_either_lun_of_a_vm_gives_it_up() -> Result {
+    Site::run(Layout { volumes: &["vms", "data"], ..Layout::default() }, |site| {
+        site.sh(0, "truncate -s 16M /srv/data/web.raw")?;
+        site.define(0, "web", &disk("hdb", "/srv/data/web.raw"))?;
+        site.sh(0, "virsh start web")?;
+        ensure!(site.boots(0, "web")? == 1);
+        for (host, volume, boots) in [(0, 0, 2), (1, 1, 3)] {
+            site.set_lun_link(host, volume, false)?;
+            ensure!(site.boots(1 - host, "web")? == boots);
+            site.set_lun_link(host, volume, true)?;
+            site.until(host, &format!("{IS_RETIRED} && luna ha /srv/vms"))?;
+        }
+        Ok(())
+    })
+}
