@@ -50,6 +50,7 @@ fn power_loss(layout: Layout) -> Result {
         site.power_off(0)?;
         let restarted = comes_back(site, 1, &last)?;
         site.until(1, "luna events /srv/vms | grep 'hostb restarted the VM web'")?;
+        ensure!(site.sh(1, "luna ha /srv/vms || true")?.contains("hosta: failed at"));
         site.power_on(0)?;
         site.until(0, IS_RETIRED)?;
         ensure!(web(site, 1).verdict()?.continues(&restarted)?.boot_id == restarted.boot_id);
@@ -86,7 +87,8 @@ fn an_isolated_vm_is_suspended_before_it_comes_back_elsewhere() -> Result {
         site.machines.net.heal(0)?;
         site.until(0, IS_RETIRED)?;
         site.sh(0, "! grep continued /run/luna/ha.log")?;
-        ensure!(site.sh(1, "stat -c %U /srv/vms/web/system.raw")? == "libvirt-qemu", "the old host has taken the image away from QEMU");
+        // The libvirt of the old host has given the image to root.
+        site.until(1, "stat -c %U /srv/vms/web/system.raw | grep libvirt-qemu")?;
         site.sh(1, "luna ha /srv/vms --drain hostb")?;
         ensure!(web(site, 0).verdict()?.continues(&restarted)?.boot_id == restarted.boot_id);
         Ok(())
@@ -105,7 +107,7 @@ fn either_host_may_fail_during_a_live_migration_or_right_after_it() -> Result {
         begin_migration(site, 2)?;
         site.power_off(2)?;
         site.until(1, "luna ha /srv/vms | grep 'hostc: failed'")?;
-        site.until(0, "pkill virsh; virsh domjobinfo web | grep None")?;
+        site.until(0, "virsh domjobabort web; pkill virsh; virsh domjobinfo web | grep None")?;
         ensure!(web(site, 0).verdict()?.continues(&first)?.boot_id == first.boot_id);
 
         begin_migration(site, 1)?;

@@ -53,6 +53,38 @@ fn plain_virsh_of_the_older_libvirt_keeps_working() -> Result {
 }
 
 #[test]
+fn a_cold_move_keeps_the_settings_and_the_tpm_and_an_unsaved_overlay_is_not_bypassed() -> Result {
+    Site::run(Layout::default(), |site| {
+        site.define(0, "web", "<tpm model='tpm-tis'><backend type='emulator' version='2.0'/></tpm>")?;
+        site.sh(1, "virsh define /srv/vms/web.def")?;
+        site.sh(0, "virsh desc web --config edited; virsh start web; luna ha /srv/vms web --priority high; virsh destroy web")?;
+        // The policy first meets the VM on a host with an old definition.
+        site.sh(1, "luna protect /srv/vms --snapshots daily=1 --run || true")?;
+        site.sh(
+            0,
+            "virsh start web; virsh destroy web; virsh migrate --offline --persistent --undefinesource web qemu+ssh://hostb/system",
+        )?;
+        site.until(0, "luna ha /srv/vms | grep 'No VM'")?;
+        site.sh(1, "virsh start web; luna ha /srv/vms | grep high; ! grep manufacturing /var/log/swtpm/libvirt/qemu/web-swtpm.log")?;
+
+        site.sh(1, "setsid -f flock /srv/vms/.luna-protect/guests.lock sleep 600 >/dev/null 2>&1; sleep 1")?;
+        site.sh(1, "virsh snapshot-create-as web overlay --disk-only --no-metadata")?;
+        site.until(0, "luna ha /srv/vms | grep 'cannot save its definition'")?;
+        site.power_off(1)?;
+        site.until(0, "grep 'last had another image' /run/luna/ha.log && luna ha /srv/vms | grep 'failed 3 times' && sleep 2")?;
+        site.sh(
+            0,
+            "sed \"s/web.raw/web.overlay/; s/'raw'/'qcow2'/\" /srv/vms/web.def >right.xml; virsh define right.xml; virsh start web",
+        )?;
+
+        site.sh(0, &format!("rm /srv/vms/web.overlay; {KILL_WEB}"))?;
+        site.until(0, "luna ha /srv/vms | grep 'failed 3 times' && sleep 2")?;
+        site.sh(0, "virsh undefine web")?;
+        site.until(0, "luna ha /srv/vms | grep '^web .* stopped'")
+    })
+}
+
+#[test]
 fn one_of_two_simultaneous_starts_wins() -> Result {
     Site::run(Layout::default(), |site| {
         site.define(0, "web", "")?;

@@ -48,6 +48,7 @@ fn has_survived(site: &Site) -> Result {
 #[test]
 fn outages_within_the_limits_restart_no_vm() -> Result {
     with_web(Layout { failover: "75s", ..Layout::default() }, |site| {
+        site.sh(0, "luna restart /srv/vms; sleep 5")?;
         isolate(site, &[0], 65)?;
         has_survived(site)?;
         site.sh(0, "grep 'suspended web' /run/luna/ha.log; grep 'continued web' /run/luna/ha.log")?;
@@ -55,7 +56,6 @@ fn outages_within_the_limits_restart_no_vm() -> Result {
         site.fails(0, &format!("sleep 20; {IS_SUSPENDED}"), "")?;
         site.set_lun_link(0, 0, true)?;
         has_survived(site)?;
-        site.sh(0, "luna restart /srv/vms")?;
         isolate(site, &[0, 1], 90)?;
         has_survived(site)
     })

@@ -55,7 +55,8 @@ fn troubled_replies() -> Vec<Value> {
 
 fn observe_problems(facts: &mut Facts) {
     // No reply has this one.
-    facts.insert(word_fact("status problem kind", &json!(luna_health::verdict::Kind::SocketLost)));
+    use luna_health::verdict::Kind::{HaAtRisk, SocketLost, VmDown};
+    facts.extend([SocketLost, VmDown, HaAtRisk].map(|kind| word_fact("status problem kind", &json!(kind))));
     for reply in troubled_replies() {
         let (_, problems) = judged(&Reply::new(reply), "/srv/vms");
         for problem in problems {

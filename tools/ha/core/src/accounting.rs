@@ -54,7 +54,7 @@ pub enum Chore {
     Install,
     /// Remove the outdated definition and saved memory.
     Retire,
-    /// Delete the record.
+    /// Keep [`Record::only_settings`].
     Forget,
 }
 
@@ -139,6 +139,7 @@ impl Record {
         self.list(actor, Role::Running);
         if self.home == actor.host {
             self.remove_failed(actor);
+            self.is_migrating = self.instances.keys().any(|host| self.role(host) == Some(&Role::Incoming));
             self.is_wanted = true;
             self.error = None;
             if let Some(outage) = &mut self.outage {
@@ -161,6 +162,7 @@ impl Record {
             Ending::Deliberate if !Rule::OnlyHomeStops.applies() => self.give_up(),
             _ if !is_home => {}
             Ending::Deliberate if Rule::KeepStopped.applies() => self.give_up(),
+            Ending::Migrated if !self.is_migrating && Rule::ReleaseEmigrant.applies() => self.give_up(),
             Ending::Migrated => {
                 if let Some(destination) = self.instances.keys().find(|host| self.role(host) == Some(&Role::Incoming)).cloned() {
                     self.complete_migration(&destination);

@@ -70,6 +70,7 @@ impl Record {
             if Rule::DistrustDestination.applies() {
                 self.stale.insert(actor.host.clone());
             }
+            self.is_migrating = true;
             self.list(actor, Role::Incoming);
             return Ok(false);
         }
@@ -81,15 +82,14 @@ impl Record {
         if let Some(rival) = rival.filter(|_| self.is_covered() && Rule::RefuseSecondStart.applies()) {
             return Err(Refusal::Active(rival.clone()));
         }
-        if is_elsewhere {
-            let has_left = self.stale.contains(&actor.host) && Rule::RefuseFormerHome.applies();
-            let is_older = start.has_older_definition && Rule::RefuseOlderDefinition.applies();
-            if has_left || is_older {
-                return Err(Refusal::OutdatedDefinition(self.home.clone()));
-            }
-            if start.has_saved_memory && Rule::RefuseSavedMemory.applies() {
-                return Err(Refusal::OutdatedMemory(self.home.clone()));
-            }
+        let has_left = is_elsewhere && self.stale.contains(&actor.host) && Rule::RefuseFormerHome.applies();
+        // Even the home has an older one after a restore on another host.
+        let is_older = start.has_older_definition && self.is_covered() && !self.home.is_empty() && Rule::RefuseOlderDefinition.applies();
+        if has_left || is_older {
+            return Err(Refusal::OutdatedDefinition(self.home.clone()));
+        }
+        if is_elsewhere && start.has_saved_memory && Rule::RefuseSavedMemory.applies() {
+            return Err(Refusal::OutdatedMemory(self.home.clone()));
         }
         self.remove_failed(actor);
         self.failures = Default::default();

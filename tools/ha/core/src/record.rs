@@ -77,6 +77,8 @@ pub struct Profile {
     pub memory_bytes: u64,
     /// The IDs of the volumes that hold its disks.
     pub volumes: BTreeSet<String>,
+    /// A medium or backing file that is on none of them.
+    pub foreign_file: Option<String>,
     /// See [`Record::obstacle`].
     pub obstacle: Option<Obstacle>,
 }
@@ -144,10 +146,14 @@ pub struct Record {
     pub outage: Option<Outage>,
     /// Why the last attempt to restart it has failed, for people.
     pub error: Option<String>,
+    /// For each writable drive, a hash of the path of its image. It can be recorded even if the definition cannot be saved.
+    pub drives: BTreeMap<String, String>,
     /// By host.
     pub(crate) instances: BTreeMap<String, Instance>,
     /// The hosts that must not start it from what they have. Right after a migration, the home is one of them.
     pub(crate) stale: BTreeSet<String>,
+    /// A host of this cluster has been the destination of a migration since the VM was last seen running alone.
+    pub(crate) is_migrating: bool,
     pub(crate) started_ms: i64,
     pub(crate) failures: Failures,
 }
@@ -264,10 +270,24 @@ impl Record {
     pub fn request_start(&mut self, actor: &Actor) {
         if self.live_hosts(&actor.members).next().is_none() {
             self.instances.clear();
+            self.drives.clear();
             self.give_up();
             self.is_wanted = true;
             self.outage = Some(Outage { cause: Cause::Request, host: actor.host.clone(), began_ms: actor.now_ms, ended_ms: None });
         }
+    }
+
+    /// The user has just undefined it on this host. That gives up a VM that is down.
+    pub fn note_undefined(&mut self, host: &str) {
+        let is_down = self.instances.is_empty() && self.outage.as_ref().is_some_and(|outage| outage.ended_ms.is_none());
+        if is_down && self.is_current_on(host) {
+            self.give_up();
+        }
+    }
+
+    /// What stays of an undefined VM, because it may be on its way to another host.
+    pub fn only_settings(&self) -> Self {
+        Self { settings: self.settings.clone(), ..Self::default() }
     }
 
     /// It stays off once it has no instance.

@@ -33,6 +33,8 @@ rules! {
     KeepStopped,
     /// libvirt also destroys the destination of a broken migration, which is no deliberate stop.
     OnlyHomeStops,
+    /// A VM that has migrated out of the cluster is not restarted from its old disks.
+    ReleaseEmigrant,
     /// Only the home saves the state of a VM.
     OnlyHomeSaves,
     /// The plan may be outdated by the time that a host has the lock.

@@ -1,14 +1,14 @@
 //! Tells the record of a VM what this host has of it, and saves its state. The hook and the service share this, and it never calls libvirt.
 
-use crate::libvirt;
 use crate::marks::{Mark, Membership};
 use crate::store::LockedRecord;
 use crate::volume::{Volume, root_of};
+use crate::{libvirt, owners};
 use anyhow::{Context, Result};
 use luna_client::daemon;
 use luna_guests::domains::{Activity, Domain, Keeper, Saving};
 use luna_ha_core::{Actor, Chore, Ending, Local, Obstacle, Profile, Record, Run};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::SystemTime;
 
@@ -34,10 +34,6 @@ pub(crate) struct Balance {
     pub(crate) saved: Result<()>,
 }
 
-fn roots(keeper: &Keeper, domain: &Domain) -> BTreeSet<PathBuf> {
-    domain.images().filter_map(|path| root_of(&keeper.resolve(path))).collect()
-}
-
 pub(crate) fn obstacle(keeper: &Keeper, domain: &Domain) -> Option<Obstacle> {
     let foreign = domain.writable_disks().find(|(_, path)| path.and_then(|path| root_of(&keeper.resolve(path))).is_none());
     let obstacles = [
@@ -60,20 +56,27 @@ impl<'a> Entry<'a> {
         &self.locked.record
     }
 
+    fn writable_images(&self, domain: Option<&Domain>) -> impl Iterator<Item = PathBuf> {
+        domain.into_iter().flat_map(Domain::writable_disks).filter_map(|(_, path)| Some(self.keeper.resolve(path?)))
+    }
+
     pub(crate) fn profile(&self, domain: &Domain) -> Profile {
         let id_of = |root: &PathBuf| match *root == self.volume.root {
             true => Some(self.volume.status.volume.id.clone()),
             false => daemon::prompt_status(root).ok().map(|status| status.fields.volume.id),
         };
         let known = &self.record().profile;
-        let volumes: Option<BTreeSet<String>> = roots(self.keeper, domain).iter().map(id_of).collect();
+        let places = Vec::from_iter(domain.images().map(|path| (path, root_of(&self.keeper.resolve(path)))));
+        let roots = BTreeSet::from_iter(places.iter().filter_map(|(_, root)| root.as_ref()));
+        let volumes: Option<BTreeSet<String>> = roots.into_iter().map(id_of).collect();
+        let foreign_file = places.iter().find(|(_, root)| root.is_none()).map(|(path, _)| path.display().to_string());
         let obstacle = obstacle(self.keeper, domain);
         // A disk on a volume that this host has lost looks like a local one. Only a running domain proves the difference.
         let is_doubtful =
             matches!(obstacle, Some(Obstacle::ForeignDisk(_))) && domain.activity == Activity::Stopped && known.volumes.len() > 1;
         let profile = Profile { name: domain.name.clone(), memory_bytes: domain.memory_bytes, ..known.clone() };
         match volumes.filter(|_| !is_doubtful) {
-            Some(volumes) => Profile { volumes, obstacle, ..profile },
+            Some(volumes) => Profile { volumes, foreign_file, obstacle, ..profile },
             None => profile,
         }
     }
@@ -85,9 +88,11 @@ impl<'a> Entry<'a> {
         Mark {
             name: domain.map_or(&record.profile.name, |domain| &domain.name).clone(),
             created: SystemTime::now(),
-            roots: domain.into_iter().flat_map(|domain| roots(self.keeper, domain)).chain([root.clone()]).collect(),
+            roots: self.writable_images(domain).filter_map(|image| root_of(&image)).chain([root.clone()]).collect(),
             root,
             membership: self.membership,
+            memory_bytes: record.profile.memory_bytes,
+            owners: BTreeMap::new(),
             is_incoming: false,
             has_run: false,
             priority: record.is_covered().then_some(record.settings.priority),
@@ -112,7 +117,7 @@ impl<'a> Entry<'a> {
         let mut run = self.run(domain, mark.as_ref());
         // Its first disk was moved to other storage, so this record must not restart it from the old one.
         let has_left = domain.is_some_and(|domain| record_root(domain).as_ref() != Some(&self.volume.root));
-        if has_left && run == Run::Running {
+        if has_left && !matches!(run, Run::InTransition | Run::Ended(Ending::FailedStart)) {
             run = Run::Ended(Ending::Deliberate);
         }
         let domain = domain.filter(|_| !has_left);
@@ -124,6 +129,9 @@ impl<'a> Entry<'a> {
             has_rejoined: mark.as_ref().is_some_and(|mark| mark.membership != self.membership),
         };
         let duties = self.locked.record.account(&self.actor, &local);
+        if let Some(domain) = domain.filter(|_| duties.saves_firmware) {
+            self.locked.record.drives = domain.drives();
+        }
         // QEMU writes the migrated UEFI variables to their file only when the guest continues.
         let has_variables = arrival.is_none() || domain.is_none_or(|domain| domain.activity != Activity::Paused);
         let saving =
@@ -135,6 +143,9 @@ impl<'a> Entry<'a> {
             new.has_run = run == Run::Running;
             if let Some(old) = &mark {
                 new = Mark { created: old.created, is_incoming: old.is_incoming, has_run: old.has_run || new.has_run, ..new };
+                if run == Run::Running && self.record().outage.is_some() {
+                    new.owners = owners::keep(self.writable_images(domain), &old.owners);
+                }
             }
             if mark.as_ref() != Some(&new) {
                 marks.set(self.uuid, &new)?;

@@ -31,6 +31,7 @@ struct News {
     since: Instant,
     membership: Option<Membership>,
     short_limit: Duration,
+    /// Unlimited if no other host could take over.
     failover: Duration,
 }
 
@@ -58,7 +59,7 @@ impl News {
                 let own = status.slot.and_then(|slot| status.member(slot));
                 self.membership = own.map(|own| Membership { slot: own.slot, incarnation: own.incarnation });
                 self.short_limit = Duration::from_millis(status.timing.lease * 2 / 3).max(4 * POLL_INTERVAL);
-                self.failover = Duration::from_millis(status.timing.failover);
+                self.failover = if status.members.len() > 1 { Duration::from_millis(status.timing.failover) } else { Duration::MAX };
                 contact_of(&status)
             }
             // After `umount --lazy`, or without its socket, a daemon keeps serving its VMs.

@@ -6,9 +6,9 @@ use crate::marks::{Mark, Marks};
 use crate::volume::Volume;
 use anyhow::Result;
 use luna_client::escape::escaped;
-use luna_client::paste;
+use luna_client::{daemon, paste};
 use luna_guests::Host;
-use luna_guests::domains::{Activity, Domain};
+use luna_guests::domains::{Activity, Domain, Replace};
 use luna_ha_core::{Refusal, Start};
 use std::fs::{self, File};
 use std::io::Read;
@@ -16,11 +16,19 @@ use std::time::{Duration, Instant};
 
 /// The hidden command that the hook script runs.
 pub const COMMAND: &str = "ha-hook";
+/// QEMU would wait for a restarting daemon too, whose supervisor gives up after this time.
+const MAX_DAEMON_WAIT: Duration = Duration::from_secs(600);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 fn enabled_volume(domain: &Domain) -> Result<Option<Volume>> {
     let Some(root) = record_root(domain) else { return Ok(None) };
-    let volume = Volume::open(&root)?;
+    let deadline = Instant::now() + MAX_DAEMON_WAIT;
+    let volume = loop {
+        match Volume::open(&root) {
+            Err(error) if error.is::<daemon::Restarting>() && Instant::now() < deadline => std::thread::sleep(POLL_INTERVAL),
+            opened => break opened?,
+        }
+    };
     Ok(volume.store.policy()?.map(|_| volume))
 }
 
@@ -44,6 +52,7 @@ pub fn prepare(xml: &[u8], is_incoming: bool) -> Result<Option<String>> {
     let advice = format!("start it with: {command} {} --start", paste::word(&domain.name));
     Ok(refusal.map(|refusal| match refusal {
         Refusal::Active(host) => format!("{name} is running or starting on {host}; see '{command}'"),
+        Refusal::OutdatedDefinition(host) if host == volume.host => format!("the volume has a later definition of {name}; {advice}"),
         Refusal::OutdatedDefinition(host) => format!("this definition of {name} predates its last run on {host}; {advice}"),
         Refusal::OutdatedMemory(host) => format!("the memory of {name} was saved before its last run on {host}; {advice}"),
     }))
@@ -71,11 +80,14 @@ fn admit(volume: &Volume, domain: &Domain, is_incoming: bool) -> Result<Option<R
     if obstacle(&keeper, domain).is_some() && volume.store.record(uuid).is_none_or(|record| record.obstacle().is_some()) {
         return Ok(None);
     }
-    let mut entry = Entry::lock(volume, &keeper, uuid)?;
-    entry.settle(Some(domain))?;
     let saved_memory = domain.saved_memory(&Host::default());
     let has_older_definition = keeper.has_later_definition(domain).unwrap_or(false);
     let start = Start { is_incoming, has_saved_memory: saved_memory.is_some(), has_older_definition };
+    let mut entry = match Entry::lock(volume, &keeper, uuid).and_then(|mut entry| entry.settle(Some(domain)).map(|_| entry)) {
+        Ok(entry) => entry,
+        // A record that cannot be changed may still forbid the start.
+        Err(error) => return volume.store.record(uuid).unwrap_or_default().admit(&volume.actor()?.0, start).err().map(Some).ok_or(error),
+    };
     let needs_firmware = match entry.locked.record.admit(&entry.actor, start) {
         Ok(needs_firmware) => needs_firmware,
         Err(refusal) => return Ok(Some(refusal)),
@@ -85,7 +97,8 @@ fn admit(volume: &Volume, domain: &Domain, is_incoming: bool) -> Result<Option<R
     }
     // The domain starts even after an error, so none of these steps depends on another.
     let marked = volume.marks.set(uuid, &Mark { is_incoming, ..entry.new_mark(Some(domain)) });
-    let installed = if needs_firmware { keeper.install_firmware(domain, false) } else { Ok(()) };
+    let replace = if needs_firmware { Replace::All } else { Replace::OutdatedUnlessDeleted };
+    let installed = if entry.record().is_covered() && !is_incoming { keeper.install_firmware(domain, replace) } else { Ok(()) };
     let discarded = saved_memory.filter(|_| is_incoming && entry.record().is_covered()).map_or(Ok(()), fs::remove_file);
     entry.locked.commit().and(marked).and(installed).and(Ok(discarded?)).map(|()| None)
 }

@@ -14,6 +14,7 @@ mod guard;
 pub mod hook;
 mod libvirt;
 mod marks;
+mod owners;
 pub mod report;
 mod restart;
 pub mod service;

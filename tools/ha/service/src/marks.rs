@@ -27,16 +27,26 @@ pub(crate) struct Membership {
     pub(crate) incarnation: u64,
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Owner {
+    pub(crate) inode: u64,
+    pub(crate) user: u32,
+    pub(crate) group: u32,
+}
+
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Mark {
     pub(crate) name: String,
     pub(crate) created: SystemTime,
     /// The mount point of the volume with its record.
     pub(crate) root: PathBuf,
-    /// Those of all its volumes.
+    /// Those of all its writable disks.
     pub(crate) roots: BTreeSet<PathBuf>,
     /// Under which the record has last listed this host.
     pub(crate) membership: Membership,
+    pub(crate) memory_bytes: u64,
+    /// The images that did not belong to root after a restart.
+    pub(crate) owners: BTreeMap<PathBuf, Owner>,
     pub(crate) is_incoming: bool,
     pub(crate) has_run: bool,
     /// `None` unless HA covers it.
@@ -44,7 +54,7 @@ pub(crate) struct Mark {
 }
 
 /// Those of one volume.
-#[derive(Clone)]
+#[derive(Clone, PartialEq, Eq)]
 pub(crate) struct Marks(PathBuf);
 
 fn names(directory: &Path) -> impl Iterator<Item = String> + use<> {

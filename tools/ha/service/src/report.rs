@@ -183,7 +183,7 @@ fn down_text(volume: &Volume, record: &Record, prospect: &Result<&str, Hindrance
 fn describe_vm(volume: &Volume, uuid: &str, record: &Record, condition: &Condition<'_>) -> Vm {
     let restart = record.outage.as_ref().filter(|outage| outage.cause != Cause::Request);
     let restarted_ms = restart.and_then(|outage| outage.ended_ms);
-    let (state, text) = match (condition, restart.zip(restarted_ms.and_then(from_unix_ms))) {
+    let (state, mut text) = match (condition, restart.zip(restarted_ms.and_then(from_unix_ms))) {
         _ if !record.is_covered() => (VmState::Uncovered, format!("not covered: {}", why_uncovered(record))),
         (Condition::Running(_), Some((outage, time))) => {
             (VmState::Running, format!("running; restarted at {time}, because {}", cause_text(outage)))
@@ -193,6 +193,9 @@ fn describe_vm(volume: &Volume, uuid: &str, record: &Record, condition: &Conditi
         (Condition::Stopped, _) => (VmState::Stopped, "stopped".into()),
         (Condition::Down(prospect), _) => (VmState::Down, down_text(volume, record, prospect)),
     };
+    if let Some(file) = record.profile.foreign_file.as_ref().filter(|_| state == VmState::Running) {
+        text += &format!("; the other hosts need {file} too");
+    }
     let host = match condition {
         Condition::Running(host) | Condition::Starting(host) => Some((*host).to_owned()),
         Condition::Stopped => Some(record.home.clone()).filter(|home| !home.is_empty()),
@@ -233,6 +236,17 @@ fn describe_hosts(volume: &Volume, survey: &Survey) -> Vec<Host> {
     BTreeMap::from_iter(drained.chain(failed).chain(members).map(|host| (host.name.clone(), host))).into_values().collect()
 }
 
+/// The services of two volumes plan separately, but with the same memory.
+fn shortfall_across_volumes(survey: &Survey, hosts: &[Host], host: &str) -> Option<String> {
+    let elsewhere_bytes = Some(survey.presences.get(host)?.covered_elsewhere_bytes).filter(|bytes| *bytes > 0)?;
+    let vms = survey.cluster.records.values().filter(|record| record.is_covered() && record.lists(host));
+    let needed_bytes = vms.map(|record| record.profile.memory_bytes).fold(elsewhere_bytes, u64::saturating_add);
+    let free_bytes = hosts.iter().filter(|other| other.is_ready && other.name != host).map(|other| other.free_bytes).sum();
+    let [needed, free] = [needed_bytes, free_bytes].map(human);
+    (needed_bytes > free_bytes)
+        .then(|| format!("if {host} failed, its VMs on all volumes would need {needed}, and the others have {free} free"))
+}
+
 fn shortfall(survey: &Survey, host: &str) -> Option<String> {
     let placements = survey.cluster.evacuation(host).into_iter();
     let homeless = Vec::from_iter(placements.filter_map(|vm| Some((&survey.cluster.records[vm.uuid], vm.hosts.err()?))));
@@ -271,8 +285,11 @@ impl Report {
             vms.push(Vm { name, state: VmState::Unknown, text, ..describe_vm(volume, uuid, &Record::default(), &Condition::Stopped) });
         }
         vms.sort_by(|left, right| left.name.cmp(&right.name));
-        let shortfalls = survey.cluster.members.iter().filter_map(|host| shortfall(&survey, host)).collect();
-        Ok(Self { is_enabled: true, hosts: describe_hosts(volume, &survey), vms, shortfalls })
+        let hosts = describe_hosts(volume, &survey);
+        let members = survey.cluster.members.iter();
+        let shortfalls =
+            members.filter_map(|host| shortfall(&survey, host).or_else(|| shortfall_across_volumes(&survey, &hosts, host))).collect();
+        Ok(Self { is_enabled: true, hosts, vms, shortfalls })
     }
 
     /// Whether a VM is down, or might not come back after a failure.

@@ -7,6 +7,7 @@ use crate::volume::{self, Volume};
 use anyhow::Result;
 use luna_client::{concurrent, progress};
 use luna_ha_core::Priority;
+use rustix::process::Signal;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -42,7 +43,10 @@ pub fn stop_vms() -> Result<()> {
         running(priority).iter().for_each(|(_, mark)| progress::notice(format!("shutting down {}", mark.name)));
         while !running(priority).is_empty() && Instant::now() < deadline {
             if Instant::now() >= next_request {
-                concurrent::map(running(priority), |(uuid, _)| libvirt::virsh(&["shutdown", &uuid], QUERY_TIMEOUT));
+                // A paused guest would ignore the request.
+                concurrent::map(running(priority), |(uuid, _)| {
+                    ["resume", "shutdown"].map(|command| libvirt::virsh(&[command, &uuid], QUERY_TIMEOUT))
+                });
                 next_request = Instant::now() + REQUEST_INTERVAL;
             }
             std::thread::sleep(POLL_INTERVAL);
@@ -54,6 +58,12 @@ pub fn stop_vms() -> Result<()> {
 
 /// Tells the other hosts that the service has exited. Otherwise, they notice it by the age of its presence.
 pub fn withdraw() -> Result<()> {
+    // Nothing else would continue them. The marks stay, so the next service stops them again if it must.
+    for marks in Marks::of_all_volumes() {
+        for (uuid, mark) in marks.all().into_iter().filter(|(uuid, _)| marks.is_suspended(uuid)) {
+            libvirt::signal(&mark.name, &uuid, Signal::CONT);
+        }
+    }
     // A soft reboot keeps `/run`.
     let _ = std::fs::remove_file(flag());
     for volume in volume::roots()?.iter().filter_map(|root| Volume::open(root).ok()) {

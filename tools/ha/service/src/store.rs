@@ -52,6 +52,8 @@ pub(crate) struct Presence {
     /// The name by which libvirt reaches the host.
     pub(crate) address: String,
     pub(crate) capacity: Capacity,
+    /// The memory of its VMs that HA covers on other volumes.
+    pub(crate) covered_elsewhere_bytes: u64,
     pub(crate) is_shutting_down: bool,
     pub(crate) lacks: BTreeSet<Lack>,
     /// Sentences about its VMs, which need an administrator.
@@ -114,8 +116,9 @@ impl LockedRecord<'_> {
         if self.record == self.stored { Ok(()) } else { self.file.write(&self.record).map(|()| self.store.announce_change()) }
     }
 
-    pub(crate) fn remove(&self) -> Result<()> {
-        self.file.remove().map(|()| self.store.announce_change())
+    pub(crate) fn forget(mut self) -> Result<()> {
+        self.record = self.record.only_settings();
+        if self.record == Record::default() { self.file.remove().map(|()| self.store.announce_change()) } else { self.commit() }
     }
 }
 
@@ -224,6 +227,7 @@ impl Store {
         };
         for (uuid, content) in contents {
             match content {
+                Content::Valid(record) if record == record.only_settings() => {}
                 Content::Valid(record) => _ = survey.cluster.records.insert(uuid, record),
                 Content::Damaged => _ = survey.damaged.insert(uuid),
                 Content::Absent => {}

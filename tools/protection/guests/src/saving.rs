@@ -212,6 +212,9 @@ impl Saver<'_> {
             decides || wins_by_date()
         };
         let changed = modified(&definition_file(self.host, &guest.id));
+        if previous.is_none() && !decides && self.is_behind_store(draft, changed)? {
+            return Ok(None);
+        }
         if is_unchanged {
             // The same definition leads nowhere on a host that has the volume at another path.
             let is_astray = !guest.is_running && description.disks.iter().all(|disk| disk.path.is_none());
@@ -240,6 +243,16 @@ impl Saver<'_> {
             description.directories.clone_from(&previous.directories);
         }
         Ok(Some(description))
+    }
+
+    /// High availability fills the store before there is any copy beside the disks to compare with.
+    fn is_behind_store(&self, draft: &Draft, defined: Option<SystemTime>) -> Result<bool> {
+        let history = History::read(Directory::of(self.request.store, &draft.description))?;
+        let own = &self.members()?.own;
+        let firmware = draft.firmware.on_host.iter().map(|file| (file.suffix.as_str(), &file.content, file.changed));
+        let mut files = firmware.chain([(DEFINITION_SUFFIX, &draft.guest.configuration, defined)]);
+        let is_from_other_host = |suffix| history.origin(suffix).is_some_and(|origin| origin.host != *own);
+        Ok(files.any(|(suffix, content, changed)| is_from_other_host(suffix) && history.has_later(suffix, content, changed)))
     }
 
     /// The reports of the daemons lag by seconds, in which the last state of a guest that has just stopped would not be saved.

@@ -3,7 +3,9 @@
 use super::world::{FAILOVER_S, GIB, Phase, World};
 use crate::*;
 
-pub(super) const ALL: [fn(); 13] = [
+pub(super) const ALL: [fn(); 15] = [
+    a_vm_that_leaves_the_cluster_is_not_restarted,
+    a_second_volume_that_keeps_its_lease_costs_the_suspended_vm,
     an_outage_within_the_long_limit_restarts_nothing,
     a_daemon_that_resumes_keeps_its_vms,
     each_host_gets_its_own_vms_after_a_blackout,
@@ -169,4 +171,16 @@ fn an_excluded_vm_is_left_alone() {
     lose(&mut world, 0);
     assert_eq!(condition(&world, 0), Condition::Stopped);
     assert!(world.prepare(1, 0, Phase::Prepared));
+}
+
+fn a_vm_that_leaves_the_cluster_is_not_restarted() {
+    let mut world = World::running(2, 1);
+    world.enter(0, 0, Phase::Ended(Ending::Migrated));
+    world.pass(30);
+    assert_eq!(condition(&world, 0), Condition::Stopped);
+}
+
+fn a_second_volume_that_keeps_its_lease_costs_the_suspended_vm() {
+    let treatments = [false, true].map(|is_outlasted| treatment(&[Contact::Member, Contact::Isolated { is_outlasted }], true, false));
+    assert_eq!(treatments, [Treatment::Suspend, Treatment::Kill]);
 }

@@ -10,7 +10,7 @@ use luna_client::failure::one_line;
 use luna_client::progress;
 use luna_control::ha::HaEvent;
 use luna_guests::Host;
-use luna_guests::domains::{Activity, Domain, DomainCache, Keeper};
+use luna_guests::domains::{Activity, Domain, DomainCache, Keeper, Replace};
 use luna_ha_core::{Chore, Ending, Record};
 use rustix::process::Signal;
 use std::collections::{BTreeMap, BTreeSet};
@@ -108,18 +108,21 @@ impl LocalVms {
                 continue;
             }
             let is_here = mark.is_some() || look.record.is_some() || domain.as_deref().and_then(record_root).as_ref() == Some(&volume.root);
-            followed.last = Some(look);
-            let result = if is_here { self.settle(volume, keeper, uuid) } else { Ok(()) };
+            let was_defined = followed.last.replace(look).is_some_and(|last| last.stamp.is_some());
+            let result = if is_here { self.settle(volume, keeper, uuid, was_defined) } else { Ok(()) };
             self.note(uuid, result);
         }
     }
 
-    fn settle(&mut self, volume: &Volume, keeper: &Keeper, uuid: &str) -> Result<()> {
+    fn settle(&mut self, volume: &Volume, keeper: &Keeper, uuid: &str, was_defined: bool) -> Result<()> {
         let mut entry = Entry::lock(volume, keeper, uuid)?;
         let domain = self.cache.list(&Host::default())?.remove(uuid);
+        if was_defined && domain.is_none() {
+            entry.locked.record.note_undefined(&volume.host);
+        }
         let balance = entry.settle(domain.as_deref())?;
         if balance.chore == Some(Chore::Forget) {
-            return entry.locked.remove();
+            return entry.locked.forget();
         }
         drop(entry);
         match (balance.chore, domain.as_deref()) {
@@ -128,7 +131,7 @@ impl LocalVms {
                 volume.tell(HaEvent::Killed, &domain.name);
             }
             (Some(Chore::Install), present) => {
-                keeper.install(uuid, present, false).context("cannot define it after its migration")?;
+                keeper.install(uuid, present, Replace::All).context("cannot define it after its migration")?;
                 volume.change(uuid, |record, actor| {
                     record.note_installed(&actor.host);
                     Ok(())

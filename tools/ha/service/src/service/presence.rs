@@ -1,6 +1,7 @@
 //! Tells the other hosts what this one offers and lacks.
 
 use super::local_vms::LocalVms;
+use crate::marks::Marks;
 use crate::restart::shortened;
 use crate::store::{Lack, Presence, Survey};
 use crate::volume::{self, Volume};
@@ -9,7 +10,7 @@ use anyhow::Result;
 use luna_client::local_time::now_ms;
 use luna_guests::domains::Activity;
 use luna_ha_core::Capacity;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
@@ -58,7 +59,7 @@ fn memory_for_vms() -> u64 {
 
 impl Announcer {
     /// Returns `false` until it knows whether libvirt works.
-    pub(super) fn announce(&mut self, volume: &Volume, survey: &Survey, local: &LocalVms, is_renewal: bool) -> Result<bool> {
+    pub(super) fn announce(&mut self, volume: &Volume, survey: &mut Survey, local: &LocalVms, is_renewal: bool) -> Result<bool> {
         if let Some(finished) = self.next_probe.take_if(|thread| thread.is_finished()) {
             self.probe = finished.join().ok();
         }
@@ -67,7 +68,11 @@ impl Announcer {
         }
         let Some(probe) = &self.probe else { return Ok(false) };
         let active = local.domains.values().filter(|domain| domain.activity != Activity::Stopped);
-        let unrecorded = active.filter(|domain| !survey.cluster.records.contains_key(&domain.uuid));
+        // The mark of a VM on another volume exists from its claim on.
+        let elsewhere = BTreeMap::from_iter(Marks::of_all_volumes().filter(|marks| *marks != volume.marks).flat_map(|marks| marks.all()));
+        let unrecorded =
+            active.filter(|domain| !survey.cluster.records.contains_key(&domain.uuid) && !elsewhere.contains_key(&domain.uuid));
+        let other_vms = unrecorded.map(|domain| domain.memory_bytes).chain(elsewhere.values().map(|mark| mark.memory_bytes));
         let mount_lack = match volume.status.on_evict {
             None => Some(Lack::CurrentDaemon),
             Some(false) => Some(Lack::OnEvict),
@@ -79,13 +84,17 @@ impl Announcer {
             time_ms: stored.map_or(0, |stored| stored.time_ms),
             address: rustix::system::uname().nodename().to_string_lossy().into_owned(),
             capacity: Capacity {
-                memory_bytes: unrecorded.fold(memory_for_vms(), |rest, domain| rest.saturating_sub(domain.memory_bytes)),
+                memory_bytes: other_vms.fold(memory_for_vms(), u64::saturating_sub),
                 volumes: probe.volumes.iter().chain([&volume.status.volume.id]).cloned().collect(),
             },
+            covered_elsewhere_bytes: elsewhere.values().filter(|mark| mark.priority.is_some()).map(|mark| mark.memory_bytes).sum(),
             is_shutting_down: shutdown::has_begun(),
             lacks: probe.lack.into_iter().chain(mount_lack).collect(),
             troubles: local.troubles(survey).take(MAX_TROUBLES).map(|trouble| shortened(&trouble)).collect(),
         };
+        // The plan of this very round must already go by it.
+        survey.cluster.receivers.entry(volume.host.clone()).and_modify(|capacity| *capacity = presence.capacity.clone());
+        survey.cluster.receivers.retain(|host, _| *host != volume.host || presence.is_ready());
         let has_changed = stored != Some(&presence);
         if has_changed || is_renewal {
             volume.store.write_presence(volume.membership.slot, &Presence { time_ms: now_ms(), ..presence })?;

@@ -85,7 +85,7 @@ impl Worker {
         self.membership = Some(volume.membership);
         let is_renewal = self.scheduler.take_renewal() || has_new_daemon;
         self.refresh(volume, is_renewal)?;
-        let Some((survey, keeper)) = &self.survey else { return Ok(()) };
+        let Some((survey, keeper)) = &mut self.survey else { return Ok(()) };
         self.starts.retain(|_, thread| !thread.is_finished());
         self.local.list(is_renewal)?;
         // This comes first, so that the others leave a host that has just booted its own VMs.

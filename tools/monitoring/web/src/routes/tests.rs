@@ -49,6 +49,10 @@ fn cluster(name: &str, images: u64) -> Mutex<Observations> {
         reasons: vec![text()],
         notes: vec![text()],
     });
+    let vm =
+        serde_json::json!({ "name": name, "uuid": name, "host": name, "state": "down", "text": name, "memory_bytes": 1, "settings": {} });
+    let vms = vec![serde_json::from_value(vm).expect("a VM")];
+    readings.ha.report = luna_ha::report::Report { is_enabled: true, hosts: vec![], vms, shortfalls: vec![text()] };
     seen.protection.set(readings.into(), Duration::MAX);
     Mutex::new(seen)
 }
@@ -93,6 +97,14 @@ fn ten_thousand_images_are_sorted_searched_and_paged() {
         assert_eq!([&images["total"], &images["items"][0]["inode"]], [total, first], "{query}");
     }
     assert!(VIEWS.iter().all(|view| request(&shared, "GET", view).body().len() < 50_000));
+}
+
+#[test]
+fn the_overview_shows_what_is_down_and_the_reserve() {
+    let shared = cluster("db1", 8);
+    let page = request(&shared, "GET", "/").into_body();
+    assert!(["0 running, 1 down", "The reserve is too small", "<td>db1</td>"].iter().all(|text| page.contains(text)), "{page}");
+    assert_eq!(json(&shared, "/api/overview")["ha"]["notable_vms"][0]["state"], "down");
 }
 
 #[test]

@@ -7,6 +7,7 @@ use crate::recovery::domain::default_nvram;
 use crate::store::directory::key;
 use anyhow::{Context, Result};
 use luna_client::escape::escaped;
+use luna_client::jobs::short_hash;
 use roxmltree::{Document, Node};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -130,6 +131,13 @@ impl Domain {
     pub fn writable_disks(&self) -> impl Iterator<Item = (&str, Option<&Path>)> {
         let disks = self.guest.disks.iter().filter(|disk| disk.is_writable);
         disks.map(|disk| (disk.source.as_str(), disk.path.as_deref().filter(|path| path.is_absolute())))
+    }
+
+    /// For each writable drive, a hash of the image that it has now.
+    pub fn drives(&self) -> BTreeMap<String, String> {
+        // The live disks come first, and must win.
+        let disks = self.guest.disks.iter().rev().filter(|disk| disk.is_writable);
+        disks.filter_map(|disk| Some((disk.label.clone(), short_hash(&[&disk.path.as_ref()?.to_string_lossy()])))).collect()
     }
 
     /// All disks, backing files and media that the definition names.

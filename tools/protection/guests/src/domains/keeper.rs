@@ -37,6 +37,17 @@ pub struct Saving {
     pub is_in_use: bool,
 }
 
+/// Which files of the host yield to the stored ones.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Replace {
+    /// The domain has run elsewhere.
+    All,
+    /// Those that are missing, or of which another host has stored a later version.
+    Outdated,
+    /// The same, but what was saved from this host and is missing now was deleted on purpose.
+    OutdatedUnlessDeleted,
+}
+
 /// The store of one volume, as one host uses it.
 pub struct Keeper {
     host: Host,
@@ -97,21 +108,23 @@ impl Keeper {
         anyhow::bail!("its firmware state keeps changing")
     }
 
+    fn is_from_here(&self, history: &History, suffix: &str) -> bool {
+        history.origin(suffix).is_some_and(|origin| origin.host == self.member)
+    }
+
     /// Whether the store has a later version from elsewhere.
     fn is_superseded(&self, history: &History, file: &HostFile) -> bool {
-        let Ok(Some((content, time_ms))) = history.current(&file.suffix) else { return false };
-        let is_from_here = history.origin(&file.suffix).is_some_and(|origin| origin.host == self.member);
-        !is_from_here
-            && content != file.content
-            && file.changed < Some(SystemTime::UNIX_EPOCH + Duration::from_millis(time_ms.unsigned_abs()))
+        !self.is_from_here(history, &file.suffix) && history.has_later(&file.suffix, &file.content, file.changed)
     }
 
     /// Writes only what differs from the store.
     pub fn save(&self, domain: &Domain, saving: Saving) -> Result<()> {
-        let mut files = Vec::from_iter(definition_of(domain).filter(|_| saving.definition));
-        if saving.firmware {
-            files.extend(self.read_firmware(domain)?);
-        }
+        let definition = self.save_files(domain, Vec::from_iter(definition_of(domain).filter(|_| saving.definition)), saving);
+        let firmware = if saving.firmware { self.read_firmware(domain) } else { Ok(Vec::new()) };
+        definition.and(firmware.and_then(|files| self.save_files(domain, files, saving)))
+    }
+
+    fn save_files(&self, domain: &Domain, mut files: Vec<HostFile>, saving: Saving) -> Result<()> {
         let history = self.history(&domain.uuid)?;
         let is_stored = |file: &HostFile| matches!(history.current(&file.suffix), Ok(Some((content, _))) if content == file.content);
         let origin_of = |file: &HostFile| Origin { host: self.member.clone(), instance: file.instance.clone() };
@@ -176,13 +189,17 @@ impl Keeper {
         write_firmware(&self.host.root.join(REPLACED).join(uuid).join(name), content)
     }
 
-    /// Gives a stopped domain the stored firmware state. With `prefers_own`, only where its own is missing or superseded.
-    pub fn install_firmware(&self, domain: &Domain, prefers_own: bool) -> Result<()> {
+    /// Gives a stopped domain the stored firmware state.
+    pub fn install_firmware(&self, domain: &Domain, replace: Replace) -> Result<()> {
         let history = self.history(&domain.uuid)?;
         let own = self.read_firmware(domain)?;
         for suffix in history.firmware_suffixes() {
             let present = own.iter().find(|file| file.suffix == suffix);
-            let stays = prefers_own && present.is_some_and(|file| !self.is_superseded(&history, file));
+            let stays = match (replace, present) {
+                (Replace::All, _) | (Replace::Outdated, None) => false,
+                (Replace::OutdatedUnlessDeleted, None) => self.is_from_here(&history, suffix),
+                (_, Some(file)) => !self.is_superseded(&history, file),
+            };
             let path = domain.guest.states.iter().find_map(|state| self.on_host(&original_of(state, suffix)?));
             let Some(path) = path.filter(|_| !stays) else { continue };
             let Some((content, _)) = history.current(suffix)? else { continue };
@@ -194,11 +211,11 @@ impl Keeper {
         Ok(())
     }
 
-    /// Defines a domain from the store, in place of what this host has. `prefers_own` is as for [`Self::install_firmware`].
-    pub fn install(&self, uuid: &str, present: Option<&Domain>, prefers_own: bool) -> Result<Domain> {
+    /// Defines a domain from the store, in place of what this host has.
+    pub fn install(&self, uuid: &str, present: Option<&Domain>, replace: Replace) -> Result<Domain> {
         let defined = present.filter(|domain| domain.defined.is_some());
         let name = match defined {
-            Some(own) if prefers_own && !self.has_later_definition(own).unwrap_or(false) => own.name.clone(),
+            Some(own) if replace != Replace::All && !self.has_later_definition(own).unwrap_or(false) => own.name.clone(),
             _ => {
                 let stored = self.stored(uuid)?;
                 defined.map(|own| self.keep_replaced(uuid, DEFINITION_SUFFIX, &own.guest.configuration)).transpose()?;
@@ -213,7 +230,7 @@ impl Keeper {
         };
         let domain = Domain::read(&self.host, &name)?.context("it has just been undefined")?;
         if domain.activity == Activity::Stopped {
-            self.install_firmware(&domain, prefers_own)?;
+            self.install_firmware(&domain, replace)?;
             self.host.refresh_pools(&domain.guest)?;
         }
         Ok(domain)

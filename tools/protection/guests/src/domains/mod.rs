@@ -6,4 +6,4 @@ mod domain;
 mod keeper;
 
 pub use domain::{Activity, Domain, DomainCache};
-pub use keeper::{Keeper, Saving};
+pub use keeper::{Keeper, Replace, Saving};

@@ -22,6 +22,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashSet};
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
 
 const INDEX_FILE: &str = "index.json";
 /// How many of the last versions of a file stay in each group.
@@ -142,6 +143,13 @@ impl History {
     /// The content of the current version, and when it was added.
     pub(crate) fn current(&self, suffix: &str) -> Result<Option<(Vec<u8>, i64)>> {
         self.current_version(suffix).map(|current| Ok((self.directory.read_version(suffix, &current.file)?, current.time_ms))).transpose()
+    }
+
+    /// Whether the current version has other content, and was added after that time.
+    pub(crate) fn has_later(&self, suffix: &str, content: &[u8], time: Option<SystemTime>) -> bool {
+        let added =
+            self.current_version(suffix).map(|current| SystemTime::UNIX_EPOCH + Duration::from_millis(current.time_ms.unsigned_abs()));
+        time < added && !self.is_current(suffix, content)
     }
 
     /// The suffixes of the firmware state.
