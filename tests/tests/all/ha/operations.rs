@@ -6,6 +6,7 @@ use luna_tests::Result;
 use luna_tests::ha::{Layout, Site, disk};
 
 const RECORDS: &str = "/srv/vms/.luna-protect/ha/vms";
+const HOOK: &str = "/etc/libvirt/hooks/qemu.d/luna";
 const KILL_WEB: &str = "kill -KILL $(cat /run/libvirt/qemu/web.pid)";
 
 fn plain_virsh(layout: Layout) -> Result {
@@ -81,6 +82,20 @@ fn a_cold_move_keeps_the_settings_and_the_tpm_and_an_unsaved_overlay_is_not_bypa
         site.until(0, "luna ha /srv/vms | grep 'failed 3 times' && sleep 2")?;
         site.sh(0, "virsh undefine web")?;
         site.until(0, "luna ha /srv/vms | grep '^web .* stopped'")
+    })
+}
+
+#[test]
+fn a_vm_can_return_to_the_host_that_has_its_libvirt_snapshots() -> Result {
+    Site::run(Layout::default(), |site| {
+        site.define(0, "web", "")?;
+        site.sh(0, &format!("virsh start web; virsh snapshot-create-as web first --disk-only; {KILL_WEB}"))?;
+        site.await_running(1, "web")?;
+        site.sh(1, "virsh snapshot-create-as web second --disk-only; virsh destroy web; virsh dumpxml web >/srv/vms/web.def")?;
+        site.fails(0, "virsh start web", "predates its last run on hostb")?;
+        site.sh(0, "virsh define /srv/vms/web.def; virsh start web; virsh snapshot-info web first")?;
+        ensure!(site.sh(0, "luna ha /srv/vms web --exclude 2>&1")?.contains("hostb may have an outdated definition of web"));
+        Ok(())
     })
 }
 
@@ -175,7 +190,14 @@ fn enabling_adopts_running_vms_and_names_what_a_host_lacks() -> Result {
         site.sh(0, "virsh destroy web")?;
         site.until(0, "luna ha /srv/vms | grep '^web .* stopped'")?;
 
-        site.sh(0, "luna ha /srv/vms web --start; sleep 3; touch idle; sleep 35")?;
+        std::fs::copy(site.host(1).path(HOOK), site.host(0).path(HOOK))?;
+        site.until(0, "luna ha /srv/vms | grep 'libvirt was started before'")?;
+        site.sh(0, &format!("virsh start web; luna ha /srv/vms web --exclude; {KILL_WEB}"))?;
+        site.until(0, &format!(r#"grep '"instances":{{}}' {RECORDS}/*"#))?;
+        let report = site.sh(0, "luna ha /srv/vms web --include")?;
+        ensure!(report.ends_with("stopped") && report.contains("reserve  unknown"));
+
+        site.sh(0, "luna ha /srv/vms web --start; sleep 10; touch idle; sleep 35")?;
         ensure!(site.sh(0, "cd /srv/vms/.luna-protect; find . -cnewer ~/idle -printf '%h\\n'")? == "./ha/hosts");
         Ok(())
     })

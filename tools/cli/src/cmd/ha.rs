@@ -138,7 +138,7 @@ fn print(dir: &Path, report: &Report) {
     println!("reserve  {}", escaped(report.reserve()));
     report.shortfalls.iter().skip(1).for_each(|shortfall| println!("         {}", escaped(shortfall)));
     if report.vms.is_empty() {
-        return println!("\nNo VM has run on this volume yet. Each one is covered from its first start.");
+        return println!("\nNo VM is known yet. Each one is covered once it runs on a host that is ready.");
     }
     println!();
     let rows =

@@ -12,6 +12,8 @@ pub struct Start {
     pub has_saved_memory: bool,
     /// The definition on this host differs from the stored one, and was written before it.
     pub has_older_definition: bool,
+    /// This host keeps its definition even when the VM has left, and has no autostart for it.
+    pub is_kept: bool,
 }
 
 /// Why a VM must not start here. Each has the name of the other host.
@@ -82,7 +84,7 @@ impl Record {
         if let Some(rival) = rival.filter(|_| self.is_covered() && Rule::RefuseSecondStart.applies()) {
             return Err(Refusal::Active(rival.clone()));
         }
-        let has_left = is_elsewhere && self.stale.contains(&actor.host) && Rule::RefuseFormerHome.applies();
+        let has_left = is_elsewhere && self.stale.contains(&actor.host) && !start.is_kept && Rule::RefuseFormerHome.applies();
         // Even the home has an older one after a restore on another host.
         let is_older = start.has_older_definition && self.is_covered() && !self.home.is_empty() && Rule::RefuseOlderDefinition.applies();
         if has_left || is_older {

@@ -211,6 +211,11 @@ impl Record {
         self.home == host && !self.stale.contains(host)
     }
 
+    /// The hosts that it has left, and that may still have its definition.
+    pub fn former_hosts(&self) -> impl Iterator<Item = &String> {
+        self.stale.iter().filter(|host| **host != self.home && !self.lists(host))
+    }
+
     /// The listed hosts that have not been recovered.
     pub fn live_hosts<'a>(&'a self, members: &'a BTreeSet<String>) -> impl Iterator<Item = &'a String> {
         self.instances.keys().filter(|host| members.contains(*host))

@@ -39,10 +39,23 @@ pub fn enable(volume: &Volume) -> Result<()> {
     Ok(())
 }
 
+fn warn_of_former_hosts<'a>(records: impl IntoIterator<Item = &'a Record>) {
+    for record in records {
+        for host in record.former_hosts() {
+            let name = &record.profile.name;
+            progress::warn(format!(
+                "{host} may have an outdated definition of {name}, whose start is no longer refused; undefine it there"
+            ));
+        }
+    }
+}
+
 /// The VMs keep running where they are.
 pub fn disable(volume: &Volume) -> Result<()> {
     if volume.has_policy() {
+        volume.survey().iter().for_each(|survey| warn_of_former_hosts(survey.cluster.records.values()));
         volume.store.disable()?;
+        progress::notice("disabled high availability, and forgot its settings");
         volume.tell(HaEvent::Disabled, "");
     }
     Ok(())
@@ -88,7 +101,12 @@ fn change(volume: &Volume, vm: &str, change: impl FnOnce(&mut Record, &Actor) ->
 /// Changes the settings of a VM.
 pub fn configure(volume: &Volume, vm: &str, edit: impl FnOnce(&mut Settings)) -> Result<()> {
     let apply = |record: &mut Record, actor: &Actor| {
+        // What has ended while HA left it alone stays off.
+        if !record.is_covered() && record.live_hosts(&actor.members).next().is_none() {
+            record.give_up();
+        }
         edit(&mut record.settings);
+        warn_of_former_hosts(Some(&*record).filter(|record| record.settings.is_excluded));
         let unknown = record.settings.hosts.difference(&actor.members);
         unknown.for_each(|host| progress::warn(format!("no host called {host} has the volume mounted now")));
         Ok(())

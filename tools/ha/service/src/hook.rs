@@ -41,6 +41,7 @@ pub fn gates(xml: &[u8]) -> Result<bool> {
 
 /// Returns the reason why the domain must not start.
 pub fn prepare(xml: &[u8], is_incoming: bool) -> Result<Option<String>> {
+    libvirt::note_hook_call();
     let domain = Domain::of_hook(&Host::default(), xml, Activity::Stopped)?;
     let Some(volume) = enabled_volume(&domain)? else { return Ok(None) };
     let mut refusal = admit(&volume, &domain, is_incoming)?;
@@ -82,7 +83,8 @@ fn admit(volume: &Volume, domain: &Domain, is_incoming: bool) -> Result<Option<R
     }
     let saved_memory = domain.saved_memory(&Host::default());
     let has_older_definition = keeper.has_later_definition(domain).unwrap_or(false);
-    let start = Start { is_incoming, has_saved_memory: saved_memory.is_some(), has_older_definition };
+    let is_kept = domain.has_snapshots(&Host::default()) && !domain.has_autostart(&Host::default());
+    let start = Start { is_incoming, has_saved_memory: saved_memory.is_some(), has_older_definition, is_kept };
     let mut entry = match Entry::lock(volume, &keeper, uuid).and_then(|mut entry| entry.settle(Some(domain)).map(|_| entry)) {
         Ok(entry) => entry,
         // A record that cannot be changed may still forbid the start.

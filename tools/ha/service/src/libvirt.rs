@@ -11,9 +11,10 @@ use std::fs::{self, File};
 use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::path::Path;
 use std::process::Command;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
-const HOOKS: &str = "/etc/libvirt/hooks/qemu.d";
+const HOOK: &str = "/etc/libvirt/hooks/qemu.d/luna";
+const LAST_HOOK_CALL: &str = "/run/luna/ha/hook.called";
 const PID_FILES: [&str; 2] = ["/run/libvirtd.pid", "/run/virtqemud.pid"];
 pub(crate) const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 const LOG_TAIL_BYTES: u64 = 4096;
@@ -45,7 +46,7 @@ pub(crate) fn is_host_shutting_down() -> bool {
 }
 
 /// Before version 10.5, libvirt does not tell its hook the reason, but has just written it to the log of the domain.
-fn logged_reason(mark: &Mark) -> Option<String> {
+pub(crate) fn logged_reason(mark: &Mark) -> Option<String> {
     let log = File::open(format!("/var/log/libvirt/qemu/{}.log", mark.name)).ok()?;
     let metadata = log.metadata().ok().filter(|metadata| metadata.modified().is_ok_and(|time| time + CLOCK_TICK >= mark.created))?;
     let mut tail = vec![0; metadata.len().min(LOG_TAIL_BYTES) as usize];
@@ -77,12 +78,19 @@ pub(crate) fn lack() -> Option<Lack> {
     if virsh(&["capabilities"], 6 * QUERY_TIMEOUT).is_err() {
         return Some(Lack::Libvirt);
     }
-    let hook = Path::new(HOOKS).join("luna");
+    let hook = Path::new(HOOK);
     let is_executable = hook.metadata().is_ok_and(|metadata| metadata.permissions().mode() & 0o100 != 0);
-    if !is_executable || !fs::read_to_string(&hook).is_ok_and(|script| script.contains("luna ha-hook")) {
+    if !is_executable || !fs::read_to_string(hook).is_ok_and(|script| script.contains("luna ha-hook")) {
         return Some(Lack::Hook);
     }
-    // libvirt looks for hooks only when it starts. An upgrade replaces the file, but not its directory.
-    let started: SystemTime = PID_FILES.iter().filter_map(|path| fs::metadata(path).ok()?.modified().ok()).max()?;
-    (started < fs::metadata(HOOKS).ok()?.created().ok()?).then_some(Lack::LoadedHook)
+    // libvirt looks for hooks only when it starts.
+    let modified = |path: &str| fs::metadata(path).ok()?.modified().ok();
+    let started = PID_FILES.into_iter().filter_map(modified).max()?;
+    let is_proven = modified(LAST_HOOK_CALL) >= Some(started);
+    (!is_proven && started < hook.metadata().ok()?.created().ok()?).then_some(Lack::LoadedHook)
+}
+
+/// Shows the service that libvirt calls the hook, even if an upgrade replaces its file.
+pub(crate) fn note_hook_call() {
+    let _ = File::create(LAST_HOOK_CALL);
 }

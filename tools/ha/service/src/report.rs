@@ -13,6 +13,7 @@ use luna_client::size::human;
 use luna_ha_core::{Cause, Condition, Hindrance, Obstacle, Outage, Priority, RENEWAL_MS, Record, Settings};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use std::path::Path;
 
 /// A service renews nothing while a host is silent.
 const MAX_PRESENCE_AGE_MS: u64 = 4 * RENEWAL_MS;
@@ -161,7 +162,10 @@ fn lack_text(lack: Lack, volume: &Volume) -> String {
         Lack::Libvirt => "libvirt does not answer; check 'virsh version' there".into(),
         Lack::Hook => "/etc/libvirt/hooks/qemu.d/luna is missing or outdated; install that of this release, and restart libvirt".into(),
         Lack::LoadedHook => "libvirt was started before Luna's hook was installed; run 'systemctl restart libvirtd' there".into(),
-        Lack::OnEvict => "the mount lacks the option on_evict=/usr/libexec/luna/stop-vms; add it to /etc/fstab, and mount again".into(),
+        Lack::OnEvict => {
+            let prefix = if Path::new("/usr/local/libexec/luna/stop-vms").exists() { "/usr/local" } else { "/usr" };
+            format!("the mount lacks the option on_evict={prefix}/libexec/luna/stop-vms; add it to /etc/fstab, and mount again")
+        }
         Lack::CurrentDaemon => format!("its daemon is of an earlier release; run 'luna restart {}' there", paste::path(&volume.root)),
     }
 }
@@ -311,6 +315,11 @@ impl Report {
 
     /// One line about the failover reserve.
     pub fn reserve(&self) -> String {
-        self.shortfalls.first().map_or_else(|| "enough for the failure of any one host".into(), |first| format!("too small: {first}"))
+        let is_incomplete = self.hosts.iter().any(|host| !host.is_ready && !host.problems.is_empty());
+        match self.shortfalls.first() {
+            Some(first) => format!("too small: {first}"),
+            None if is_incomplete => "unknown, because not all hosts are ready".into(),
+            None => "enough for the failure of any one host".into(),
+        }
     }
 }

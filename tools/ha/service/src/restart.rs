@@ -9,7 +9,7 @@ use luna_client::progress;
 use luna_control::ha::HaEvent;
 use luna_guests::Host;
 use luna_guests::domains::{Domain, Keeper, Replace};
-use luna_ha_core::{Claim, Record};
+use luna_ha_core::{Cause, Claim, Ending, Record};
 use std::time::Duration;
 
 /// Allocating and locking the memory of a large guest takes minutes.
@@ -69,7 +69,10 @@ pub(crate) fn start(volume: &Volume, uuid: &str, record: &Record, present: Optio
     progress::notice(format!("starting {name}"));
     let Err(error) = install_and_start(volume, uuid, record, present) else {
         progress::notice(format!("started {name}"));
-        return volume.tell(HaEvent::Restarted, name);
+        if record.outage.as_ref().is_none_or(|outage| outage.cause != Cause::Request) {
+            volume.tell(HaEvent::Restarted, name);
+        }
+        return;
     };
     let message = one_line(&error);
     progress::warn(format!("cannot start {name}: {message}"));
@@ -81,7 +84,7 @@ pub(crate) fn start(volume: &Volume, uuid: &str, record: &Record, present: Optio
         record.error = record.is_wanted.then(|| shortened(&format!("{} could not start it: {message}", actor.host)));
         // If libvirt has got as far as its hook, that has made a new mark, and ends it too.
         let unused = volume.marks.get(uuid).filter(|mark| Some(mark.created) == claimed.map(|claimed| claimed.created) && !mark.has_run);
-        unused.map_or(Ok(()), |mark| volume.marks.end(uuid, &mark, luna_ha_core::Ending::FailedStart))
+        unused.map_or(Ok(()), |mark| volume.marks.end(uuid, &mark, Ending::FailedStart))
     });
     noted.unwrap_or_else(|error| progress::warn(format!("{name}: {}", one_line(&error))));
 }

@@ -40,7 +40,7 @@ pub(crate) fn root_of(path: &Path) -> Option<PathBuf> {
 impl Volume {
     /// The volume that holds this path.
     pub fn holding(path: &Path) -> Result<Self> {
-        let advice = || format!("{} is not on a Luna volume; check the path, and that the whole volume is mounted", escaped(path));
+        let advice = || format!("no Luna volume is mounted on {}; specify the mount point first, and then the VM", escaped(path));
         Self::open(&root_of(path).with_context(advice)?)
     }
 
@@ -68,9 +68,10 @@ impl Volume {
         ensure!(self.is_usable(), "this host cannot use {} now; see 'luna status'", escaped(&self.root));
         if let Some(absent) = self.status.members.iter().find(|member| member.is_absent()) {
             bail!(
-                "{} does not respond, and reading the volume now could get it evicted; its VMs are restarted once it has been recovered, \
-                 which 'luna status' shows",
-                escaped(&absent.name)
+                "{} does not respond; unless it returns within {} s of its last heartbeat, it is fenced and its VMs are restarted by \
+                 themselves; until then, see 'luna status', because reading the volume would cut that time short",
+                escaped(&absent.name),
+                self.status.timing.failover / 1000
             );
         }
         Ok(())

@@ -31,8 +31,8 @@ impl Ha {
 
     /// The line in the table of `luna status`.
     pub fn row(&self) -> Option<String> {
-        let reserve = if self.report.shortfalls.is_empty() { "any one host may fail" } else { "the reserve is too small" };
-        let known = self.report.is_enabled.then(|| format!("VMs: {}; {reserve}", self.report.summary()));
+        let known =
+            self.report.is_enabled.then(|| format!("VMs: {}; the reserve is {}", self.report.summary(), escaped(self.report.reserve())));
         known.or(self.unknown.as_ref().map(|why| format!("unknown: {why}")))
     }
 

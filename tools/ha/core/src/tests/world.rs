@@ -237,6 +237,7 @@ impl World {
         let domain = self.domain(host, vm).clone();
         let start = Start {
             is_incoming: phase != Phase::Prepared,
+            is_kept: false,
             has_saved_memory: domain.saved_memory.is_some(),
             has_older_definition: domain.definition < Some(self.vms[vm].stored_definition),
         };

@@ -19,6 +19,8 @@ use std::time::{Duration, Instant, SystemTime};
 
 /// The hook reports the end of a QEMU well within this time.
 const MAX_HOOK_DELAY: Duration = Duration::from_secs(10);
+/// The same once libvirt has logged that end.
+const MAX_RELEASE_DELAY: Duration = Duration::from_secs(3);
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// Routine checks take no longer in one round, so that they do not hold up a failover.
 const MAX_ROUTINE_TIME: Duration = Duration::from_millis(250);
@@ -159,7 +161,8 @@ impl Followed {
             self.without_process_since = None;
             return Ok(());
         };
-        if self.without_process_since.get_or_insert_with(Instant::now).elapsed() < MAX_HOOK_DELAY {
+        let delay = if mark.has_run && libvirt::logged_reason(mark).is_some() { MAX_RELEASE_DELAY } else { MAX_HOOK_DELAY };
+        if self.without_process_since.get_or_insert_with(Instant::now).elapsed() < delay {
             return Ok(());
         }
         self.without_process_since = None;

@@ -147,6 +147,17 @@ impl Domain {
         disks.chain(media).map(PathBuf::as_path).filter(|path| path.is_absolute())
     }
 
+    /// Whether libvirt has snapshots or checkpoints of it on this host.
+    pub fn has_snapshots(&self, host: &Host) -> bool {
+        let directories = ["snapshot", "checkpoint"].map(|kind| host.root.join("var/lib/libvirt/qemu").join(kind).join(&self.name));
+        directories.iter().any(|directory| entries(directory).is_ok_and(|files| !files.is_empty()))
+    }
+
+    /// Whether libvirt starts it at boot.
+    pub fn has_autostart(&self, host: &Host) -> bool {
+        file_of(host, &format!("{DEFINITIONS}/autostart"), &self.name).is_symlink()
+    }
+
     /// The file of its managed save, if it has one.
     pub fn saved_memory(&self, host: &Host) -> Option<PathBuf> {
         Some(host.managed_save(&self.name)).filter(|path| path.exists())

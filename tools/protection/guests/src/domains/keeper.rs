@@ -242,8 +242,7 @@ impl Keeper {
         if domain.saved_memory(&self.host).is_some() {
             self.host.ask_virsh(&["managedsave-remove", uuid])?;
         }
-        let metadata = ["snapshot", "checkpoint"].map(|kind| self.host.root.join("var/lib/libvirt/qemu").join(kind).join(&domain.name));
-        if metadata.iter().any(|directory| entries(directory).is_ok_and(|files| !files.is_empty())) {
+        if domain.has_snapshots(&self.host) {
             return Ok(());
         }
         self.keep_replaced(uuid, DEFINITION_SUFFIX, &domain.guest.configuration)?;
