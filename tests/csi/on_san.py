@@ -1,7 +1,35 @@
 """The node calls on iSCSI with multipath and device-mapper. Growing a mounted ext4 also needs CAP_SYS_RESOURCE, which build hosts may lack."""
 
+import errno
+import fcntl
+import os
+import re
+import struct
+from pathlib import Path
+
 from driver import EXT4, MIB
 from hosts import ClusterTest, get, put, run, wait_until
+
+# From linux/pr.h. Since Linux 6.5, whoever can write to a device may send these.
+IOC_PR_REGISTER = 0x401870C8
+IOC_PR_RESERVE = 0x401070C9
+IOC_PR_RELEASE = 0x401070CA
+IOC_PR_PREEMPT = 0x401870CB
+IOC_PR_PREEMPT_ABORT = 0x401870CC
+IOC_PR_CLEAR = 0x401070CD
+PR_FL_IGNORE_KEY = 1
+PR_WRITE_EXCLUSIVE_ALL_REGS = 5
+
+
+def reservation_requests(key, other_key):
+    yield IOC_PR_REGISTER, struct.pack("QQI4x", key, 0, 0)
+    # When a registration fails, device-mapper unregisters its key from all devices of the target.
+    yield IOC_PR_REGISTER, struct.pack("QQI4x", 0, key, PR_FL_IGNORE_KEY)
+    for request in (IOC_PR_RESERVE, IOC_PR_RELEASE):
+        yield request, struct.pack("QI4x", key, PR_WRITE_EXCLUSIVE_ALL_REGS)
+    for request in (IOC_PR_PREEMPT, IOC_PR_PREEMPT_ABORT):
+        yield request, struct.pack("QQI4x", key, other_key, PR_WRITE_EXCLUSIVE_ALL_REGS)
+    yield IOC_PR_CLEAR, struct.pack("Q8x", key)
 
 
 class SanTest(ClusterTest):
@@ -49,3 +77,37 @@ class SanTest(ClusterTest):
         self.driver.unpublish(volume, "pod")
         self.assertEqual(get(replacement), "two")
         self.driver.unpublish(volume, "replacement")
+
+    def registrations(self):
+        """The output includes the generation, which counts all changes."""
+        return run("sg_persist", "--no-inquiry", "--read-keys", self.second.lun)
+
+    def assert_cannot_reach_reservations(self, device):
+        before = self.registrations()
+        keys = list({int(key, 16) for key in re.findall(r"^ +(0x\w+)$", before, re.MULTILINE)})
+        self.assertEqual(len(keys), 2, before)
+        for request, argument in [*reservation_requests(*keys), *reservation_requests(*reversed(keys))]:
+            with self.assertRaises(OSError, msg=hex(request)) as caught:
+                fcntl.ioctl(device, request, argument)
+            self.assertIn(caught.exception.errno, (errno.ENOTTY, errno.EOPNOTSUPP))
+        self.assertEqual(self.registrations(), before)
+
+    def test_a_device_cannot_reach_the_reservations_of_the_lun(self):
+        volume = self.driver.create("disk", MIB)
+        # An image with one extent and no holes has the simplest tables.
+        run("dd", "if=/dev/urandom", f"of={self.first.image(volume)}", "bs=1M", "count=1", "oflag=direct", "conv=notrunc,fsync")
+        path = self.driver.publish(volume, "pod", bypassWrites="true")
+        with open(path, "r+b") as device:
+
+            def flushes_bypass_fuse():
+                for _ in range(50):
+                    put(path, "data")
+                    os.fsync(device)
+                number = path.stat().st_rdev
+                below = Path(f"/sys/dev/block/{os.major(number)}:{os.minor(number)}/slaves")
+                return any(uuid.read_text().endswith("flush\n") for uuid in below.glob("*/dm/uuid"))
+
+            self.assert_cannot_reach_reservations(device)
+            wait_until("flushes bypass FUSE", flushes_bypass_fuse)
+            self.assert_cannot_reach_reservations(device)
+        self.driver.unpublish(volume, "pod")

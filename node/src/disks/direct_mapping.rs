@@ -13,6 +13,8 @@
 //! Invariants:
 //! - While the packed device maps to the LUN, the direct mapping holds its [`Access`].
 //! - While the packed device or the flush device maps to a LUN, the direct mapping holds its [`LunHold`].
+//! - Every way from the guest's device to a LUN passes a table with several targets: read, write or flush. The kernel forwards no persistent
+//!   reservation command through such a table. Otherwise, whoever has the device could remove the keys of the hosts.
 //! - [`DirectMapping::revoke`] waits only for the LUN, because I/O on the loop path may be waiting for the revocation. Its tables
 //!   are loaded in advance, so that it cannot fail for lack of memory.
 
@@ -97,7 +99,7 @@ pub(super) struct DirectMapping {
     layout: Layout,
     regions: Arc<Regions>,
     packed: Arc<dyn Device>,
-    /// `None` if the LUNs are smaller than the image. The kernel requires the flush device to be at least as large.
+    /// `None` without `dm-switch`, or if the LUNs are smaller than the image. The kernel requires the flush device to be at least as large.
     flush: Option<Arc<dyn Device>>,
     lun_hold: Mutex<Option<Box<dyn LunHold>>>,
     /// The devices stacked on `packed`, from the bottom up.
@@ -161,7 +163,11 @@ impl DirectMapping {
         };
         let packed = create_revocable(stale::LUN_SUFFIX, &tables.packed, layout.packed_on_loop())?;
         let flush = tables.flush.map(|table| create_revocable(stale::FLUSH_SUFFIX, &table, layout.all_on_loop())).transpose();
-        let flush = flush.inspect_err(|_| packed.remove_when_closed())?;
+        let flush = match flush {
+            // The kernel lacks `dm-switch`, so flushes take the loop path.
+            Err(MapperError::TableLoad { cause, .. }) if cause.raw_os_error() == Some(libc::EINVAL) => None,
+            created => created.inspect_err(|_| packed.remove_when_closed())?,
+        };
         let access = Turn::new(Some(access), waiter);
         Ok(Self {
             access,

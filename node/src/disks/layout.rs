@@ -66,7 +66,7 @@ impl Layout {
     /// map to the loop device.
     ///
     /// One more block of the loop device follows the end of the image. The kernel derives a device's abilities from the devices in its table, and
-    /// they must not depend on whether the image has holes.
+    /// they must not depend on whether the image has holes. As a second target, it also keeps reservation commands from the LUN.
     pub(super) fn whole_image(&self, packed: Number, with_inherited: bool) -> Table {
         let mut segments = Vec::new();
         let mut mapped_to = 0;

@@ -43,14 +43,15 @@ impl Placement {
         self.map.as_ref().is_some_and(|map| map.entries.iter().any(|entry| entry.first.stripe > 0))
     }
 
-    /// A table that passes each flush on to every LUN, once.
+    /// A table that passes each flush on to every LUN, once. It has several targets even for a single LUN.
     pub(super) fn all_luns(&self) -> Table {
         let whole =
             |lun: &LunDevice| Segment { sectors: lun.sectors / STRIPE_UNIT_SECTORS * STRIPE_UNIT_SECTORS, device: lun.device, offset: 0 };
-        Table::linear(self.luns.values().map(whole))
+        let segments: Vec<Segment> = self.luns.values().map(whole).collect();
+        if let [only] = segments[..] { Table::Flush(only) } else { Table::Linear(segments) }
     }
 
-    /// The size of [`Self::all_luns`].
+    /// The size of the LUNs in [`Self::all_luns`].
     pub(super) fn total_sectors(&self) -> u64 {
         self.luns.values().map(|lun| lun.sectors / STRIPE_UNIT_SECTORS * STRIPE_UNIT_SECTORS).sum()
     }

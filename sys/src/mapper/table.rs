@@ -65,6 +65,10 @@ pub enum Table {
     Linear(Vec<Segment>),
     /// A concatenation of striped and linear ranges.
     Striped(Vec<Stripe>),
+    /// Passes each flush on to the device of this segment once, but no persistent reservation command. The kernel forwards those only
+    /// through a table with a single target, so a `dm-switch` target follows the segment. That kind of target takes no flushes, and unlike
+    /// `error`, it does not turn off discard in the devices above.
+    Flush(Segment),
     /// Each region maps to the first path until [`Device::divert`](crate::mapper::Device::divert) moves it to the second. Needs `dm-switch`.
     Switch {
         /// The size of the device.
@@ -128,6 +132,11 @@ impl Table {
         match self {
             Self::Linear(segments) => Box::new(segments.iter().map(Target::linear)),
             Self::Striped(stripes) => Box::new(stripes.iter().map(Stripe::target)),
+            Self::Flush(segment) => {
+                const SECTORS: u64 = 2048;
+                let params = format!("1 {SECTORS} 0 {} 0", format_number(&segment.device));
+                Box::new([Target::linear(segment), Target { sectors: SECTORS, target_type: "switch", params }].into_iter())
+            }
             Self::Switch { sectors, region, paths: [first, second] } => {
                 let params = format!("2 {region} 0 {} 0 {} 0", format_number(first), format_number(second));
                 Box::new(once(Target { sectors: *sectors, target_type: "switch", params }))
@@ -143,7 +152,7 @@ impl Table {
     /// The kernel module that the table needs in addition to `dm_mod`.
     pub(super) fn module(&self) -> Option<&'static str> {
         match self {
-            Self::Switch { .. } => Some("dm-switch"),
+            Self::Flush(_) | Self::Switch { .. } => Some("dm-switch"),
             Self::Split { .. } => Some("dm-delay"),
             Self::Linear(_) | Self::Striped(_) | Self::Error(_) => None,
         }

@@ -79,7 +79,11 @@ pub(crate) fn without_stripes(table: &Table) -> Table {
         Stripe::Linear(segment) => *segment,
         Stripe::Members(_) => panic!("a striped target on a volume with one LUN"),
     };
-    if let Table::Striped(stripes) = table { Table::linear(stripes.iter().map(segment)) } else { table.clone() }
+    match table {
+        Table::Striped(stripes) => Table::linear(stripes.iter().map(segment)),
+        Table::Flush(lun) => Table::Linear(vec![*lun]),
+        _ => table.clone(),
+    }
 }
 
 /// The state of a device of device-mapper.
@@ -106,7 +110,7 @@ impl Mapped {
             (Table::Split { flushes, .. }, Action::Flush) => whole(if broken == Some(Broken::FlushesPastTheFile) { LUN } else { *flushes }),
             (Table::Split { writes, .. }, _) => whole(*writes),
             (Table::Error(_), _) => Vec::new(),
-            (Table::Striped(_), _) => unreachable!("converted when the device was made"),
+            (Table::Striped(_) | Table::Flush(_), _) => unreachable!("converted when the device was made"),
         }
     }
 
