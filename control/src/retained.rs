@@ -38,6 +38,9 @@ pub struct RetainedImage {
     pub expires_ms: Option<i64>,
     /// It is not retained, and exists only while a VM has it open.
     pub freed_at_close: bool,
+    /// The attribute in which the CSI driver has recorded its claim.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub csi_record: Option<String>,
 }
 
 /// The reply to `undelete` and `purge`.

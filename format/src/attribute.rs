@@ -11,6 +11,9 @@ use std::fmt;
 /// Where `luna import` has taken an image from, as text.
 pub const IMPORT_SOURCE: &str = "user.luna.import.source";
 
+/// What the CSI driver has recorded about an image or a snapshot, as JSON. Clones and snapshots do not inherit it.
+pub const CSI_RECORD: &str = "user.luna.csi";
+
 /// Reading it returns a token that proves that the caller may read the file. The token works only for the same user, and becomes invalid
 /// when the owner, group or read permissions of the file change. It is valid only on this mount, and grants access to the content only
 /// for a short time.
@@ -155,6 +158,9 @@ pub enum QuotaRequest {
     /// Makes the file count toward this quota. Fails with EEXIST for a directory that has its own, and with ESTALE or ENODATA if the quota
     /// has been removed.
     Join(QuotaId),
+    /// Charges a file to this quota as a rename into its directory would. Unlike [`Self::Join`], it fails with ENOSPC if the file does not
+    /// fit, and the blocks that a clone shares with its template stay charged where they are.
+    Charge(QuotaId),
     /// Declares that all files below the directory have joined its quota.
     Counted,
     /// Removes the quota of the directory. Fails with EBUSY while other files count toward it.
@@ -172,6 +178,7 @@ impl QuotaRequest {
         match words[..] {
             ["limit", blocks, files] => Some(Self::Limit { blocks: limit(blocks)?, files: limit(files)? }),
             ["join", block, dir] => Some(Self::Join(QuotaId { block: block.parse().ok()?, dir: dir.parse().ok()? })),
+            ["charge", block, dir] => Some(Self::Charge(QuotaId { block: block.parse().ok()?, dir: dir.parse().ok()? })),
             ["counted"] => Some(Self::Counted),
             ["remove"] => Some(Self::Remove),
             _ => None,
@@ -185,6 +192,7 @@ impl fmt::Display for QuotaRequest {
         match *self {
             Self::Limit { blocks, files } => write!(f, "limit {} {}", word(blocks), word(files)),
             Self::Join(QuotaId { block, dir }) => write!(f, "join {block} {dir}"),
+            Self::Charge(QuotaId { block, dir }) => write!(f, "charge {block} {dir}"),
             Self::Counted => f.write_str("counted"),
             Self::Remove => f.write_str("remove"),
         }
@@ -359,6 +367,7 @@ mod tests {
         for (text, request) in [
             ("limit 5 none", QuotaRequest::Limit { blocks: Some(5), files: None }),
             ("join 9 4", QuotaRequest::Join(QuotaId { block: 9, dir: 4 })),
+            ("charge 9 4", QuotaRequest::Charge(QuotaId { block: 9, dir: 4 })),
             ("join 0 0", QuotaRequest::Join(QuotaId::default())),
             ("counted", QuotaRequest::Counted),
             ("remove", QuotaRequest::Remove),

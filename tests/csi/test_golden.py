@@ -7,7 +7,7 @@ from pathlib import Path
 
 import api_server
 from driver import EXT4, MIB, block, of_claim
-from hosts import LUNA, ClusterTest, get, run
+from hosts import LUNA, get, run
 
 TESTS = Path(__file__).parent.parent
 RELEASES = sorted((TESTS / "golden/csi").iterdir())
@@ -21,9 +21,6 @@ class GoldenClaims:
         return self.luns()
 
     def setUp(self):
-        server = api_server.start()
-        self.addCleanup(server.server_close)
-        self.addCleanup(server.shutdown)
         super().setUp()
         self.claims = json.loads((self.release / "claims.json").read_text())
 
@@ -72,4 +69,4 @@ class PreviousReleaseTest(unittest.TestCase):
         self.assertIn((TESTS / "previous-release").read_text()[:8], [release.name for release in RELEASES])
 
 
-globals().update({release.name: type(f"Golden_{release.name}", (GoldenClaims, ClusterTest), {"release": release}) for release in RELEASES})
+globals().update({release.name: type(f"Golden_{release.name}", (GoldenClaims, api_server.ApiTest), {"release": release}) for release in RELEASES})

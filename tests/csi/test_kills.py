@@ -1,15 +1,19 @@
 """Kills the driver before each system call with which a call changes something, and then repeats or undoes the call."""
 
+import os
 import re
 import subprocess
 from collections import Counter
 from contextlib import contextmanager
+from pathlib import Path
 
-from driver import BLOCK, EXT4, MIB
-from hosts import ClusterTest, get, put, run
+from api_server import new_pod
+from driver import BLOCK, EXT4, MIB, of_claim
+from hosts import LUNA, ClusterTest, get, put, run
+from kubevirt import clone_claim
 
 # Requests to the daemon begin with connect. wait4 follows mkfs.ext4. Not every architecture has those with a question mark.
-STEPS = "?mkdir,mkdirat,mknodat,flock,ftruncate,fsetxattr,fsync,renameat2,?unlink,?rmdir,unlinkat,mount,fsmount,move_mount,umount2,connect,wait4"
+STEPS = "?mkdir,mkdirat,mknodat,flock,ftruncate,fsetxattr,lsetxattr,fsync,renameat2,?unlink,?rmdir,unlinkat,mount,fsmount,move_mount,umount2,connect,wait4"
 
 
 class KillTest(ClusterTest):
@@ -24,13 +28,16 @@ class KillTest(ClusterTest):
                 self.driver.kill()
         self.driver.start()
 
-    def kill_at_each_step(self, call, finish, prepare=lambda: None):
+    def kill_at_each_step(self, call, finish, prepare=lambda: None, traced=STEPS):
         """`finish` must reach and check the final state from any intermediate one."""
         prepare()
-        with self.traced(f"--trace={STEPS}"):
+        threads = Path(f"/proc/{self.driver.process.pid}/task").iterdir()
+        background = {thread.name for thread in threads if (thread / "comm").read_text() == "background\n"}
+        with self.traced(f"--trace={traced}"):
             call()
         finish()
-        counts = Counter(re.findall(r"^\d+ +(\w+)\(", (self.work / "trace").read_text(), re.MULTILINE))
+        steps = re.findall(r"^(\d+) +(\w+)\(", (self.work / "trace").read_text(), re.MULTILINE)
+        counts = Counter(step for thread, step in steps if thread not in background)
         if counts["fsync"]:
             # How often DeleteVolume asks for the image's users depends on timing, but the first three requests always happen.
             counts["connect"] = min(counts["connect"], 3)
@@ -97,6 +104,27 @@ class KillTest(ClusterTest):
         self.kill_at_each_step(snapshot, finish_snapshot, self.create_source)
         self.kill_at_each_step(lambda: self.driver.delete("vms/source"), delete_all, self.create_source)
         self.kill_at_each_step(lambda: self.driver.delete_snapshot("vms/source@new"), delete_all, leave_only_snapshot)
+
+    def test_move_to_another_namespace(self):
+        def prepare():
+            self.driver.snapshot(self.driver.create("pvc-1", **of_claim(clone_claim(), "images")), "first")
+
+        def publish():
+            self.driver.publish("vms/pvc-1", "pod", **{**new_pod("pod"), "writers": "many"})
+
+        def finish():
+            publish()
+            self.assertEqual(self.second.files(), ["shop/pvc-1", "shop/pvc-1/disk.raw", "shop/pvc-1/disk.raw@first"])
+            for path in (shop / "pvc-1").iterdir():
+                self.assertEqual(int(os.getxattr(path, "trusted.luna.quota").split()[1]), shop.stat().st_ino)
+            self.driver.unpublish("vms/pvc-1", "pod")
+            self.driver.delete("vms/pvc-1")
+            self.driver.delete_snapshot("vms/pvc-1@first")
+
+        shop = self.first.store / "shop"
+        shop.mkdir(parents=True)
+        run(LUNA, "quota", shop, "--size", "1G")
+        self.kill_at_each_step(publish, finish, prepare, traced="lsetxattr,renameat2,fsync")
 
     def check_node_calls(self, capability):
         volume = self.driver.create("disk", capability=capability)

@@ -2,46 +2,19 @@
 
 import signal
 import subprocess
-import uuid
 
 import api_server
-from api_server import new_pod
-from hosts import LUNA, ClusterTest, get, put, run
-
-MIGRATING = {"kubevirt.io/migrationJobUID": "1"}
-
-
-def name_and_uid(pod):
-    return {key: pod[f"csi.storage.k8s.io/pod.{key}"] for key in ("name", "uid")}
+from api_server import ApiTest, Vm, hotplug_pod, name_and_uid, new_pod
+from hosts import LUNA, get, put, run
+from kubevirt import MIGRATING
 
 
 def holder_in_0_4(pod):
     return "Kubernetes pod shop/{name} ({uid})".format(**name_and_uid(pod))
 
 
-def hotplug_pod(launcher, **labels):
-    return new_pod(f"hp-volume-{uuid.uuid4()}", labels=labels, ownerReferences=[{"kind": "Pod", **name_and_uid(launcher)}])
-
-
-class Vm:
-    def __init__(self):
-        self.uid = str(uuid.uuid4())
-
-    def launcher(self, **labels):
-        return new_pod(f"virt-launcher-{uuid.uuid4()}", labels={"kubevirt.io/created-by": self.uid, **labels})
-
-    def target(self):
-        return self.launcher(**MIGRATING)
-
-    def hotplug_target(self):
-        return hotplug_pod(self.target(), **MIGRATING)
-
-
-class MigrationTest(ClusterTest):
+class MigrationTest(ApiTest):
     def setUp(self):
-        server = api_server.start()
-        self.addCleanup(server.server_close)
-        self.addCleanup(server.shutdown)
         super().setUp()
         self.volume = self.driver.create("disk", writers="one")
         self.image = self.first.image(self.volume)

@@ -3,7 +3,7 @@
 import os
 
 import api_server
-from api_server import new_pod
+from api_server import ApiTest, Vm, hotplug_pod, new_pod
 from driver import (
     EXT4,
     MIB,
@@ -14,18 +14,11 @@ from driver import (
     block,
     file_system,
 )
-from hosts import LUNA, ClusterTest, get, put, run
+from hosts import LUNA, get, put, run, wait_until
+from kubevirt import CLONE_SOURCE, CLONE_TARGET, HOTPLUGGED_IMAGE, MIGRATING
 
-MIGRATING = {"kubevirt.io/migrationJobUID": "1"}
 
-
-class NodeTest(ClusterTest):
-    def setUp(self):
-        server = api_server.start()
-        self.addCleanup(server.server_close)
-        self.addCleanup(server.shutdown)
-        super().setUp()
-
+class NodeTest(ApiTest):
     def test_the_replacement_of_a_pod_is_refused_on_every_node(self):
         owners = [{"kind": "StatefulSet", "name": "web", "uid": "1"}]
         for mode in (READ_WRITE_MANY, READ_WRITE_ONCE, READ_WRITE_ONCE_POD):
@@ -44,15 +37,16 @@ class NodeTest(ClusterTest):
 
     def test_a_migration_target_and_hotplug_pods_are_admitted(self):
         volume = self.driver.create("disk", writers="one")
-        owners = [{"kind": "Pod", "name": "virt-launcher", "uid": "2"}]
+        vm = Vm()
+        launcher = vm.launcher()
         for name in ("hotplug-1", "hotplug-2"):
-            source = self.driver.publish(volume, name, **new_pod(name, ownerReferences=owners))
+            source = self.driver.publish(volume, name, **hotplug_pod(launcher))
         self.driver.unpublish(volume, "hotplug-1")
-        target = self.other_driver.publish(volume, "target", **new_pod("target", labels=MIGRATING))
+        target = self.other_driver.publish(volume, "target", **vm.hotplug_target())
         put(source, "migrated")
         self.assertEqual(get(target), "migrated")
         self.driver.unpublish(volume, "hotplug-2")
-        with self.refused("FAILED_PRECONDITION", "on node2, by Kubernetes pod shop/target"):
+        with self.refused("FAILED_PRECONDITION", "on node2, by Kubernetes pod shop/virt-launcher"):
             self.driver.publish(volume, "third", **new_pod("third"))
         with self.refused("FAILED_PRECONDITION", "in use on node2"):
             self.driver.delete(volume)
@@ -132,11 +126,46 @@ class NodeTest(ClusterTest):
         volume = self.driver.create("files", capability=EXT4)
         # This is what an interrupted call leaves.
         run(LUNA, "attach", "--lock", "exclusive", "--holder", "Kubernetes pod shop/gone (1)", self.first.image(volume))
-        run("mount", "--mkdir", "--bind", self.driver.publish(volume, "pod", EXT4), self.work / "agent")
-        with self.refused("FAILED_PRECONDITION", "is in use"):
-            self.driver.unpublish(volume, "pod")
-        run("umount", self.work / "agent")
-        self.driver.unpublish(volume, "pod")
+        target = "hotplug/volumes/kubernetes.io~csi/files/mount"
+        bound = self.driver.target("launcher") / HOTPLUGGED_IMAGE
+        for path in (self.driver.target(target), bound):
+            path.parent.mkdir(parents=True)
+        disk = self.driver.publish(volume, target, EXT4, **hotplug_pod(Vm().launcher())) / "disk.img"
+        disk.touch()
+        bound.touch()
+        run("mount", "--bind", disk, bound)
+        # After the next hotplug, the new pod does not mount this claim, and the old one is deleted.
+        self.driver.unpublish(volume, target)
+        bound.write_text("written by the VM")
+        with self.refused("FAILED_PRECONDITION", "node1"):
+            self.other_driver.publish(volume, "pod", EXT4)
+
+        # Neither of these devices is open, but both must stay.
+        self.driver.publish(self.driver.create("idle"), "idle")
+        manual = self.first.image(self.driver.create("manual"))
+        run(LUNA, "attach", "--lock", "exclusive", manual)
+        run("umount", bound)
+        wait_until("the claim is released", lambda: all("files" not in disk["file"] for disk in self.first.status()["disks"]))
+        self.assertEqual((self.other_driver.publish(volume, "pod", EXT4) / "disk.img").read_text(), "written by the VM")
+        self.other_driver.unpublish(volume, "pod")
+        self.assertEqual(len(self.first.status()["disks"]), 2)
+        self.driver.unpublish("vms/idle", "idle")
+        run(LUNA, "detach", manual)
+        run("rm", "-r", self.driver.target("hotplug"), self.driver.target("launcher"))
+
+    def test_the_source_pods_of_copying_clones_are_readers(self):
+        volume = self.driver.create("golden", writers="one")
+        self.driver.publish(volume, "writer", **new_pod("writer", **CLONE_TARGET))
+        with self.refused("FAILED_PRECONDITION", "shop/writer"):
+            self.other_driver.publish(volume, "source", **new_pod("source", **CLONE_SOURCE))
+        self.driver.unpublish(volume, "writer")
+        sources = {"one": self.driver, "two": self.driver, "three": self.other_driver}
+        for name, driver in sources.items():
+            driver.publish(volume, name, **new_pod(name, **CLONE_SOURCE))
+        for name, driver in sources.items():
+            with self.refused("FAILED_PRECONDITION", "pods that only read"):
+                self.driver.publish(volume, "vm", **Vm().launcher())
+            driver.unpublish(volume, name)
 
     def test_the_target_of_a_removed_device_never_leads_to_another_claim(self):
         old, new = (self.driver.create(name) for name in ("old", "new"))

@@ -163,6 +163,21 @@ pub(crate) fn follow(tx: &mut Tx<'_>, ino: Ino, quota: BlockNo) -> Step<()> {
     inode::update(tx, ino, |i| i.quota = quota)
 }
 
+/// Like [`follow`], for a file whose directory is about to move into the quota of `dir`.
+pub(crate) fn follow_in_advance(tx: &mut Tx<'_>, ino: Ino, quota: BlockNo, dir: Ino) -> Step<()> {
+    tx.need(lock_names::inode(ino), Mode::Ex)?;
+    require_existing(tx, quota, dir)?;
+    follow(tx, ino, quota)
+}
+
+/// Without this check, the freed blocks of a quota that was removed meanwhile would be modified.
+fn require_existing(tx: &mut Tx<'_>, quota: BlockNo, dir: Ino) -> Step<()> {
+    if quota != 0 && own_quota(tx, dir)? != quota {
+        return Err(FsError::Stale.into());
+    }
+    Ok(())
+}
+
 /// Charges an existing file to `quota` from now on, or to none if that is 0. Returns the file's origin if that has no name and is charged
 /// to the file's previous quota.
 ///
@@ -174,10 +189,7 @@ pub fn join(tx: &mut Tx<'_>, ino: Ino, (quota, dir): (BlockNo, Ino)) -> Step<Opt
     if i.flags & FLAG_QUOTA != 0 {
         return Err(FsError::Exists.into());
     }
-    // Without this check, the freed blocks of a quota that was removed meanwhile would be modified.
-    if quota != 0 && own_quota(tx, dir)? != quota {
-        return Err(FsError::Stale.into());
-    }
+    require_existing(tx, quota, dir)?;
     inode::update(tx, ino, |i| i.quota = quota)?;
     if i.origin == 0 || i.quota == quota {
         return Ok(None);

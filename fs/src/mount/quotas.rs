@@ -102,6 +102,7 @@ impl Fs {
                 self.run(|tx| quota::set(tx, ino, limit)).map(|_| ())
             }
             QuotaRequest::Join(quota) => self.join_quota(ino, (quota.block, quota.dir)),
+            QuotaRequest::Charge(to) => self.run(|tx| quota::follow_in_advance(tx, ino, to.block, to.dir)),
             QuotaRequest::Counted => {
                 // Repeat until a pass finds nothing, because more files may have been renamed meanwhile.
                 while self.charge_remaining(ino, should_continue)? {}

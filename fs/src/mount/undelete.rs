@@ -9,10 +9,11 @@ use super::Fs;
 use super::open_disks::DeletedDisk;
 use crate::error::{FsError, Step, Stop};
 use crate::metadata::transaction::Tx;
-use crate::metadata::{acl, inode, retained};
+use crate::metadata::{acl, inode, retained, xattr};
 use crate::op::{self, Attr, Cred, SetAttr};
 use crate::volume::Freed;
 use luna_format::acl::{ACCESS, DEFAULT};
+use luna_format::attribute::CSI_RECORD;
 use luna_format::inode::{FLAG_REAPING, FLAG_RETAINED, Inode};
 use luna_format::retained::{Ancestor, Note, printable};
 use luna_format::{BLOCK_U64, Ino, Slot};
@@ -104,6 +105,12 @@ impl Undelete<'_> {
             }
         }
         Ok(images)
+    }
+
+    /// The value of [`CSI_RECORD`], if a listed image has one that can be read. May wait for other hosts.
+    pub fn csi_record(&self, image: &RetainedImage) -> Option<Vec<u8>> {
+        let ino = image.attr.ino;
+        self.fs.run_reading([ino], |tx| xattr::get_unchecked(tx, ino, CSI_RECORD.as_bytes())).ok()
     }
 
     fn read_retained(&self, ino: Ino, generation: u64) -> Result<(Inode, Option<Note>), UndeleteError> {

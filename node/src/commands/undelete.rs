@@ -72,6 +72,7 @@ pub(super) fn list(mount: &MountState) -> Result<Retained, CommandError> {
             cause: note.map_or(Cause::Deleted, |note| note.cause).verb().into(),
             time_ms: deletion_ns(image) / NANOS_PER_MILLI,
             host: note.map(|note| note.host.clone()).unwrap_or_default(),
+            csi_record: fs.undelete().csi_record(image).and_then(|value| String::from_utf8(value).ok()),
             freed_at_close: unretained.contains(&image.attr.ino),
             expires_ms: (!image.is_open).then(|| expires_ms(image.attr.ctime_ns)),
         }

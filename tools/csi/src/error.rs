@@ -51,6 +51,11 @@ pub(crate) fn status_of(error: &anyhow::Error) -> Status {
     Status::new(code, message)
 }
 
+/// Whether the volume or a quota is full.
+pub(crate) fn is_out_of_space(error: &anyhow::Error) -> bool {
+    code_of(error) == Code::ResourceExhausted
+}
+
 fn code_of(error: &anyhow::Error) -> Code {
     if let Some(coded) = error.downcast_ref::<Coded>() {
         return coded.code;

@@ -5,7 +5,9 @@
 //! | `config` | the command line |
 //! | `protocol`, `server`, `workers`, `error` | gRPC, and the threads that run the calls |
 //! | `id`, `access`, `parameters` | check what a request says |
-//! | `store` | the driver's directory on a mounted volume |
+//! | `api` | asks Kubernetes what a request does not say |
+//! | `store`, `lock` | the driver's directory on a mounted volume |
+//! | `placement` | moves an image to the namespace of its claim |
 //! | `controller` | creates, grows and deletes images and snapshots |
 //! | `node` | gives pods their devices and file systems |
 //! | `ext4` | formats, mounts and grows those file systems |
@@ -17,6 +19,7 @@
 #![forbid(unsafe_code)]
 
 mod access;
+mod api;
 mod config;
 mod controller;
 mod error;
@@ -24,8 +27,10 @@ mod ext4;
 mod id;
 #[cfg(test)]
 mod interface_tests;
+mod lock;
 mod node;
 mod parameters;
+mod placement;
 mod protocol;
 mod server;
 mod store;

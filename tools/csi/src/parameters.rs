@@ -56,7 +56,7 @@ impl Parameters {
 }
 
 /// The Kubernetes object on whose behalf a call is made.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq, serde::Deserialize)]
 pub(crate) struct ObjectName {
     pub(crate) namespace: String,
     pub(crate) name: String,

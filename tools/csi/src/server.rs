@@ -7,7 +7,7 @@ use crate::controller::{images, snapshots};
 use crate::error::status_of;
 use crate::protocol::{self, Capabilities, PluginInfo, ProbeResponse, Reference};
 use crate::workers::{MAX_THREADS, Workers};
-use crate::{controller, node};
+use crate::{api, controller, node};
 use anyhow::{Context, Result};
 use hyper::body::Incoming;
 use hyper::server::conn::http2;
@@ -146,6 +146,20 @@ fn listen(path: &Path) -> std::io::Result<UnixListener> {
     Ok(listener)
 }
 
+fn start_background_work(driver: &Arc<Driver>) -> std::io::Result<()> {
+    let start = |work: fn(&Driver)| {
+        let driver = Arc::clone(driver);
+        std::thread::Builder::new().name("background".into()).spawn(move || work(&driver))
+    };
+    if driver.config.role != Role::Controller {
+        start(|driver| node::release::sweep(&driver.config, &driver.workers))?;
+    }
+    if driver.config.role != Role::Node && api::is_configured() {
+        start(|driver| controller::bindings::follow(&driver.config))?;
+    }
+    Ok(())
+}
+
 /// Returns only if the server cannot start.
 pub(crate) fn serve(config: Config) -> Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().max_blocking_threads(MAX_THREADS).enable_all().build()?;
@@ -153,6 +167,7 @@ pub(crate) fn serve(config: Config) -> Result<()> {
         let listener = listen(&config.endpoint).with_context(|| format!("cannot listen on {}", escaped(&config.endpoint)))?;
         tracing::info!(version = env!("CARGO_PKG_VERSION"), "listening on {}", escaped(&config.endpoint));
         let driver = Arc::new(Driver { config, workers: Workers::new() });
+        start_background_work(&driver)?;
         loop {
             match listener.accept().await {
                 Ok((stream, _)) => {

@@ -112,6 +112,14 @@ impl Store {
 
     /// The directory of an image and its snapshots. An ID is too short to include the namespace.
     pub(crate) fn directory_of(&self, id: &ImageId) -> Result<Option<PathBuf>> {
+        match self.search_namespaces(id) {
+            // A directory that moves during the search is seen twice, or not at all.
+            Ok(None) | Err(_) => self.search_namespaces(id),
+            found => found,
+        }
+    }
+
+    fn search_namespaces(&self, id: &ImageId) -> Result<Option<PathBuf>> {
         let mut found: Option<PathBuf> = None;
         for namespace in subdirectories(&self.dir)? {
             let candidate = self.dir.join(namespace).join(id.name());

@@ -17,7 +17,8 @@ pub(crate) struct Workers {
     busy_subjects: Arc<Mutex<BTreeSet<String>>>,
 }
 
-struct Turn {
+/// While it exists, nothing else works on its subject.
+pub(crate) struct Turn {
     subject: String,
     busy_subjects: Arc<Mutex<BTreeSet<String>>>,
 }
@@ -33,7 +34,7 @@ impl Workers {
         Self { places: Arc::new(Semaphore::new(MAX_CALLS)), busy_subjects: Arc::default() }
     }
 
-    fn take_turn(&self, subject: String) -> Result<Turn, Status> {
+    pub(crate) fn take_turn(&self, subject: String) -> Result<Turn, Status> {
         if !self.busy_subjects.lock().insert(subject.clone()) {
             return Err(Status::aborted("an earlier call for it is still in progress"));
         }

@@ -12,7 +12,7 @@ use luna_client::local_time;
 use luna_client::lun_check::require_lun;
 use luna_client::paste;
 use luna_client::size::human;
-use luna_client::{daemon, duration, mounts};
+use luna_client::{daemon, duration, kubernetes, mounts};
 use luna_control::Command;
 use luna_control::retained::{Handled, Retained, RetainedImage};
 use luna_guests::recovery::Recovery;
@@ -104,11 +104,17 @@ fn relative_path(image: &RetainedImage) -> &Path {
     Path::new(OsStr::from_bytes(&image.path))
 }
 
+fn claim_of(image: &RetainedImage) -> Option<String> {
+    kubernetes::Record::parse(image.csi_record.as_ref()?.as_bytes())?.claim
+}
+
 /// A retained image in the JSON output.
 #[derive(Serialize)]
 struct ImageJson {
     id: u64,
     path: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    claim: Option<String>,
     size: u64,
     exclusive: u64,
     uid: u32,
@@ -204,6 +210,7 @@ fn to_json(image: &RetainedImage, path: &Path) -> ImageJson {
     ImageJson {
         id: image.inode,
         path: path.to_string_lossy().into_owned(),
+        claim: claim_of(image),
         size: image.size,
         exclusive: image.exclusive,
         uid: image.uid,
@@ -240,7 +247,8 @@ fn list(location: &Location, retained: &Retained, is_json: bool) {
     let rows = retained.images.iter().map(|image| {
         let expires = image.expires_ms.map_or_else(|| "still open".into(), time);
         let cause = if image.cause == "deleted" { String::new() } else { format!(" ({})", image.cause) };
-        let path = escaped(location.former_path(image)) + &cause;
+        let claim = claim_of(image).map(|claim| format!(" (claim {})", escaped(claim))).unwrap_or_default();
+        let path = escaped(location.former_path(image)) + &claim + &cause;
         [image.inode.to_string(), human(image.size), human(image.exclusive), time(image.time_ms), image.host.clone(), expires, path]
     });
     table::print(columns, rows);

@@ -10,7 +10,7 @@ pub struct Disk {
     /// Path below the mount point.
     #[serde(serialize_with = "lossy_path")]
     pub file: PathBuf,
-    /// `NAMESPACE/NAME` of the Kubernetes claim that it was created for.
+    /// `NAMESPACE/NAME` of the Kubernetes claim that it belongs to.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub claim: Option<String>,
     /// The same on all hosts.

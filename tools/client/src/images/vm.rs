@@ -100,6 +100,11 @@ impl VmFiles {
         self.files.iter().filter(|file| file.role == Role::Disk)
     }
 
+    /// `NAMESPACE/NAME` if it is a Kubernetes claim. No other VM has a name without a definition.
+    pub fn claim(&self) -> Option<&String> {
+        self.names.first().filter(|_| self.definition.is_none())
+    }
+
     /// Whether the administrator has left out all its disks.
     pub fn is_all_excluded(&self) -> bool {
         self.disks().next().is_none() && !self.excluded.is_empty()

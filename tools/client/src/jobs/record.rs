@@ -108,6 +108,9 @@ pub struct Coverage {
     pub filling: Filling,
     /// See [`VmFiles::outline`](crate::images::vm::VmFiles::outline).
     pub outline: Option<String>,
+    /// The name that the VM had as a Kubernetes claim. Releases before 0.5.0 do not record it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub claim: Option<String>,
 }
 
 /// The backups that the repository should have, by their times.

@@ -12,6 +12,8 @@ use crate::images::defect::{Cause, NamedDisk, sentences};
 use crate::images::vm::{FileId, Role, Usage, VmFile, VmFiles};
 use crate::images::{Entry, Format, Kind, Listing, Policy, Reference, has_image_extension, is_medium, references_as};
 use crate::jobs::JobKind;
+use crate::kubernetes::{IMAGE_NAME, Record, Standing};
+use crate::local_time::now_ms;
 use crate::snapshots::attribute::is_snapshot;
 use crate::snapshots::create::MAX_IMAGES;
 use crate::snapshots::names::{dir_of, image_of};
@@ -105,6 +107,25 @@ impl<'a> Assembly<'a> {
                 self.add(&path, if has_image_extension(&path) { Role::Disk } else { Role::Other })?;
             }
         }
+        Ok(())
+    }
+
+    /// Names a VM without a definition after its Kubernetes claim, if it has one. Its files must have been added.
+    pub(super) fn add_claim(&mut self, source: &Path) -> Result<()> {
+        let image = source.join(IMAGE_NAME);
+        let has_image = self.has(&image) || self.vm.excluded.contains(&image);
+        if self.vm.definition.is_some() || !has_image {
+            return Ok(());
+        }
+        let Ok(Some(record)) = Record::read(&image) else { return Ok(()) };
+        match record.standing(source.strip_prefix(self.catalog.root())?, now_ms()) {
+            Standing::Settled => {}
+            Standing::InTransit => self.vm.is_present = false,
+            Standing::Misplaced => {
+                self.vm.notes.push("it is not in the directory of its claim's namespace; see the log of the CSI controller".into());
+            }
+        }
+        self.vm.names.extend(record.claim);
         Ok(())
     }
 

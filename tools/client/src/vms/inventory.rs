@@ -105,6 +105,7 @@ impl Inventory {
                 assembly.add_directory(directory, listing)?;
             }
         }
+        assembly.add_claim(source)?;
         Ok(assembly)
     }
 

@@ -28,7 +28,7 @@ pub fn shown_source(source: &str) -> &str {
 pub struct Candidate {
     /// Its path, relative to the root of its volume.
     pub source: PathBuf,
-    /// What its platform calls it. A VM without a definition has no names.
+    /// What its platform calls it. A VM with neither a definition nor a Kubernetes claim has no names.
     pub names: Vec<String>,
     /// The absolute path of the directory with its copies.
     pub directory: Option<PathBuf>,

@@ -1,13 +1,13 @@
 //! `CreateVolume`: an empty image, or a clone of an image or a snapshot.
 
 use super::draft::Draft;
-use super::lock::NameLock;
 use super::size::SizeRange;
 use crate::access::{Access, Sharing};
 use crate::config::Config;
 use crate::error::{coded, require};
 use crate::ext4;
 use crate::id::{ImageId, SnapshotId};
+use crate::lock::NameLock;
 use crate::parameters::{ObjectName, Parameters};
 use crate::protocol::controller::{ContentSource, CreateVolumeRequest, CreateVolumeResponse, Volume};
 use crate::store::{Store, only_label};
@@ -91,7 +91,10 @@ impl NewImage {
         let origin_label = origin.as_ref().map(|origin| origin.image.label().to_owned());
         let label = parameters.label.clone().or(origin_label.clone()).map_or_else(|| only_label(config), Ok)?;
         if let Some(other) = origin_label.filter(|other| *other != label) {
-            bail!(coded!(InvalidArgument, "the source is on the Luna volume {other}, not on {label}; use a storage class for {other}"));
+            bail!(coded!(
+                InvalidArgument,
+                "the source is on the Luna volume {other}, not on {label}; use a storage class for {other}, or CDI's 'cloneStrategy: copy'"
+            ));
         }
         Ok(Self { id: ImageId::for_name(&label, &request.name)?, claim, access, sizes, parameters, origin })
     }
@@ -102,13 +105,15 @@ impl NewImage {
             source: self.origin.as_ref().map(|origin| origin.id.clone()),
             has_file_system: self.access.has_file_system,
             created_ms,
+            follows_claim: true,
         }
     }
 
     /// Returns the size of the image, if the same request has created it.
     fn compare_with(&self, existing: &Path) -> Result<u64> {
         let bytes = existing.metadata()?.len();
-        let is_same = Record::read(existing)?.is_some_and(|record| record == self.record(record.created_ms));
+        let is_same =
+            Record::read(existing)?.is_some_and(|record| self.record(record.created_ms) == Record { follows_claim: true, ..record });
         ensure!(
             is_same && self.sizes.contains(bytes) && limit_of(existing)? == self.parameters.limit,
             coded!(AlreadyExists, "{} already exists, with another size, source, mode, limit or claim", self.id)
@@ -140,7 +145,7 @@ impl NewImage {
         } else if self.access.has_file_system {
             ensure!(ext4::is_in(&draft.file)?, coded!(InvalidArgument, "the source has no ext4 file system; use 'volumeMode: Block'"));
         }
-        self.record(now_ms()).write(&draft.file)?;
+        self.record(now_ms()).write(&draft.path)?;
         if self.parameters.limit != Limit::default() {
             fsetxattr(&draft.file, LIMIT, self.parameters.limit.to_string().as_bytes(), XattrFlags::empty())
                 .context("cannot set the limit")?;

@@ -2,17 +2,17 @@
 //!
 //! Invariant: the image's directory goes last, so a repeated call finds whatever is left to do.
 
-use super::lock::NameLock;
 use crate::config::Config;
 use crate::error::{coded, if_exists, require};
 use crate::id::ImageId;
+use crate::lock::NameLock;
 use crate::protocol::Reference;
 use crate::store::{Store, regular_file};
 use anyhow::{Context, Result, bail};
 use luna_client::escape::escaped;
 use luna_client::held_locks;
 use luna_client::jobs::JobStore;
-use luna_client::kubernetes::IMAGE_NAME;
+use luna_client::kubernetes::{IMAGE_NAME, is_move};
 use luna_client::snapshots::attribute::SCHEDULE_MARK;
 use luna_client::snapshots::names::is_snapshot_beside;
 use luna_client::snapshots::new_file::remove_left;
@@ -50,7 +50,7 @@ fn require_unused(image: &Path) -> Result<()> {
 fn forget_protection(store: &Store, dir: &Path) -> Result<()> {
     let jobs = JobStore { root: store.mount.clone() };
     let source = jobs.relative(dir);
-    for record in jobs.records()?.iter().filter(|record| record.job.source == source) {
+    for record in jobs.records()?.iter().filter(|record| record.job.source == source || is_move(&record.job.source, &source)) {
         let _lock = jobs.lock_job(&record.job)?;
         jobs.forget(&record.job)?;
     }

@@ -1,11 +1,11 @@
 //! The calls that grow an image, or only ask about images.
 
-use super::lock::NameLock;
 use super::size::SizeRange;
 use crate::access::Access;
 use crate::config::Config;
 use crate::error::{coded, require};
 use crate::id::ImageId;
+use crate::lock::NameLock;
 use crate::parameters::Parameters;
 use crate::protocol::controller::{
     CapacityRequest, CapacityResponse, Confirmed, ExpandRequest, ExpandResponse, ValidateRequest, ValidateResponse,

@@ -2,10 +2,10 @@
 
 use super::delete::{remove_file, remove_if_empty};
 use super::draft::Draft;
-use super::lock::NameLock;
 use crate::config::Config;
 use crate::error::{coded, if_exists, require};
 use crate::id::{ImageId, SnapshotId};
+use crate::lock::NameLock;
 use crate::parameters::{ObjectName, RESERVED_PREFIX};
 use crate::protocol::Reference;
 use crate::protocol::controller::{CreateSnapshotRequest, ListSnapshotsRequest, ListSnapshotsResponse, Snapshot, SnapshotEntry, Timestamp};
@@ -43,7 +43,7 @@ pub(crate) fn create(config: &Config, request: &CreateSnapshotRequest) -> Result
             let dir = dir_of(&image);
             require_new_name(dir_of(dir), &file_name)?;
             let draft = Draft::create(dir)?;
-            Record { claim, created_ms: now_ms(), ..Record::default() }.write(&draft.file)?;
+            Record { claim, created_ms: now_ms(), ..Record::default() }.write(&draft.path)?;
             draft.fill(NewKind::Snapshot, &image)?;
             draft.publish(&dir.join(&file_name))?;
             dir.join(&file_name)

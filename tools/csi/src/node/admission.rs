@@ -7,9 +7,9 @@
 //!   locks it, so no exclusive lock was granted in between. Without such a holder the target needs an exclusive lock, which is also
 //!   refused for the sake of a host that does not answer.
 
-use super::holder::{Holder, PREFIX, Pod, Workload};
-use super::pods::Missing;
+use super::holder::{Holder, Pod, Workload};
 use crate::access::{Access, Sharing};
+use crate::api::Missing;
 use crate::config::Config;
 use crate::error::coded;
 use crate::id::file_name;
@@ -17,11 +17,16 @@ use crate::parameters::Parameters;
 use crate::protocol::node::PublishRequest;
 use anyhow::{Result, ensure};
 use luna_client::attach::Image;
+use luna_client::kubernetes::HOLDER_PREFIX;
 use luna_control::command::{AttachOptions, LockMode};
 use luna_control::status::AttachedDisk;
 
 /// KubeVirt sets this label on the target pod of a live migration, and on its hotplug pods.
 const MIGRATION_LABEL: &str = "kubevirt.io/migrationJobUID";
+/// CDI's pods have their role in this label.
+const CDI_LABEL: &str = "cdi.kubevirt.io";
+/// The pod that reads the source of a copying clone. CDI does not give it `readOnly`, because some drivers refuse that for block devices.
+const CLONE_SOURCE: &str = "cdi-clone-source";
 
 /// How to attach an image for a pod.
 pub(super) struct Admission {
@@ -47,9 +52,16 @@ impl Lock {
         Self { mode, holder, migration: None }
     }
 
-    /// The lock for the only writer of a block device. `attachment` is that of the image on this node.
-    fn for_writer(pod: Pod, sharing: Sharing, image: &Image, attachment: Option<&AttachedDisk>) -> Result<Self> {
+    fn for_readers() -> Self {
+        Self::new(LockMode::Read, format!("{HOLDER_PREFIX}pods that only read it"))
+    }
+
+    /// The lock for a pod without `readOnly`, on a block device with one writer. `attachment` is that of the image on this node.
+    fn for_pod(pod: Pod, sharing: Sharing, image: &Image, attachment: Option<&AttachedDisk>) -> Result<Self> {
         let metadata = pod.metadata()?;
+        if metadata.labels.get(CDI_LABEL).is_some_and(|role| role == CLONE_SOURCE) {
+            return Ok(Self::for_readers());
+        }
         let is_migrating = sharing == Sharing::ManyNodes && metadata.labels.contains_key(MIGRATION_LABEL);
         // KubeVirt's successive hotplug pods overlap, and act for the VM's pod, which owns them.
         let owner = pod.owner(&metadata);
@@ -82,7 +94,7 @@ fn hosts_of(workload: &Workload, image: &Image) -> Result<Option<Vec<String>>> {
 
 /// Whether the driver has made this attachment.
 pub(super) fn is_ours(disk: &AttachedDisk) -> bool {
-    disk.holder.as_ref().is_some_and(|holder| holder.starts_with(PREFIX))
+    disk.holder.as_ref().is_some_and(|holder| holder.starts_with(HOLDER_PREFIX))
 }
 
 impl Admission {
@@ -96,8 +108,8 @@ impl Admission {
     ) -> Result<Self> {
         let parameters = Parameters::parse(&request.volume_context)?;
         let pod = Pod::parse(&request.volume_context)?;
-        let for_node = format!("{PREFIX}pods of the node {}", config.node_name.as_deref().unwrap_or_default());
-        let for_target = || format!("{PREFIX}target {}", file_name(&request.target_path, 0));
+        let for_node = format!("{HOLDER_PREFIX}pods of the node {}", config.node_name.as_deref().unwrap_or_default());
+        let for_target = || format!("{HOLDER_PREFIX}target {}", file_name(&request.target_path, 0));
         let for_pod = pod.clone().map_or_else(for_target, |pod| Holder { pod, workload: None }.to_string());
         // A write that bypasses FUSE can fail when a path is added. A VM pauses then, but ext4 would lose data.
         let bypass_writes = parameters.bypass_writes && !access.has_file_system;
@@ -106,8 +118,8 @@ impl Admission {
             (Sharing::OnePod, _) => Lock::new(LockMode::Exclusive, for_pod),
             (Sharing::OneNode, _) if !has_one_writer => Lock::new(LockMode::Exclusive, for_node),
             (Sharing::ManyNodes, _) if !has_one_writer => Lock::new(LockMode::Shared, for_node),
-            _ if access.is_read_only => Lock::new(LockMode::Read, format!("{PREFIX}pods that only read it")),
-            (sharing, Some(pod)) => Lock::for_writer(pod, sharing, image, attachment)?,
+            _ if access.is_read_only => Lock::for_readers(),
+            (sharing, Some(pod)) => Lock::for_pod(pod, sharing, image, attachment)?,
             (_, None) => Lock::new(LockMode::Exclusive, for_pod),
         };
         Ok(Self { options: AttachOptions { lock: Some(mode), holder: Some(holder), bypass_writes, direct: false }, migration })

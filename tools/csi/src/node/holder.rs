@@ -2,16 +2,15 @@
 //!
 //! Invariant: daemons keep these names while the driver is upgraded, and other nodes read them, so every released form stays readable.
 
-use super::pods::{self, Metadata, Missing};
+use crate::api::{self, Metadata, Missing};
 use crate::error::coded;
 use crate::id::is_plain;
 use crate::parameters::{ObjectName, RESERVED_PREFIX};
 use anyhow::{Context, Result, ensure};
+use luna_client::kubernetes::HOLDER_PREFIX;
 use std::collections::BTreeMap;
 use std::fmt;
 
-/// Begins all holders of the driver.
-pub(super) const PREFIX: &str = "Kubernetes ";
 const OF_VM: &str = " of the VM ";
 const WITHOUT_VM: &str = " without a VM";
 /// KubeVirt sets this label on all launcher pods of a VM, to the UID of its `VirtualMachineInstance`.
@@ -53,7 +52,7 @@ impl Pod {
 
     /// That of whichever pod has its name now.
     fn metadata_by_name(&self) -> Result<Metadata> {
-        pods::metadata(&self.name).with_context(|| coded!(Unavailable, "cannot read the pod {} from the API server", self.name))
+        api::pod_metadata(&self.name).with_context(|| coded!(Unavailable, "cannot read the pod {} from the API server", self.name))
     }
 
     /// The pod that owns this one. `metadata` is that of this one.
@@ -73,7 +72,7 @@ impl Workload {
 impl Holder {
     /// `None` for any other holder, such as a node, the readers, or an administrator.
     pub(super) fn parse(text: &str) -> Option<Self> {
-        let (name, rest) = text.strip_prefix(PREFIX)?.strip_prefix("pod ")?.split_once(" (")?;
+        let (name, rest) = text.strip_prefix(HOLDER_PREFIX)?.strip_prefix("pod ")?.split_once(" (")?;
         let (namespace, name) = name.split_once('/').filter(|(namespace, name)| is_plain(namespace) && is_plain(name))?;
         let (uid, suffix) = rest.split_once(')')?;
         let workload = match suffix {
@@ -102,7 +101,7 @@ impl Holder {
 
 impl fmt::Display for Holder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{PREFIX}pod {} ({})", self.pod.name, self.pod.uid)?;
+        write!(f, "{HOLDER_PREFIX}pod {} ({})", self.pod.name, self.pod.uid)?;
         match &self.workload {
             Some(Workload::Vm(uid)) => write!(f, "{OF_VM}{uid}"),
             Some(Workload::Other) => f.write_str(WITHOUT_VM),

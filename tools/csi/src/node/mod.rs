@@ -4,7 +4,7 @@
 
 mod admission;
 mod holder;
-mod pods;
+pub(crate) mod release;
 mod target;
 
 use crate::access::Access;
@@ -12,18 +12,16 @@ use crate::config::Config;
 use crate::error::{coded, require};
 use crate::ext4;
 use crate::id::ImageId;
+use crate::parameters::ObjectName;
+use crate::placement;
 use crate::protocol::node::{ExpandRequest, ExpandResponse, PublishRequest, PublishedVolume, StatsResponse};
-use crate::store::{Store, mount_of};
+use crate::store::Store;
 use admission::Admission;
 use anyhow::{Context, Result, ensure};
-use luna_client::absence::Absence;
 use luna_client::attach::Image;
-use luna_client::daemon;
-use luna_client::earlier_daemons::Refusal;
-use luna_client::kubernetes::IMAGE_NAME;
 use luna_control::command::AttachOptions;
-use luna_control::reply::FailureKind;
-use std::path::{Path, PathBuf};
+use release::detach_if_unused;
+use std::path::PathBuf;
 use target::{Published, Target};
 
 pub(crate) fn publish(config: &Config, request: &PublishRequest) -> Result<()> {
@@ -36,7 +34,10 @@ pub(crate) fn publish(config: &Config, request: &PublishRequest) -> Result<()> {
     access.is_read_only = options.iter().any(|option| option == "ro");
     let id = ImageId::of_existing(&request.volume_id)?;
     Store::with(config, id.label(), |store| {
-        let path = store.image(&id)?;
+        let path = match ObjectName::parse(&request.volume_context, "pod.")? {
+            Some(pod) => placement::follow_pod(store, &id, &pod.namespace)?,
+            None => store.image(&id)?,
+        };
         ensure!(
             path.metadata()?.len().is_multiple_of(512),
             coded!(FailedPrecondition, "{id} does not end at a sector boundary; convert it to a raw image with 'luna import'")
@@ -44,7 +45,7 @@ pub(crate) fn publish(config: &Config, request: &PublishRequest) -> Result<()> {
         let image = Image::find(&path)?;
         if target.published()?.is_none() {
             // An interrupted call may have left the lock of another pod. If the device is in use, that lock decides.
-            let _ = detach_if_unused(config, &id, &target);
+            let _ = detach_if_unused(config, &id);
             let attachment = image.attachment()?;
             let admission = Admission::plan(config, request, access, &image, attachment.as_ref())?;
             let device = attach(&image, &id, admission.options.clone())?;
@@ -54,7 +55,7 @@ pub(crate) fn publish(config: &Config, request: &PublishRequest) -> Result<()> {
                 admitted.and_then(|()| if access.has_file_system { target.mount(&device, &options) } else { target.bind(&device) });
             if let Err(error) = mounted {
                 // After a final error, the kubelet does not unpublish.
-                let undone = target.remove().and_then(|()| detach_if_unused(config, &id, &target));
+                let undone = target.remove().and_then(|()| detach_if_unused(config, &id));
                 return undone.with_context(|| coded!(Unavailable, "{error:#}")).and(Err(error));
             }
         }
@@ -95,28 +96,7 @@ pub(crate) fn unpublish(config: &Config, request: &PublishedVolume) -> Result<()
     require("volume ID", &request.volume_id)?;
     let target = Target::parse(&request.path)?;
     target.remove()?;
-    ImageId::parse(&request.volume_id).map_or(Ok(()), |id| detach_if_unused(config, &id, &target))
-}
-
-/// Does not look at the image, because it may have been deleted, and the LUN may be unreachable. What an administrator has attached stays.
-fn detach_if_unused(config: &Config, id: &ImageId, target: &Target) -> Result<()> {
-    let Some(mount) = mount_of(config, id.label())? else { return Ok(()) };
-    let status = match daemon::status(&mount.dir) {
-        // Any other daemon that does not answer may still hold its locks.
-        Err(error) if Absence::of(&error) == Some(Absence::Exited) => return Ok(()),
-        reply => reply?,
-    };
-    let is_image = |file: &Path| file.starts_with(&config.directory) && file.ends_with(Path::new(id.name()).join(IMAGE_NAME));
-    for disk in status.disks.iter().filter(|disk| is_image(disk.file.as_ref()) && admission::is_ours(disk)) {
-        if target.has_sibling_on(disk.device.as_ref())? {
-            continue;
-        }
-        match Image::of_attachment(&mount.dir, disk).context("the device has an unknown kind of name")?.detach() {
-            Err(error) if Refusal::kind_of(&error) == Some(FailureKind::NotAttached) => {}
-            detached => detached.with_context(|| format!("cannot detach {id}"))?,
-        }
-    }
-    Ok(())
+    ImageId::parse(&request.volume_id).map_or(Ok(()), |id| detach_if_unused(config, &id))
 }
 
 fn find_published(volume_id: &str, path: &str) -> Result<(ImageId, Published)> {

@@ -12,7 +12,7 @@ use luna_sys::mapper::{Number, property, split_number};
 use rustix::fs::{CWD, FileType, Mode};
 use rustix::io::Errno;
 use rustix::mount::UnmountFlags;
-use std::fs::Metadata;
+use std::collections::BTreeSet;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Component, Path, PathBuf};
 
@@ -28,17 +28,26 @@ pub(super) struct Published {
     pub(super) is_read_only: bool,
 }
 
-/// The bind mounts of device nodes with the number of this one. Unlike a file system, they do not keep the device open.
-fn binds_of(node: &Metadata) -> Result<Vec<Mount>> {
-    let is_from_dev = |mount: &Mount| !mount.is_whole() && parse_number(&mount.device) == Some(split_number(node.dev()));
-    let is_same = |other: Metadata| other.file_type().is_block_device() && other.rdev() == node.rdev();
-    Ok(mounts::table()?.into_iter().filter(|mount| is_from_dev(mount) && mount.dir.metadata().is_ok_and(is_same)).collect())
+/// The block device whose node this mount binds. Unlike a file system, it does not keep the device open. `nodes` is the file system of `/dev`.
+fn bound_device(mount: &Mount, nodes: Number) -> Option<Number> {
+    if mount.is_whole() || parse_number(&mount.device) != Some(nodes) {
+        return None;
+    }
+    mount.dir.metadata().ok().filter(|node| node.file_type().is_block_device()).map(|node| split_number(node.rdev()))
+}
+
+/// The devices that are mounted or bound anywhere, as targets or otherwise.
+pub(super) fn mounted_devices() -> Result<BTreeSet<Number>> {
+    let nodes = split_number(Path::new("/dev").metadata()?.dev());
+    Ok(mounts::table()?.iter().filter_map(|mount| bound_device(mount, nodes).or_else(|| parse_number(&mount.device))).collect())
 }
 
 /// The kernel reuses device numbers, so the target of a device that was removed would lead to this new one.
 pub(super) fn unbind_predecessors(device: &Path) -> Result<()> {
     let node = device.metadata()?;
-    while let Some(stale) = binds_of(&node)?.into_iter().find(|mount| !mount.dir.starts_with("/dev")) {
+    let is_stale =
+        |mount: &Mount| !mount.dir.starts_with("/dev") && bound_device(mount, split_number(node.dev())) == Some(split_number(node.rdev()));
+    while let Some(stale) = mounts::table()?.into_iter().find(is_stale) {
         let flags = UnmountFlags::NOFOLLOW | UnmountFlags::DETACH;
         rustix::mount::unmount(&stale.dir, flags).with_context(|| format!("cannot unmount {}", escaped(&stale.dir)))?;
     }
@@ -66,16 +75,6 @@ impl Target {
         };
         let device = device.with_context(|| coded!(FailedPrecondition, "{} is a mount of another driver", escaped(&self.path)))?;
         Ok(Some(Published { device, has_file_system, is_read_only: mount.has_option("ro"), path: mount.dir }))
-    }
-
-    /// Whether the target of another pod has this device, so that its removal will detach it. The kubelet's targets are all equally deep.
-    /// No call follows the end of other mounts, such as that of a backup agent.
-    pub(super) fn has_sibling_on(&self, device: &Path) -> Result<bool> {
-        let Some(node) = if_exists(device.metadata())? else { return Ok(false) };
-        let depth = |path: &Path| path.components().count();
-        let is_sibling =
-            |mount: &Mount| parse_number(&mount.device) == Some(split_number(node.rdev())) && depth(&mount.dir) == depth(&self.path);
-        Ok(mounts::table()?.iter().any(is_sibling) || !binds_of(&node)?.is_empty())
     }
 
     fn check_created(&self, created: rustix::io::Result<()>) -> Result<()> {

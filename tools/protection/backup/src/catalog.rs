@@ -116,7 +116,13 @@ impl Catalog {
         let mut history = Vec::new();
         for other in self.sets.iter().filter(|other| other.directory != set.directory && other.placement == Placement::Original) {
             if other.volume().is_some_and(|volume| lineage.contains(&volume)) {
-                history.extend(if other.source == set.source { Some(other.clone()) } else { other.narrowed(&set.source, &paths) });
+                if other.source == set.source {
+                    history.push(other.clone());
+                } else if other.has_moved_to(set) {
+                    history.push(other.moved_to(set));
+                } else {
+                    history.extend(other.narrowed(&set.source, &paths));
+                }
             }
         }
         for earlier in &mut history {
@@ -131,6 +137,12 @@ impl Catalog {
     pub fn is_superseded(&self, set: &BackupSet, sets: &[BackupSet]) -> bool {
         let namesakes = sets.iter().filter(|other| other.source == set.source);
         namesakes.filter_map(|other| other.volume().zip(set.volume())).any(|(later, earlier)| self.succeeds(later, earlier))
+    }
+
+    /// Whether one of `sets` continues the Kubernetes claim of `set` in another namespace. Restoring both would give two images one ID.
+    pub(crate) fn has_moved(&self, set: &BackupSet, sets: &[BackupSet]) -> bool {
+        let successors = sets.iter().filter(|other| set.has_moved_to(other));
+        successors.filter_map(|other| other.volume().zip(set.volume())).any(|(later, earlier)| self.lineage(later).contains(&earlier))
     }
 
     /// What helps an administrator to recognize a volume. It is not escaped.

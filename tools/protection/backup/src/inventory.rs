@@ -11,6 +11,7 @@ use anyhow::{Context, Result, ensure};
 use luna_client::daemon;
 use luna_client::escape::escaped;
 use luna_client::jobs::JobStore;
+use luna_client::kubernetes::moved_directory;
 use luna_client::snapshots::attribute::volume_of;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -144,7 +145,8 @@ impl Inventory {
         for record in repository.records(store)? {
             let Some(newest) = record.newest else { continue };
             let disks: Vec<String> = newest.disks.into_iter().map(|disk| disk.path).collect();
-            let entry = if has_any(store, &disks) {
+            // The job of a claim that has moved lasts until the claim has a backup under its new path.
+            let entry = if has_any(store, &disks) || moved_directory(&store.root, &record.job.source).is_some() {
                 VmEntry { presence: Presence::Current, last_backup_ms: None, disks }
             } else {
                 VmEntry { presence: Presence::Removed, last_backup_ms: Some(newest.time_ms), disks }

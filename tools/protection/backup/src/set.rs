@@ -7,7 +7,7 @@ use anyhow::{Context, Result, bail, ensure};
 use luna_client::escape::escaped;
 use luna_client::failure::one_line;
 use luna_client::images::vm::{Role, resolve_reference};
-use luna_client::progress;
+use luna_client::{kubernetes, progress};
 use rustix::fs::OFlags;
 use std::collections::BTreeSet;
 use std::fs::{File, TryLockError};
@@ -135,6 +135,34 @@ impl BackupSet {
         };
         let backups: Vec<_> = self.backups.iter().filter(|backup| backup.files.iter().any(is_wanted)).map(narrow).collect();
         (!backups.is_empty()).then(|| Self { source: source.to_owned(), backups, ..self.clone() })
+    }
+
+    /// Whether its VM is a Kubernetes claim that has moved to the directory of `later` since its last backup.
+    pub(crate) fn has_moved_to(&self, later: &Self) -> bool {
+        let last_backup_ms = |set: &Self| set.backups.last().map(|newest| newest.time_ms);
+        kubernetes::is_move(&self.source, &later.source) && last_backup_ms(self) < last_backup_ms(later)
+    }
+
+    /// The backups of a Kubernetes claim, as if they had been made in the directory of `later`. It is for reading only.
+    pub(crate) fn moved_to(&self, later: &Self) -> Self {
+        let mut moved = Self { source: later.source.clone(), ..self.clone() };
+        let Some(newest) = later.backups.last() else { return moved };
+        for backup in &mut moved.backups {
+            backup.source.clone_from(&newest.source);
+            backup.names.clone_from(&newest.names);
+            backup.directories.clone_from(&newest.directories);
+            backup.quotas.clone_from(&newest.quotas);
+            for file in &mut backup.files {
+                if let Ok(name) = Path::new(&file.path).strip_prefix(&self.source) {
+                    file.path = Path::new(&later.source).join(name).to_string_lossy().into_owned();
+                }
+                // They include the claim.
+                if let Some(current) = newest.files.iter().find(|current| current.path == file.path) {
+                    file.settings.clone_from(&current.settings);
+                }
+            }
+        }
+        moved
     }
 
     /// Whether the newest backup may be among those that cannot be read.

@@ -5,7 +5,7 @@
 use anyhow::{Context, Result};
 use luna_client::escape::escaped;
 use luna_client::{progress, quota};
-use luna_format::attribute::{IMPORT_SOURCE, LIMIT, QuotaRequest, SHARED};
+use luna_format::attribute::{CSI_RECORD, IMPORT_SOURCE, LIMIT, QuotaRequest, SHARED};
 use rustix::fs::{IFlags, XattrFlags, ioctl_getflags, ioctl_setflags};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -28,7 +28,7 @@ pub struct FileSettings {
 
 /// Luna's other attributes are commands, and the other namespaces grant privileges. Neither may come from a share.
 fn is_kept(name: &str) -> bool {
-    [LIMIT, SHARED, IMPORT_SOURCE].contains(&name) || name.starts_with("user.") && !name.starts_with("user.luna.")
+    [LIMIT, SHARED, IMPORT_SOURCE, CSI_RECORD].contains(&name) || name.starts_with("user.") && !name.starts_with("user.luna.")
 }
 
 impl FileSettings {

@@ -28,8 +28,11 @@ pub(crate) fn uncovered<'a>(record: &Record, disks: &'a [Disk]) -> impl Iterator
 }
 
 /// Whether the definition of a VM calls for other files than the newest copy has, as when it has just been saved for the first time.
+/// A backup is found by the name of its claim, so it is also repeated when CDI has replaced a temporary claim.
 pub(crate) fn is_redefined(record: &Record, vm: &VmFiles) -> bool {
-    record.newest.as_ref().is_some_and(|newest| newest.outline != vm.outline)
+    let Some(newest) = &record.newest else { return false };
+    let has_other_claim = record.job.kind == JobKind::Backup && newest.claim.as_ref().is_some_and(|claim| Some(claim) != vm.claim());
+    has_other_claim || newest.outline != vm.outline
 }
 
 /// Whether the service should still wait after a failure.

@@ -122,7 +122,7 @@ pub fn images_of(store: &JobStore, word: &Path) -> Result<Option<Vec<PathBuf>>> 
     let volume = Volume::read(store)?;
     let candidate = |source: &PathBuf| Candidate {
         source: store.relative(source).into(),
-        names: volume.description(source).map(|guest| guest.names.clone()).unwrap_or_default(),
+        names: volume.description(source).map_or_else(|| volume.claim(source), |guest| guest.names.clone()),
         ..Candidate::default()
     };
     let index = select(store, &Vec::from_iter(volume.vms.keys().map(candidate)), word)?;
@@ -174,6 +174,10 @@ impl<'a> Volume<'a> {
 
     fn description(&self, source: &Path) -> Option<&Description> {
         self.inventory.catalog.descriptions().get(source)
+    }
+
+    fn claim(&self, source: &Path) -> Vec<String> {
+        self.vms.get(source).into_iter().flatten().filter_map(|files| files.claim().cloned()).collect()
     }
 
     /// The saved files of a guest outlast its disks, so not every description stands for a VM.

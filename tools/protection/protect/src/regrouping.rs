@@ -1,17 +1,24 @@
-//! Ends the jobs of a source whose disks now belong to other VMs, as when a directory turns out to hold several guests.
+//! Ends the jobs of a source whose disks now belong to other VMs, as when a directory turns out to hold several guests, or a
+//! Kubernetes claim moves to another namespace.
 //!
 //! Invariant: such a job keeps its record until each of its disks has a copy of the same kind under its new source. Its copies stay.
 
-use super::policy::Policies;
+use super::policy::{Policies, Scope};
 use anyhow::Result;
 use luna_client::images::is_medium;
-use luna_client::jobs::{Disk, JobKind, JobStore, Record};
-use luna_client::progress;
+use luna_client::jobs::{Disk, Job, JobKind, JobStore, Record};
 use luna_client::vms::Inventory;
+use luna_client::{kubernetes, progress};
 use std::collections::BTreeSet;
 
 /// If the job of this record was regrouped away, the sources of the VMs that have its disks now.
-pub(crate) fn successors(store: &JobStore, inventory: &Inventory, record: &Record) -> Option<BTreeSet<String>> {
+pub(crate) fn successors(store: &JobStore, policies: &Policies, inventory: &Inventory, record: &Record) -> Option<BTreeSet<String>> {
+    if let Some(directory) = kubernetes::moved_directory(&store.root, &record.job.source) {
+        // No administrator has asked for the move, so one must confirm it if it ends a kind of copy.
+        let job = Job { source: store.relative(&directory), ..record.job.clone() };
+        let is_continued = policies.job_kinds(&job.source).contains(&job.kind) || store.record(&job).newest.is_some();
+        return is_continued.then(|| [job.source].into());
+    }
     let source = store.absolute(&record.job.source);
     let catalog = &inventory.catalog;
     if catalog.descriptions().contains_key(&source) {
@@ -34,6 +41,11 @@ pub(crate) fn is_job_of_vm(policies: &Policies, record: &Record) -> bool {
     record.job.kind == JobKind::Backup || policies.owner_of(&record.job).is_some()
 }
 
+fn replica_of(policies: &Policies, source: &str) -> Option<String> {
+    let Scope::Covered(policy) = policies.scope(source) else { return None };
+    policy.own_replica(source)
+}
+
 /// Forgets the jobs that were regrouped away, and frees the snapshots that they have kept for their next runs.
 pub fn forget_regrouped(store: &JobStore) -> Result<()> {
     let policies = Policies::read(store)?;
@@ -41,7 +53,7 @@ pub fn forget_regrouped(store: &JobStore) -> Result<()> {
     let records = store.records()?;
     for record in records.iter().filter(|record| is_job_of_vm(&policies, record)) {
         let job = &record.job;
-        let Some(successors) = successors(store, &inventory, record) else { continue };
+        let Some(successors) = successors(store, &policies, &inventory, record) else { continue };
         let policy = policies.owner_of(job);
         let has_copy = |source: &String| {
             policy.is_some() && !policies.job_kinds(source).contains(&job.kind)
@@ -52,7 +64,10 @@ pub fn forget_regrouped(store: &JobStore) -> Result<()> {
         }
         let Some(_lock) = store.try_lock(&job.key())? else { continue };
         let replicating = policy.filter(|_| job.kind == JobKind::Replication && record.newest.is_some());
-        if let Some(replica) = replicating.and_then(|policy| policy.own_replica(&job.source)) {
+        // The policies of two namespaces can give a claim the same replica directory.
+        if let Some(replica) = replicating.and_then(|policy| policy.own_replica(&job.source))
+            && !successors.iter().any(|source| replica_of(&policies, source).as_ref() == Some(&replica))
+        {
             luna_replication::regrouping::retire(&store.absolute(&replica))?;
         }
         store.forget(job)?;

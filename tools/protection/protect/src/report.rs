@@ -76,9 +76,9 @@ fn judge_job(record: &Record, now_ms: i64) -> JobReport {
 }
 
 impl VmReport {
-    /// Whether a policy has looked for its definition, and found none.
+    /// Whether a policy has looked for its definition, and found none. A Kubernetes claim needs none.
     pub fn lacks_definition(&self) -> bool {
-        self.definition.is_none() && matches!(self.state, State::Unprotected | State::Pending | State::Protected)
+        self.definition.is_none() && self.names.is_empty() && matches!(self.state, State::Unprotected | State::Pending | State::Protected)
     }
 
     fn new(vm: String, state: State) -> Self {
@@ -172,6 +172,7 @@ impl Report {
                 vm.names.clone_from(&description.names);
                 vm.definition = Some(store.relative(&description.definition));
             }
+            vm.names.extend(files.iter().filter_map(|files| files.claim().cloned()));
             match (policies.scope(&vm.vm), files) {
                 (Scope::Excluded, _) => vm.state = State::Excluded,
                 (Scope::Unmanaged, _) => vm.state = State::Unmanaged,
@@ -211,6 +212,9 @@ impl Report {
         for (job, record) in survey.records.iter().filter(|(job, _)| !survey.is_regrouped(job)) {
             if survey.is_removed(job) {
                 let vm = removed.entry(&job.source).or_insert_with(|| VmReport::new(job.source.clone(), State::Removed));
+                if vm.names.is_empty() {
+                    vm.names.extend(record.newest.as_ref().and_then(|newest| newest.claim.clone()));
+                }
                 vm.add_reason(State::Removed, "its disks were deleted or moved away; if on purpose, use 'luna protect --forget'".into());
                 vm.jobs.push(JobReport { problems: Vec::new(), ..judge_job(record, now_ms) });
             } else if policies.owner_of(job).is_none() || !survey.vms.contains_key(&store.absolute(&job.source)) {

@@ -182,7 +182,8 @@ impl<'a> Survey<'a> {
     pub(crate) fn is_regrouped(&self, job: &Job) -> bool {
         let record = self.records.get(job).filter(|_| !self.vms.contains_key(&self.store.absolute(&job.source)));
         record.is_some_and(|record| {
-            regrouping::is_job_of_vm(&self.policies, record) && regrouping::successors(self.store, &self.inventory, record).is_some()
+            regrouping::is_job_of_vm(&self.policies, record)
+                && regrouping::successors(self.store, &self.policies, &self.inventory, record).is_some()
         })
     }
 }

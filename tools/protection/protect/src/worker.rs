@@ -227,6 +227,7 @@ impl Worker<'_> {
             _ => coverage = self.with_backup(|backup| backup.run(record))?.coverage(),
         }
         coverage.missing.extend(expiring.iter().map(one_line));
+        coverage.claim = files.claim().cloned();
         coverage.notes.extend(files.notes);
         coverage.outline = files.outline;
         Ok(coverage)

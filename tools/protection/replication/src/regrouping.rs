@@ -1,15 +1,16 @@
-//! The sets that are left over when the files of a directory have been divided among its VMs, or when a guest has moved.
+//! The sets that are left over when the files of a directory have been divided among its VMs, or when a guest or a claim has moved.
 //!
 //! Invariant: the replica site keeps their recovery points.
 
 use super::catalog::{Catalog, Point, newest_point, read_state, snapshot_name};
 use super::neighbors::{self, Neighbor};
-use super::register::unregister;
+use super::register::{registered, unregister, whole_mount};
 use super::store::{SEND_LOCK, Store};
 use crate::rules::manifest::Manifest;
 use crate::rules::primary::Role;
 use anyhow::{Context, Result};
 use luna_client::images::is_medium;
+use luna_client::kubernetes::{self, Location};
 use luna_client::vms::Description;
 use luna_client::vms::description::is_description;
 use luna_guests::recovery::read_head;
@@ -31,11 +32,28 @@ pub fn retire(replica_directory: &Path) -> Result<()> {
     unregister(&store)
 }
 
-/// Whether a recovery point of another set beside it can take over disks from `newest`.
-fn continues(later: &Manifest, newest: &Manifest) -> bool {
+fn follows(later: &Manifest, newest: &Manifest) -> bool {
     // Another cluster may send files with the same paths. After a failover, the volume tells nothing.
     let has_same_origin = later.primary.volume == newest.primary.volume || later.primary.epoch > 1;
-    has_same_origin && later.time_ms > newest.time_ms && later.images.iter().any(|image| is_description(image.path.as_ref()))
+    has_same_origin && later.time_ms > newest.time_ms
+}
+
+/// Whether a recovery point of another set beside it can take over disks from `newest`.
+fn continues(later: &Manifest, newest: &Manifest) -> bool {
+    follows(later, newest) && later.images.iter().any(|image| is_description(image.path.as_ref()))
+}
+
+/// Whether a recovery point of another set has the Kubernetes claim of `newest` in another namespace.
+fn continues_claim(later: &Manifest, newest: &Manifest) -> bool {
+    follows(later, newest) && has_moved_all_disks(newest, |path| later.disks().any(|disk| kubernetes::is_move(path, &disk.path)))
+}
+
+/// A policy names the set of a claim after its directory, which saves reading all other sets.
+fn has_claim_moved(store: &Store, newest: &Manifest) -> bool {
+    let Some(claim) = newest.disks().find_map(|disk| Location::parse(disk.path.as_ref())) else { return false };
+    let directories = whole_mount(store).and_then(|root| registered(&root)).unwrap_or_default();
+    let namesakes = directories.iter().filter(|directory| directory.to_string_lossy().ends_with(claim.name));
+    namesakes.filter_map(|directory| Neighbor::open(directory)?.status.manifest).any(|later| continues_claim(&later, newest))
 }
 
 fn has_moved_all_disks(newest: &Manifest, has_moved: impl Fn(&str) -> bool) -> bool {
@@ -43,17 +61,17 @@ fn has_moved_all_disks(newest: &Manifest, has_moved: impl Fn(&str) -> bool) -> b
     disks.peek().is_some() && disks.all(|disk| has_moved(&disk.path))
 }
 
-/// Whether each disk of a set's `newest` recovery point has a later one in the set of a described VM. Such a set is neither late, nor
-/// part of a failover.
+/// Whether each disk of a set's `newest` recovery point has a later one in the set of a described VM or a moved claim. Such a set is
+/// neither late, nor part of a failover.
 pub(crate) fn is_regrouped(store: &Store, newest: &Manifest) -> bool {
     let is_successor = |set: &Neighbor| {
         set.store.path.parent() == store.path.parent() && set.status.manifest.as_ref().is_some_and(|later| continues(later, newest))
     };
-    has_moved_all_disks(newest, |path| neighbors::holder_of(store, path, is_successor).is_some())
+    has_claim_moved(store, newest) || has_moved_all_disks(newest, |path| neighbors::holder_of(store, path, is_successor).is_some())
 }
 
-/// Those of these replica directories for which [`is_regrouped`] holds. This reads the recovery points themselves, because the status
-/// of a set that has just failed over names none.
+/// Those of these replica directories whose disks now belong to described VMs. This reads the recovery points themselves, because the
+/// status of a set that has just failed over names none.
 pub(crate) fn regrouped_among<'a>(directories: impl Iterator<Item = &'a PathBuf>) -> Vec<PathBuf> {
     let sets: Vec<_> = directories.filter_map(|directory| Some((directory, newest_point(directory)?.1.manifest))).collect();
     let has_successors = |directory: &Path, newest: &Manifest| {
@@ -69,7 +87,7 @@ fn only_guest(directory: &Path, point: &Point) -> Option<Description> {
     serde_json::from_slice(&read_head(&directory.join(snapshot_name(&image.name, point.name())), MAX_DESCRIPTION_BYTES).ok()?).ok()
 }
 
-/// The sets of the domains that have moved to another directory, each with a set that has a later recovery point of its domain.
+/// The sets of the domains and claims that have moved to another directory, each with a set that has a later recovery point of them.
 pub(crate) fn superseded_among(sets: &[(PathBuf, Point)]) -> Vec<(PathBuf, PathBuf)> {
     let described = sets.iter().filter_map(|(directory, point)| Some((directory, &point.manifest, only_guest(directory, point)?)));
     let mut domains: Vec<_> = described.filter(|(_, _, guest)| guest.uuid.is_some()).collect();
@@ -82,6 +100,10 @@ pub(crate) fn superseded_among(sets: &[(PathBuf, Point)]) -> Vec<(PathBuf, PathB
         let is_moved = |manifest: &Manifest| is_whole || manifest.primary.volume == later.primary.volume;
         let moved = earlier.iter().filter(|(_, manifest, _)| continues(later, manifest) && is_moved(manifest));
         superseded.extend(moved.map(|(directory, ..)| ((*directory).clone(), (*successor).clone())));
+    }
+    for (directory, point) in sets {
+        let successor = sets.iter().find(|(_, later)| continues_claim(&later.manifest, &point.manifest));
+        superseded.extend(successor.map(|(successor, _)| (directory.clone(), successor.clone())));
     }
     superseded
 }

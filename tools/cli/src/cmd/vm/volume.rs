@@ -3,6 +3,7 @@
 use anyhow::{Context, Result, ensure};
 use luna_client::escape::escaped;
 use luna_client::jobs::JobStore;
+use luna_client::kubernetes::{IMAGE_NAME, claim_of};
 use luna_client::lun_check::require_lun_of;
 use luna_client::paste;
 use luna_client::vms::selection::{Candidate, Reach, VmSelector};
@@ -47,8 +48,9 @@ impl Volume {
             return self.sources.get(&path).cloned().with_context(unknown);
         }
         let candidate = |source: &PathBuf| {
+            let claim = || Vec::from_iter(claim_of(&source.join(IMAGE_NAME)));
             let source = PathBuf::from(self.store.relative(source));
-            let names = self.guests.iter().find(|guest| guest.source == source).map(|guest| guest.names.clone()).unwrap_or_default();
+            let names = self.guests.iter().find(|guest| guest.source == source).map_or_else(claim, |guest| guest.names.clone());
             Candidate { source, names, ..Candidate::default() }
         };
         let candidates = Vec::from_iter(self.sources.iter().map(candidate));

@@ -1,4 +1,4 @@
-//! Keeps the controllers on different hosts apart. Each sidecar elects its own leader, and a former leader's calls may still be running.
+//! Keeps the drivers on different hosts apart. Each sidecar elects its own leader, and a former leader's calls may still be running.
 //!
 //! A lock on an image would conflict with that of its attachment, so each name stands for one byte of a separate, empty file.
 
@@ -18,13 +18,13 @@ const FILE_NAME: &str = ".lock";
 const MAX_WAIT: Duration = Duration::from_secs(2);
 
 /// Dropping it releases the lock.
-pub(super) struct NameLock {
+pub(crate) struct NameLock {
     held: HeldLock,
     offset: i64,
 }
 
 impl NameLock {
-    pub(super) fn take(store: &Store, name: &str) -> Result<Self> {
+    pub(crate) fn take(store: &Store, name: &str) -> Result<Self> {
         store.create_directory(&store.dir)?;
         let path = store.dir.join(FILE_NAME);
         let file =
