@@ -5,6 +5,9 @@ set -euo pipefail
 output=$1
 users=(libvirtd virtqemud libvirt-guests pve-guests pve-ha-lrm luna-protect luna-send@ luna-snapshot@)
 
+# These run the kubelet in the distributions of Kubernetes.
+users+=(kubelet k3s k3s-agent rke2-server rke2-agent)
+
 while read -r escaped_dir options; do
     [[ ,$options, == *,x-luna.wait,* ]] || continue
     # systemd names the mount unit after the path without symbolic links.

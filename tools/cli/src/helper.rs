@@ -193,6 +193,7 @@ fn run_umount(UmountCall { args, namespace }: &UmountCall) -> Result<u8> {
             return rustix::mount::unmount(&args.dir, flags).map(|()| 0).with_context(|| format!("cannot unmount {}", args.dir.display()));
         }
     }
+    cmd::stop_vms::pods::release_at_shutdown(&args.dir);
     cmd::umount::run_for(Caller::Umount, args)
 }
 

@@ -531,7 +531,7 @@ fn send_mapped_pages(mount: &mounts::Mount) {
 }
 
 /// Whether this host is shutting down.
-fn is_shutdown() -> bool {
+pub(super) fn is_shutdown() -> bool {
     let asked = Command::new("systemctl").arg("is-system-running").output();
     asked.is_ok_and(|said| said.stdout.starts_with(b"stopping"))
 }

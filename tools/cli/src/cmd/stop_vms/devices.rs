@@ -37,6 +37,11 @@ impl Devices {
         Self { files: inodes.iter().map(|ino| (mount, *ino)).collect(), ..Self::stacked_on(BTreeSet::new(), is_lost) }
     }
 
+    /// Only these attached images.
+    pub(super) fn of_attachments(numbers: BTreeSet<Number>) -> Self {
+        Self { numbers, files: BTreeSet::new() }
+    }
+
     fn stacked_on(mut numbers: BTreeSet<Number>, is_lost: impl Fn(&Path) -> bool) -> Self {
         let mut pending = entries(Path::new(SYSFS));
         pending.retain(|dir| is_lost(dir));
@@ -57,6 +62,12 @@ impl Devices {
     pub(super) fn contains_file(&self, device: Number, ino: u64) -> bool {
         self.contains(device) || self.files.contains(&(device, ino))
     }
+}
+
+/// The loop devices whose backing files have such a path.
+pub(super) fn loop_devices_on(is_wanted: impl Fn(&Path) -> bool) -> Vec<PathBuf> {
+    let wanted = entries(Path::new(SYSFS)).into_iter().filter(|dir| backing_file(dir).is_some_and(|file| is_wanted(&file)));
+    wanted.filter_map(|dir| Some(Path::new("/dev").join(dir.file_name()?))).collect()
 }
 
 fn entries(dir: &Path) -> Vec<PathBuf> {

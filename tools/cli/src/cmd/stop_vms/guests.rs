@@ -16,8 +16,11 @@ use std::{
     fmt, fs,
     os::fd::OwnedFd,
     path::{Path, PathBuf},
-    time::Duration,
+    time::{Duration, Instant},
 };
+
+/// How long killed guests may take to exit.
+pub(super) const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A QEMU process, or the init process of a container. The kernel kills a container's other processes with it.
 #[derive(Debug)]
@@ -32,11 +35,16 @@ pub(super) struct Guest {
 
 impl Guest {
     /// SIGKILL also ends a QEMU that is stopped or hangs. An orderly shutdown is impossible without disks.
-    pub(super) fn kill(&self) -> rustix::io::Result<()> {
+    fn kill(&self) -> rustix::io::Result<()> {
         pidfd_send_signal(&self.pidfd, Signal::KILL)
     }
 
-    pub(super) fn exits_within(&self, limit: Duration) -> bool {
+    /// Asks it to exit, as systemd does at the end of a shutdown.
+    pub(super) fn terminate(&self) -> rustix::io::Result<()> {
+        pidfd_send_signal(&self.pidfd, Signal::TERM)
+    }
+
+    fn exits_within(&self, limit: Duration) -> bool {
         let limit = limit.try_into().unwrap_or_default();
         poll(&mut [PollFd::new(&self.pidfd, PollFlags::IN)], Some(&limit)).is_ok_and(|ready| ready > 0)
     }
@@ -85,7 +93,7 @@ pub(super) fn find(devices: &Devices, table: &[Mount]) -> Result<Vec<Guest>> {
         let reason = if with_other_vms.contains(&process.namespace) {
             "it runs a VM that does not use the volume"
         } else if !has_open_files && lost.iter().all(|mount| is_in_copy_of_host(mount, &own_table, table)) {
-            "it sees the volume only in a copy of the host's tree"
+            "it sees the volume only as part of a directory above it"
         } else {
             return true;
         };
@@ -98,6 +106,21 @@ pub(super) fn find(devices: &Devices, table: &[Mount]) -> Result<Vec<Guest>> {
         Some(Guest { kind, pid: process.pid, cgroup: cgroup(&process.dir), pidfd: process.pidfd? })
     });
     Ok(guests.collect())
+}
+
+pub(super) fn kill_all(guests: &[Guest]) {
+    for guest in guests {
+        match guest.kill() {
+            Ok(()) => say(&format!("killed {guest}")),
+            Err(error) => say(&format!("cannot kill {guest}: {error}")),
+        }
+    }
+}
+
+/// Keeps only the guests that have not exited within the limit.
+pub(super) fn wait_for_exit(guests: &mut Vec<Guest>, limit: Duration) {
+    let deadline = Instant::now() + limit;
+    guests.retain(|guest| !guest.exits_within(deadline.saturating_duration_since(Instant::now())));
 }
 
 /// Returns `None` if the process has exited.
@@ -130,16 +153,23 @@ fn is_container_init(dir: &Path) -> bool {
     matches!(ids[..], [_, .., "1"]) && identity(&dir.join("root")) != identity(Path::new("/"))
 }
 
-/// Whether a container's mount is only part of a copy of the host's whole tree, such as monitoring agents have. `table` is the container's.
+/// Whether a container has this mount only because it has a directory of the host above it. Monitoring agents mount the host's root, and the
+/// node plugins of all CSI drivers mount the kubelet's directory. `table` is the container's.
 fn is_in_copy_of_host(mount: &Mount, table: &[Mount], host_table: &[Mount]) -> bool {
-    let Some(host_root) = host_table.iter().rfind(|host| host.dir == Path::new("/")) else { return false };
-    let copies_of_root = table.iter().filter(|other| other.device == host_root.device && other.root == host_root.root);
-    let mut host_paths = copies_of_root.filter_map(|root| Some(Path::new("/").join(mount.dir.strip_prefix(&root.dir).ok()?)));
-    host_paths.any(|path| host_table.iter().any(|host| host.device == mount.device && host.dir == path))
+    let is_copied_with = |above: &Mount, origin: &Mount| {
+        let host_path = origin.dir.join(above.root.strip_prefix(&origin.root).ok()?).join(mount.dir.strip_prefix(&above.dir).ok()?);
+        Some(host_table.iter().any(|host| host.device == mount.device && host.dir == host_path))
+    };
+    // What the host has mounted into the container's own root is meant for the container.
+    let is_above = |other: &&Mount| other.dir != Path::new("/") && other.dir != mount.dir && mount.dir.starts_with(&other.dir);
+    table
+        .iter()
+        .filter(is_above)
+        .any(|above| host_table.iter().any(|origin| origin.device == above.device && is_copied_with(above, origin) == Some(true)))
 }
 
 /// The file system of a regular file, or the number of a block device, and the inode number.
-fn device_of_data(file: &Path) -> Option<(Number, u64)> {
+pub(super) fn device_of_data(file: &Path) -> Option<(Number, u64)> {
     let stat = cached_stat(file)?;
     match FileType::from_raw_mode(stat.stx_mode.into()) {
         FileType::RegularFile => Some(((stat.stx_dev_major, stat.stx_dev_minor), stat.stx_ino)),
@@ -161,10 +191,32 @@ fn cgroup(dir: &Path) -> String {
 mod tests {
     use super::*;
 
+    fn mount(device: &str, root: &str, dir: &str) -> Mount {
+        Mount { device: device.into(), root: root.into(), dir: dir.into(), ..Mount::default() }
+    }
+
     #[test]
-    fn a_mount_is_a_copy_only_below_the_root_of_the_host() {
-        let mount =
-            |device: &str, root: &str, dir: &str| Mount { device: device.into(), root: root.into(), dir: dir.into(), ..Mount::default() };
+    fn a_claim_is_a_copy_for_a_node_plugin_but_not_for_its_pod() {
+        let host = [
+            mount("8:1", "/", "/"),
+            mount("8:2", "/@var", "/var"),
+            mount("7:0", "/", "/var/lib/kubelet/pods/1/mount"),
+            mount("7:0", "/", "/var/lib/rootfs/data"),
+        ];
+        for (root, above, dir, is_copy) in [
+            ("/@var/lib/kubelet", "/var/lib/kubelet", "/var/lib/kubelet/pods/1/mount", true),
+            ("/@var/lib/kubelet/pods", "/pods", "/pods/1/mount", true),
+            ("/@var/lib/kubelet/pods", "/pods", "/pods/claim", false),
+            ("/@var/lib/kubelet/pods", "/pods", "/claim", false),
+            ("/@var/lib/rootfs", "/", "/data", false),
+        ] {
+            let claim = mount("7:0", "/", dir);
+            assert_eq!(is_in_copy_of_host(&claim, &[mount("8:2", root, above), claim.clone()], &host), is_copy, "{dir}");
+        }
+    }
+
+    #[test]
+    fn a_mount_is_a_copy_below_the_root_of_the_host() {
         let host = [mount("8:1", "/", "/"), mount("0:50", "/", "/srv/vms")];
         let container = [mount("8:1", "/var/lib/lxc/100", "/"), mount("8:1", "/", "/host")];
         for (dir, is_copy) in [("/host/srv/vms", true), ("/srv/vms", false), ("/data/srv/vms", false), ("/host/data", false)] {

@@ -7,27 +7,19 @@
 mod devices;
 mod guests;
 mod output;
+pub mod pods;
 mod remount;
 
 use anyhow::{Context, Result, ensure};
 use clap::Parser;
 use devices::Devices;
-use guests::Guest;
+use guests::{EXIT_TIMEOUT, kill_all, wait_for_exit};
 use luna_client::mounts::{self, parse_number};
 use luna_supervisor::on_evict;
 use luna_sys::mapper::Number;
 use output::say;
 use rustix::fs::OFlags;
-use std::{
-    ffi::OsString,
-    fs::File,
-    io::Write,
-    path::PathBuf,
-    time::{Duration, Instant},
-};
-
-/// How long to wait for the killed guests to exit, before and after their requests are aborted.
-const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
+use std::{ffi::OsString, fs::File, io::Write, path::PathBuf};
 
 /// Kill the VMs and containers that use a lost Luna mount, then mount the volume again from /etc/fstab
 #[derive(Debug, Parser)]
@@ -67,7 +59,7 @@ fn run(args: &StopVms) -> Result<()> {
         let table = mounts::table()?;
         let mut guests = guests::find(&Devices::of_files(mount_device, &inodes, device_owner, &table), &table)?;
         kill_all(&guests);
-        wait_for_exit(&mut guests);
+        wait_for_exit(&mut guests, EXIT_TIMEOUT);
         ensure!(guests.is_empty(), "not all guests have exited");
         return Ok(());
     }
@@ -88,14 +80,14 @@ fn run(args: &StopVms) -> Result<()> {
     }
     kill_all(&guests);
     let fstab_entry = lost.as_ref().map(remount::fstab_entry);
-    wait_for_exit(&mut guests);
+    wait_for_exit(&mut guests, EXIT_TIMEOUT);
     if !guests.is_empty() && !is_reused {
         // Even SIGKILL does not end the wait for a request that the daemon has received. Aborting the FUSE connection does.
         let aborted = abort.and_then(|mut file| Ok(file.write_all(b"1")?));
         if let Err(error) = aborted {
             say(&format!("cannot abort the requests to {shown}: {error}"));
         }
-        wait_for_exit(&mut guests);
+        wait_for_exit(&mut guests, EXIT_TIMEOUT);
     }
     for guest in &guests {
         say(&format!("{guest} cannot exit while its I/O is queued in the kernel; restore a path to the LUN, or reboot this host"));
@@ -109,23 +101,8 @@ fn run(args: &StopVms) -> Result<()> {
     Ok(())
 }
 
-fn kill_all(guests: &[Guest]) {
-    for guest in guests {
-        match guest.kill() {
-            Ok(()) => say(&format!("killed {guest}")),
-            Err(error) => say(&format!("cannot kill {guest}: {error}")),
-        }
-    }
-}
-
 /// The control file that aborts the FUSE connection of the mount with this device number. The mount need not be in the mount table.
 fn open_abort_file((major, minor): Number) -> Result<File> {
     let mount = mounts::Mount { device: format!("{major}:{minor}"), ..mounts::Mount::default() };
     mount.control_file("abort", OFlags::WRONLY)
-}
-
-/// Keeps only the guests that have not exited within [`EXIT_TIMEOUT`].
-fn wait_for_exit(guests: &mut Vec<Guest>) {
-    let deadline = Instant::now() + EXIT_TIMEOUT;
-    guests.retain(|guest| !guest.exits_within(deadline.saturating_duration_since(Instant::now())));
 }

@@ -1,0 +1,73 @@
+//! Releases the claims of a Kubernetes node that shuts down without a drain.
+//!
+//! The kubelet leaves its pods, their mounts and its loop devices behind when it stops, and systemd removes them only after the network.
+//! They would keep the volume from being unmounted, so their cached writes would be lost, and the other hosts would see a crash.
+//!
+//! Invariant: nothing is stopped unless the host is shutting down, and only the users of the CSI driver's attachments are.
+
+use super::devices::{Devices, loop_devices_on};
+use super::guests::{self, EXIT_TIMEOUT, device_of_data, kill_all, wait_for_exit};
+use super::output::say;
+use crate::cmd::umount::is_shutdown;
+use anyhow::Result;
+use luna_client::daemon;
+use luna_client::failure::one_line;
+use luna_client::kubernetes::HOLDER_PREFIX;
+use luna_client::mounts::{self, parse_number};
+use luna_control::state::HostState;
+use luna_sys::mapper::Number;
+use rustix::mount::{UnmountFlags, unmount};
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
+
+/// The default of a pod's `terminationGracePeriodSeconds`.
+const GRACE_PERIOD: Duration = Duration::from_secs(30);
+
+/// Prepares the unmount of `dir`. That reports whatever is still in use.
+pub fn release_at_shutdown(dir: &Path) {
+    if !is_shutdown() {
+        return;
+    }
+    let claims = claim_devices(dir).unwrap_or_default();
+    if !claims.is_empty()
+        && let Err(error) = release(&Devices::of_attachments(claims))
+    {
+        say(&format!("cannot release the Kubernetes claims on {}: {}", dir.display(), one_line(&error)));
+    }
+}
+
+/// `None` unless the volume works, because unmounting a claim would otherwise wait for the LUN.
+fn claim_devices(dir: &Path) -> Option<BTreeSet<Number>> {
+    let mount = mounts::at(dir).ok()?.filter(|mount| mount.is_luna() && mount.is_whole())?;
+    let status = daemon::status(&mount.dir).ok().filter(|status| status.state == HostState::Member && status.silent_luns.is_empty())?;
+    let claims = status.disks.iter().filter(|disk| disk.holder.as_ref().is_some_and(|holder| holder.starts_with(HOLDER_PREFIX)));
+    Some(claims.filter_map(|disk| device_of_data(disk.device.as_ref())).map(|(number, _)| number).collect())
+}
+
+fn release(devices: &Devices) -> Result<()> {
+    let table = mounts::table()?;
+    let mut pods = guests::find(devices, &table)?;
+    for pod in pods.iter().filter(|pod| pod.terminate().is_ok()) {
+        say(&format!("stopping {pod} for the shutdown"));
+    }
+    wait_for_exit(&mut pods, GRACE_PERIOD);
+    kill_all(&pods);
+    wait_for_exit(&mut pods, EXIT_TIMEOUT);
+    for mount in table.iter().rev().filter(|mount| parse_number(&mount.device).is_some_and(|device| devices.contains(device))) {
+        // The unmount writes nothing back if another container has a private copy of the mount.
+        let synced = File::open(&mount.dir).and_then(|root| Ok(rustix::fs::syncfs(root)?));
+        let unmounted = unmount(&mount.dir, UnmountFlags::NOFOLLOW | UnmountFlags::DETACH);
+        if let Err(error) = synced.and(unmounted.map_err(Into::into)) {
+            say(&format!("cannot release {}: {error}", mount.dir.display()));
+        }
+    }
+    // The kubelet keeps each block device open with a loop device.
+    let pins = loop_devices_on(|file| device_of_data(file).is_some_and(|(device, _)| devices.contains(device)));
+    if !pins.is_empty() {
+        Command::new("losetup").arg("--detach").args(pins).status()?;
+    }
+    Ok(())
+}
