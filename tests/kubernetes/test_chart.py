@@ -20,10 +20,10 @@ REPOSITORY = "--set=image.repository=localhost/luna-csi"
 
 
 def submit(*options):
-    """Has the API server validate the rendered chart without storing it. Returns the objects by their kind."""
+    """Has the API server validate the rendered chart without storing it. Returns the first object of each kind."""
     manifests = run("helm", "template", "other", CHART, REPOSITORY, "--set=driverName=other.luna,storageClass.name=other", *options)
     lines = kubectl("create", "--dry-run=server", "--validate=strict", "--filename=-", '--output=jsonpath={@}{"\\n"}', stdin=manifests)
-    return {item["kind"]: item for item in map(json.loads, lines.splitlines())}
+    return {item["kind"]: item for item in map(json.loads, reversed(lines.splitlines()))}
 
 
 def add_api(group, version, kind, plural):
@@ -84,12 +84,24 @@ class Chart(unittest.TestCase):
         add_api("snapshot.storage.k8s.io", "v1", "VolumeSnapshotClass", "volumesnapshotclasses")
         add_api("cdi.kubevirt.io", "v1beta1", "StorageProfile", "storageprofiles")
         # CDI creates an empty profile for each storage class.
-        create("StorageProfile", "luna", api="cdi.kubevirt.io/v1beta1", spec={})
-        self.assertNotIn("Snapshots are off", install_chart())
+        classes = ["luna", "luna-shared", "fast"]
+        for name in classes:
+            create("StorageProfile", name, api="cdi.kubevirt.io/v1beta1", spec={})
+        self.assertNotIn("Snapshots are off", install_chart("--set=storageProfile.extraClasses={fast}"))
         self.assertEqual(get("volumesnapshotclass", "luna")["driver"], DRIVER_NAME)
-        profile = get("storageprofile", "luna")["spec"]
-        self.assertEqual(profile["cloneStrategy"], "csi-clone")
-        self.assertEqual(profile["claimPropertySets"][0], {"accessModes": ["ReadWriteMany"], "volumeMode": "Block"})
+        for name in classes:
+            profile = get("storageprofile", name)["spec"]
+            self.assertEqual(profile["cloneStrategy"], "csi-clone")
+            self.assertEqual(profile["claimPropertySets"][0], {"accessModes": ["ReadWriteMany"], "volumeMode": "Block"})
+
+    def test_the_values_of_0_4_are_enough(self):
+        def arguments_of_job(strategy):
+            missing = "--set=storageClass.createShared=null,storageProfile.extraClasses=null"
+            job = submit(missing, f"--set=storageProfile.enabled=true,storageProfile.cloneStrategy={strategy}")["Job"]
+            return " ".join(job["spec"]["template"]["spec"]["containers"][0]["args"])
+
+        self.assertRegex(arguments_of_job("null"), r"io other --type=merge --patch spec:\s+cloneStrategy: csi-clone")
+        self.assertIn("cloneStrategy: copy", arguments_of_job("copy"))
 
     def test_the_node_plugin_may_only_get_pods(self):
         def rights(account):

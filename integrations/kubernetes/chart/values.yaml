@@ -38,6 +38,8 @@ storageClass:
   # Lets overwrites bypass FUSE too. The disks then do not support discard.
   bypassWrites: false
   reclaimPolicy: Delete
+  # Also creates the class NAME-shared with "writers: many", for ISO images, base images and the disks of guest clusters.
+  createShared: true
 
 snapshots:
   # Runs the snapshotter and creates a snapshot class: true, false, or "auto" for clusters that have the VolumeSnapshot API.
@@ -46,9 +48,13 @@ snapshots:
   deletionPolicy: Delete
 
 storageProfile:
-  # Fills in CDI's profile of the storage class: true, false, or "auto" for clusters that have CDI.
+  # Fills in CDI's profiles of the storage classes: true, false, or "auto" for clusters that have CDI.
   enabled: auto
   image: registry.k8s.io/kubectl:v1.34.3
+  # The names of the classes of this driver that you have created yourself.
+  extraClasses: []
+  # "csi-clone" is instant, but works only within one Luna volume. Use "copy" if DataVolumes are cloned from one volume to another.
+  cloneStrategy: csi-clone
 
 controller:
   replicas: 1

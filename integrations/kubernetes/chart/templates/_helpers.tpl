@@ -14,6 +14,19 @@ app.kubernetes.io/version: {{ .Chart.AppVersion | quote }}
 app.kubernetes.io/managed-by: {{ .Release.Service | quote }}
 {{- end }}
 
+{{/* The storage classes that the chart creates, as a JSON array. */}}
+{{- define "luna.classes" -}}
+{{- $class := .Values.storageClass }}
+{{- $names := list }}
+{{- if $class.create }}
+{{- $names = append $names $class.name }}
+{{- if $class.createShared }}
+{{- $names = append $names (printf "%s-shared" $class.name) }}
+{{- end }}
+{{- end }}
+{{- toJson $names }}
+{{- end }}
+
 {{/* The next two templates are empty if the feature is off. */}}
 {{- define "luna.hasSnapshots" -}}
 {{- $setting := toString .Values.snapshots.enabled }}
@@ -24,7 +37,7 @@ app.kubernetes.io/managed-by: {{ .Release.Service | quote }}
 {{- define "luna.hasStorageProfile" -}}
 {{- $setting := toString .Values.storageProfile.enabled }}
 {{- $hasApi := .Capabilities.APIVersions.Has "cdi.kubevirt.io/v1beta1/StorageProfile" }}
-{{- if or (eq $setting "true") (and (eq $setting "auto") $hasApi .Values.storageClass.create) }}true{{ end }}
+{{- if or (eq $setting "true") (and (eq $setting "auto") $hasApi (or .Values.storageClass.create .Values.storageProfile.extraClasses)) }}true{{ end }}
 {{- end }}
 
 {{/* The settings that all pods share. */}}

@@ -7,6 +7,7 @@ metadata:
   name: {{ quote $name }}
   labels: {{- include "luna.labels" . | nindent 4 }}
 rules:
+  # The driver reads these too, to find the present claim of each image.
   - apiGroups: [""]
     resources: [persistentvolumes]
     verbs: [get, list, watch, create, patch, delete]

@@ -1,20 +1,22 @@
 {{- $class := .Values.storageClass -}}
-{{- if $class.create -}}
+{{- range $name := include "luna.classes" . | fromJsonArray }}
+{{- $isMain := eq $name $class.name }}
+---
 apiVersion: storage.k8s.io/v1
 kind: StorageClass
 metadata:
-  name: {{ quote $class.name }}
-  labels: {{- include "luna.labels" . | nindent 4 }}
-  {{- if $class.default }}
+  name: {{ quote $name }}
+  labels: {{- include "luna.labels" $ | nindent 4 }}
+  {{- if and $isMain $class.default }}
   annotations:
     storageclass.kubernetes.io/is-default-class: "true"
   {{- end }}
-provisioner: {{ quote .Values.driverName }}
+provisioner: {{ quote $.Values.driverName }}
 allowVolumeExpansion: true
 reclaimPolicy: {{ $class.reclaimPolicy }}
 volumeBindingMode: Immediate
 parameters:
-  writers: {{ quote $class.writers }}
+  writers: {{ ternary $class.writers "many" $isMain | quote }}
   {{- with $class.volume }}
   volume: {{ quote . }}
   {{- end }}

@@ -4,6 +4,9 @@ A job patches CDI's profile instead, and is retried until that exists.
 */ -}}
 {{- if include "luna.hasStorageProfile" . -}}
 {{- $name := printf "%s-profile" (include "luna.name" .) -}}
+{{- /* After 'helm upgrade --reuse-values' from 0.4.0, extraClasses and cloneStrategy are not set. */ -}}
+{{- $classes := concat (include "luna.classes" . | fromJsonArray) (default list .Values.storageProfile.extraClasses) -}}
+{{- $classes = default (list .Values.storageClass.name) $classes -}}
 {{ include "luna.account" (dict "name" $name "root" .) }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
@@ -14,7 +17,7 @@ metadata:
 rules:
   - apiGroups: [cdi.kubevirt.io]
     resources: [storageprofiles]
-    resourceNames: [{{ quote .Values.storageClass.name }}]
+    resourceNames: {{ toJson $classes }}
     verbs: [get, patch]
 ---
 apiVersion: batch/v1
@@ -48,12 +51,14 @@ spec:
           args:
             - patch
             - storageprofiles.cdi.kubevirt.io
-            - {{ quote .Values.storageClass.name }}
+            {{- range $classes }}
+            - {{ quote . }}
+            {{- end }}
             - --type=merge
             - --patch
             - |
               spec:
-                cloneStrategy: csi-clone
+                cloneStrategy: {{ default "csi-clone" .Values.storageProfile.cloneStrategy }}
                 claimPropertySets:
                   - {accessModes: [ReadWriteMany], volumeMode: Block}
                   - {accessModes: [ReadWriteOnce], volumeMode: Block}
