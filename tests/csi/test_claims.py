@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import subprocess
 
 from api_server import ApiTest, Vm, bind, new_pod
@@ -111,6 +112,8 @@ class ClaimTest(ApiTest):
         run(LUNA, "backup", "restore", self.repository, "shop/web", "--at", monday.stem, "--replace")
         self.assertEqual(get(self.first.image(volume, "shop")), "monday")
         self.assertEqual(self.claims(), {"shop/pvc-web": "shop/web"})
+        later = subprocess.run(["faketime", "-f", "+3h", LUNA, "status", site], capture_output=True, text=True, check=False)
+        self.assertEqual(re.findall(r"replica/(\S+): .*\(late\)", later.stdout), ["shop+pvc-web"])
         # Two images with one ID would both be refused.
         run(LUNA, "backup", "restore", self.repository, "--removed-vms", "--into", self.work / "all")
         run(LUNA, "replica", "failover", site / "replica")

@@ -70,6 +70,8 @@ create_credentials() {
 start_control_plane() {
     local controllers=attachdetach,daemonset,deployment,garbagecollector,job,nodelifecycle,persistentvolume-binder,persistentvolume-expander
     controllers+=,pv-protection,pvc-protection,replicaset,root-ca-cert-publisher,serviceaccount
+    # These two act on the out-of-service taint.
+    controllers+=,podgc,taint-eviction-controller
     mount --mkdir -t tmpfs -o mode=700 none etcd
     etcd --data-dir etcd &>"$LOGS/etcd.log" &
     kube-apiserver --etcd-servers http://127.0.0.1:2379 --bind-address $API_ADDRESS --advertise-address $API_ADDRESS --secure-port 443 \

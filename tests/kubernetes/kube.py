@@ -83,7 +83,11 @@ def is_ready(pod):
 class Node:
     def __init__(self, name):
         self.name = name
-        self.kubelet_pid = int((WORK / f"{name}.pid").read_text())
+        self.enter = ["nsenter", f"--mount={WORK}/{name}.namespace"]
+
+    @property
+    def kubelet_pid(self):
+        return int((WORK / f"{self.name}.pid").read_text())
 
     def path(self, path):
         """The path at which the test sees a file of this node."""

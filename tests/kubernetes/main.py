@@ -8,8 +8,8 @@ import kube
 import sidecars
 
 kube.install_chart()
-# A gRPC server stops when nothing refers to it.
-registrars = [sidecars.register(node) for node in kube.NODES]
+for node in kube.NODES:
+    sidecars.register(node)
 arguments = ["run.sh", "discover", "--verbose", "--start-directory", str(Path(__file__).parent), *sys.argv[1:]]
 result = unittest.main(module=None, argv=arguments, exit=False).result
 if result.testsRun == 0:

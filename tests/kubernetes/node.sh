@@ -1,6 +1,6 @@
 #!/bin/bash
 # Runs the node with the number $1: a Luna mount, containerd, and the kubelet, which takes over this process.
-# Only cluster.sh may call this, in new mount and UTS namespaces.
+# Only cluster.sh may call this, in new mount and UTS namespaces. A test boots the node again in the same mount namespace.
 set -euo pipefail
 : "${CGROUPS:?start the cluster with tests/kubernetes/run.sh}"
 # shellcheck source=tests/kubernetes/wait.sh
@@ -10,10 +10,14 @@ address=192.0.2.$1
 pod_network=198.51.100.$(($1 * 64))/26
 
 hostname "$name"
-ip address add "$address/32" dev lo
-for dir in /run /var/lib /var/log; do
-    mount -t tmpfs -o mode=755 tmpfs $dir
-done
+ip address replace "$address/32" dev lo
+if [ ! -e "$WORK/$name.has-booted" ]; then
+    touch "$WORK/$name.has-booted"
+    for dir in /var/lib /var/log; do
+        mount -t tmpfs -o mode=755 tmpfs $dir
+    done
+fi
+mount -t tmpfs -o mode=755 tmpfs /run
 mount --make-rshared /
 mkdir -p /var/lib/luna/mounts/vms /run/cni "$LOGS/$name-pods"
 luna mount "$LUN" /var/lib/luna/mounts/vms --listen "$address:0" --log "$LOGS/$name-luna.log"
@@ -65,7 +69,7 @@ makeIPTablesUtilChains: false
 evictionHard: {memory.available: 1Mi}
 END
 
-containerd --config /run/containerd.toml &>"$LOGS/$name-containerd.log" &
+containerd --config /run/containerd.toml &>>"$LOGS/$name-containerd.log" &
 wait_until ctr version
 for archive in "$WORK"/images/*.tar; do
     ctr --namespace k8s.io images import "$archive"

@@ -6,7 +6,6 @@ import grpc
 from kube import (
     DRIVER_NAME,
     MAX_WAIT_SECONDS,
-    NAMESPACE,
     WORK,
     Node,
     create,
@@ -20,10 +19,13 @@ from protobuf import decode, decode_map, field
 # The values of SINGLE_NODE_MULTI_WRITER and MULTI_NODE_MULTI_WRITER in the CSI specification.
 ACCESS_MODES = {"ReadWriteOnce": 7, "ReadWriteMany": 5}
 ACCESS_TYPES = {"Block": field(1, b""), "Filesystem": field(2, field(1, "ext4"))}
+REGISTRATION_SOCKET = "/var/lib/kubelet/plugins_registry/luna.sock"
+# The servers by the names of their nodes.
+registrars = {}
 
 
 def register(node):
-    """Tells a kubelet the socket path that the chart passes to the registrar. Returns the server, which must keep running."""
+    """Tells a kubelet the socket path that the chart passes to the registrar."""
     containers = driver_pods("node")[0]["spec"]["containers"]
     registrar = next(container for container in containers if container["name"] == "registrar")
     options = dict(argument.split("=") for argument in registrar["args"])
@@ -33,10 +35,16 @@ def register(node):
         "NotifyRegistrationStatus": grpc.unary_unary_rpc_method_handler(lambda *_: b""),
     }
     server = grpc.server(ThreadPoolExecutor(1), [grpc.method_handlers_generic_handler("pluginregistration.Registration", methods)])
-    server.add_insecure_port(f"unix:{node.path('/var/lib/kubelet/plugins_registry/luna.sock')}")
+    server.add_insecure_port(f"unix:{node.path(REGISTRATION_SOCKET)}")
     server.start()
     wait_until(f"the driver is registered on {node.name}", lambda: get("csinode", node.name)["spec"]["drivers"])
-    return server
+    registrars[node.name] = server
+
+
+def stop_registrar(node):
+    socket = node.path(REGISTRATION_SOCKET)
+    registrars.pop(node.name).stop(0).wait()
+    socket.unlink(missing_ok=True)
 
 
 def call_controller(method, request):
@@ -51,17 +59,15 @@ def call_controller(method, request):
         return decode(channel.unary_unary(f"/csi.v1.Controller/{method}")(request, timeout=MAX_WAIT_SECONDS, wait_for_ready=True))
 
 
-def provision(claim_name, spec):
-    """Creates the volume for a claim, and a PersistentVolume whose name it returns."""
-    # The kubelet's loop devices show only this name, and the tests recognize their devices by the namespace.
-    name = f"pvc-{NAMESPACE}-{claim_name}"
+def provision(name, claim, spec):
+    """Creates the volume for a claim, and its PersistentVolume."""
     size_bytes = spec["resources"]["requests"]["storage"]
     capability = ACCESS_TYPES[spec["volumeMode"]] + field(3, field(1, ACCESS_MODES[spec["accessModes"][0]]))
     parameters = {
         **get("storageclass", spec["storageClassName"])["parameters"],
         "csi.storage.k8s.io/pv/name": name,
-        "csi.storage.k8s.io/pvc/name": claim_name,
-        "csi.storage.k8s.io/pvc/namespace": NAMESPACE,
+        "csi.storage.k8s.io/pvc/name": claim["name"],
+        "csi.storage.k8s.io/pvc/namespace": claim["namespace"],
     }
     request = field(1, name) + field(2, field(1, size_bytes)) + field(3, capability) + field(4, parameters)
     volume = decode(call_controller("CreateVolume", request)[1][0])
@@ -69,9 +75,7 @@ def provision(claim_name, spec):
     if spec["volumeMode"] == "Filesystem":
         source["fsType"] = "ext4"
     inherited = {key: spec[key] for key in ["accessModes", "storageClassName", "volumeMode"]}
-    claim = {"namespace": NAMESPACE, "name": claim_name}
     create("PersistentVolume", name, spec={**inherited, "capacity": {"storage": volume[1][0]}, "claimRef": claim, "csi": source})
-    return name
 
 
 def delete_volume(name):

@@ -3,8 +3,9 @@
 import json
 import socket
 
+import kubevirt
 from kube import MAX_WAIT_SECONDS, NODE1, NODE2, wait_until
-from workloads import DEVICE, WRITER, ClaimTest, Pod, owned_by
+from workloads import DEVICE, WRITER, ClaimTest, Pod
 
 QMP_PORT = 4444
 MIGRATION_PORT = 4445
@@ -14,7 +15,8 @@ QEMU = [
     *["-drive", f"file={DEVICE},format=raw,if=virtio,cache=none,aio=native,discard=unmap,werror=stop"],
     *["-qmp", f"tcp:0.0.0.0:{QMP_PORT},server=on,wait=off"],
 ]
-VM = {**owned_by("kubevirt.io/v1", "VirtualMachineInstance", "vm"), "labels": {"kubevirt.io/created-by": "uid-of-vm"}}
+VM_UID = "uid-of-vm"
+VM = kubevirt.launcher(VM_UID)
 
 
 def qmp(pod, command, **arguments):
@@ -42,7 +44,7 @@ class Migration(ClaimTest):
         self.expect_no_twin(claim)
 
         for node in [NODE2, NODE1]:
-            metadata = {**VM, "labels": {**VM["labels"], "kubevirt.io/migrationJobUID": f"migration-to-{node.name}"}}
+            metadata = kubevirt.launcher(VM_UID, **kubevirt.MIGRATING)
             target = Pod(f"launcher-{node.name}", node, claim, [*QEMU, "-incoming", f"tcp:0.0.0.0:{MIGRATION_PORT}"], metadata=metadata)
             target.expect_running()
             self.expect_no_twin(claim)

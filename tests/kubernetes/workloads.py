@@ -1,5 +1,6 @@
 """Claims, the pods that use them, and a test case that checks that they leave nothing behind."""
 
+import json
 import unittest
 from pathlib import Path
 
@@ -26,12 +27,18 @@ RING_BLOCKS = 16
 
 
 class Claim:
-    def __init__(self, name, access_mode, volume_mode):
+    def __init__(self, name, access_mode, volume_mode, storage_class="luna", first_claim=None):
+        """With `first_claim`, the volume is created for that claim, and then bound to this one, as CDI does it."""
         self.name = name
         self.is_block = volume_mode == "Block"
         resources = {"requests": {"storage": 64 << 20}}
-        spec = {"storageClassName": "luna", "accessModes": [access_mode], "volumeMode": volume_mode, "resources": resources}
-        self.volume = sidecars.provision(name, spec)
+        spec = {"storageClassName": storage_class, "accessModes": [access_mode], "volumeMode": volume_mode, "resources": resources}
+        reference = {"namespace": NAMESPACE, "name": name}
+        # The kubelet's loop devices show only this name, and the tests recognize their devices by the namespace.
+        self.volume = f"pvc-{NAMESPACE}-{name}"
+        sidecars.provision(self.volume, first_claim or reference, spec)
+        if first_claim:
+            kubectl("patch", "persistentvolume", self.volume, "--patch", json.dumps({"spec": {"claimRef": reference}}))
         self.image = NODE2.path(f"{MOUNT}/kubernetes/{NAMESPACE}/{self.volume}/disk.raw")
         create("PersistentVolumeClaim", name, spec=spec)
         wait_until(f"{name} is bound", lambda: get("pvc", name)["status"]["phase"] == "Bound")
@@ -51,9 +58,9 @@ class Claim:
 
 
 class Pod:
-    """A pod that is never restarted, so that one failed write stays visible."""
+    """By default, a pod is never restarted, so that one failed write stays visible."""
 
-    def __init__(self, name, node, claim, command=("idle",), *, metadata=None, read_only=False, user=QEMU_ID):
+    def __init__(self, name, node, claim, command=("idle",), *, metadata=None, read_only=False, user=QEMU_ID, restart="Never"):
         self.name = name
         mounts = [{"name": "usr", "mountPath": "/usr", "readOnly": True}]
         container = {"name": "main", "image": "localhost/toolbox:test", "imagePullPolicy": "Never", "command": command, "volumeMounts": mounts}
@@ -63,7 +70,7 @@ class Pod:
             mounts.append({"name": "claim", "mountPath": DIRECTORY})
         spec = {
             "nodeName": node.name,
-            "restartPolicy": "Never",
+            "restartPolicy": restart,
             "dnsPolicy": "Default",
             "securityContext": {"runAsUser": user, "runAsGroup": QEMU_ID, "fsGroup": QEMU_ID},
             "containers": [container],
@@ -87,6 +94,13 @@ class Pod:
         wait_until(f"{self.name} starts", lambda: self.status()["phase"] != "Pending")
         assert self.status()["phase"] == "Running", f"{self.name} has exited:\n{self.log()}"
 
+    def expect_restart(self):
+        def has_restarted():
+            [container] = self.status()["containerStatuses"]
+            return container["restartCount"] > 0 and "running" in container["state"]
+
+        wait_until(f"{self.name} runs again", has_restarted)
+
     def expect_refusal(self):
         """Returns the driver's message, as a user sees it in the pod's events."""
 
@@ -101,11 +115,6 @@ class Pod:
         kubectl("delete", "pod", self.name, *options)
 
 
-def owned_by(api, kind, name):
-    """Pod metadata that names a controller. The API must be unknown to the cluster, or the pod would be collected as garbage."""
-    return {"ownerReferences": [{"apiVersion": api, "kind": kind, "name": name, "uid": f"uid-of-{name}", "controller": True}]}
-
-
 def expect_nothing_attached():
     for node in NODES:
         mounts = Path(f"/proc/{node.kubelet_pid}/mounts")
@@ -115,8 +124,8 @@ def expect_nothing_attached():
 
 
 class ClaimTest(unittest.TestCase):
-    def create_claim(self, name, access_mode="ReadWriteMany", volume_mode="Block"):
-        claim = Claim(name, access_mode, volume_mode)
+    def create_claim(self, name, access_mode="ReadWriteMany", volume_mode="Block", **options):
+        claim = Claim(name, access_mode, volume_mode, **options)
         self.addCleanup(claim.delete)
         return claim
 

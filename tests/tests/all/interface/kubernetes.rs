@@ -46,6 +46,11 @@ fn the_names_of_claims_are_as_listed() -> Result {
     let claim = &images["images"]["items"][0]["claim"];
     observer.record_keys("claim in web images", &[json!({ "images": { "items": [{ "claim": claim }] } })]);
     drop(dashboard);
+
+    observer.output("luna tune DIR undelete=1h")?;
+    fs::remove_file(cluster.path(0, "disk.raw"))?;
+    let retained = observer.json("luna undelete DIR")?;
+    observer.record_keys("claim in undelete", &[json!({ "images": [{ "claim": retained["images"][0]["claim"] }] })]);
     cluster.finish()?;
     observer.check(Part::Claims)
 }
