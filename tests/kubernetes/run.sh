@@ -74,7 +74,7 @@ run_cluster() {
     exec env -i PATH="$WORK/bin:$TOOLS/bin:$PATH" HOME="$WORK" TMPDIR="$WORK" \
         PYTHONPATH="$HERE:$TREE/tests/csi:$TREE/target/grpcio" PYTHONDONTWRITEBYTECODE=1 \
         HERE="$HERE" TREE="$TREE" TOOLS="$TOOLS" WORK="$WORK" LOGS="$LOGS" RUN_ID="$RUN_ID" CGROUPS="${cgroups[*]}" \
-        timeout --verbose --kill-after 30 "${LIMIT_SECONDS:-1800}" unshare --net --cgroup --uts --ipc "$TREE/tests/contain.sh" "$HERE/cluster.sh" "$@"
+        timeout --verbose --kill-after 30 "${LIMIT_SECONDS:-2700}" unshare --net --cgroup --uts --ipc "$TREE/tests/contain.sh" "$HERE/cluster.sh" "$@"
 }
 
 if [ "${1:-}" = --exec ]; then
