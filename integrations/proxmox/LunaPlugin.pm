@@ -11,6 +11,7 @@ package PVE::Storage::Custom::LunaPlugin;
 # QEMU gets a raw disk as a block device (luna attach) where that is safe, and otherwise as a file. All other programs get the file.
 #
 # Invariant: activating the storage, its status and its listings never block on the mount, because pvestatd serves the whole node.
+# The exception is a task, which should rather wait for a path failover or the recovery of a host than fail halfway.
 
 use strict;
 use warnings;
@@ -25,7 +26,7 @@ use PVE::Storage::Custom::Luna::Command qw(is_too_old luna);
 use PVE::Storage::Custom::Luna::Deletion qw(assert_not_held delete_snapshots is_auxiliary is_scheduled remove_saved_configuration);
 use PVE::Storage::Custom::Luna::Devices qw(attach attach_with_bypass detach device_of);
 use PVE::Storage::Custom::Luna::Drives qw(drives_using is_hard_disk is_hot_plugged uses_io_uring why_file_only);
-use PVE::Storage::Custom::Luna::Mount qw(assert_usable daemon_status mount_point);
+use PVE::Storage::Custom::Luna::Mount qw(assert_usable daemon_status is_task mount_point);
 use PVE::Storage::DirPlugin;
 use PVE::Storage::Plugin;
 use PVE::Tools qw(run_command);
@@ -148,7 +149,12 @@ sub activate_storage {
     # before the inherited method, which creates directories
     assert_usable($storeid, $scfg, $cache);
     # If this is stuck although the volume is usable, it waits for the recovery of another host. That must not prevent the start of a VM.
-    my $create_directories = sub { $class->SUPER::activate_storage($storeid, as_dir($scfg), $cache); return };
+    my $create_directories = sub {
+        # The wait must happen here, because the inherited method takes a directory for missing if it has to wait for 2 s.
+        stat($scfg->{path});
+        $class->SUPER::activate_storage($storeid, as_dir($scfg), $cache);
+        return;
+    };
     without_blocking($storeid, $scfg, name => 'activate', code => $create_directories, timeout_s => $PROBE_TIMEOUT_S);
     return;
 }
@@ -172,6 +178,8 @@ sub listing {
     my ($storeid, $scfg, $code) = @_;
 
     local $NEEDS_ALL_FORMATS = 1;
+    # A task lists the images to name a new disk. It must not fail because a listing for the web interface is stuck.
+    return $code->() if is_task();
     my $results = without_blocking($storeid, $scfg, name => 'list', code => $code, timeout_s => $LIST_TIMEOUT_S)
         or die "cannot list storage '$storeid': '$scfg->{path}' does not respond; see 'luna status', and try again\n";
     return $results->[0];

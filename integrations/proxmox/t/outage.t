@@ -1,8 +1,8 @@
 #!/usr/bin/perl -T
 
-# The status and the listings of a node whose LUN is unreachable, or that was evicted. Needs root and LUNA_BIN.
+# The status, the listings and the tasks of a node whose LUN is unreachable, or that was evicted. Needs root and LUNA_BIN.
 #
-# A call passes if it returns while the fault lasts. Only the rescuer would end a fault earlier, which fails the test.
+# Outside a task, a call passes if it returns while the fault lasts. Only the rescuer would end a fault earlier, which fails the test.
 
 use strict;
 use warnings;
@@ -13,6 +13,7 @@ use Test::More;
 use Time::HiRes qw(sleep);
 
 use Node qw(luna_or_skip run temporary_dir);
+use PVE::RPCEnvironment;
 
 use constant PATIENCE_S => 120;
 
@@ -29,9 +30,23 @@ sub stop_processes {
 
     @stopped = @pids;
     kill('STOP', @stopped) or die "cannot stop the processes '@stopped' - $!\n";
+    return start_rescuer(PATIENCE_S);
+}
+
+sub continue_processes_in {
+    my ($seconds) = @_;
+
+    kill('KILL', $rescuer);
+    waitpid($rescuer, 0);
+    return start_rescuer($seconds);
+}
+
+sub start_rescuer {
+    my ($seconds) = @_;
+
     $rescuer = fork() // die "cannot start a process - $!\n";
     return if $rescuer;
-    sleep(PATIENCE_S);
+    sleep($seconds);
     kill('CONT', @stopped);
     return POSIX::_exit(0);
 }
@@ -116,6 +131,19 @@ subtest 'the LUN is unreachable' => sub {
 
     wait_until('the storage is back', sub { ($one->status())[3] && $one->list() && ($two->status())[3] });
     is_deeply($one->list(), $vm->{disks}, 'afterwards the listing works');
+};
+
+subtest 'a task survives a short outage' => sub {
+    local $PVE::RPCEnvironment::IS_WORKER = 1;
+    for my $case ({ name => 'that begins during its activation', vmid => 110 }, { name => 'that Luna has noticed', vmid => 111, is_noticed => 1 }) {
+        # Node one must now read the top directory from the LUN.
+        mkdir("$dir/two/$case->{vmid}") or die "cannot create a directory - $!\n";
+        stop_processes($server);
+        wait_until('node one notices the outage', sub { status_of('one')->{silent_luns}->@* }) if $case->{is_noticed};
+        continue_processes_in(5);
+        is(error_of(sub { $one->create($case->{vmid}, 1024) }), 'no error', $case->{name});
+        continue_processes();
+    }
 };
 
 subtest 'the node is evicted' => sub {

@@ -7,6 +7,7 @@ use warnings;
 
 use File::Basename qw(dirname);
 use File::Path qw(make_path);
+use Time::HiRes ();
 
 use PVE::ProcFSTools;
 use PVE::Tools qw(run_command);
@@ -161,6 +162,9 @@ sub activate_storage {
 
     my $is_mounted = grep { $_->[1] eq $scfg->{path} } PVE::ProcFSTools::parse_proc_mounts()->@*;
     die "'$scfg->{path}' is not a mount point\n" if $scfg->{is_mountpoint} && !$is_mounted;
+    my $started = Time::HiRes::time();
+    stat($scfg->{path});
+    die "directory '$scfg->{path}' does not exist or is unreachable\n" if Time::HiRes::time() - $started > 2;
     make_path($class->get_subdir($scfg, 'images'));
     return;
 }
