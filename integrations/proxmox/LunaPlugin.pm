@@ -359,12 +359,31 @@ sub volume_resize {
             eval { attach($path); 1 } or die "'$path' has grown, but the virtual machine sees that only after its next start: $@";
         }
     }
-    my $result = $class->SUPER::volume_resize(as_dir($scfg), $storeid, $volname, $size, $running, $snapname, @rest);
+    my $result = $class->resize_file(as_dir($scfg), $storeid, $volname, $size, $running, $snapname, @rest);
     make_durable(scalar($class->filesystem_path($scfg, $volname)));
     return $result;
 }
 
 # Disks
+
+# The inherited method gives qemu-img 10 s. But if a node fails that has only listed the image, a resize must wait longer for its recovery.
+sub resize_file {
+    my ($class, $scfg, $storeid, $volname, @request) = @_;
+
+    my ($size, $running, $snapname) = @request;
+    my ($format) = $volname =~ m/\.(raw|qcow2)$/;
+    my $is_plain = $format && !$running && !$snapname && $scfg->{preallocation} eq 'off';
+    return $class->SUPER::volume_resize($scfg, $storeid, $volname, @request) if !$is_plain || !is_task();
+    run_command(['/usr/bin/qemu-img', 'resize', '-f', $format, scalar($class->filesystem_path($scfg, $volname)), $size]);
+    return undef;
+}
+
+# Backups, clones and resizes allow 3 to 10 s for this, which is less than a path failover may take.
+sub volume_size_info {
+    my ($class, $scfg, $storeid, $volname, $timeout, @rest) = @_;
+
+    return $class->SUPER::volume_size_info($scfg, $storeid, $volname, is_task() ? undef : $timeout, @rest);
+}
 
 sub filesystem_path {
     my ($class, $scfg, $volname, $snapname) = @_;

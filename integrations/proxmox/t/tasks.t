@@ -11,6 +11,8 @@ use File::Temp qw(tempdir);
 use Test::More;
 
 use PVE::RPCEnvironment;
+use PVE::Storage::Plugin;
+use PVE::Tools qw(run_command);
 
 local $ENV{PATH} = '/usr/sbin:/usr/bin:/sbin:/bin';
 delete @ENV{qw(IFS CDPATH ENV BASH_ENV)};
@@ -90,6 +92,22 @@ subtest 'a stuck listing of another process' => sub {
     my $lock = PVE::Storage::Custom::Luna::Child::open_lock("list$dir");
     flock($lock, LOCK_EX) or die "cannot lock - $!\n";
     is(eval { $plugin->alloc_image('vms', $scfg, 100, 'raw', undef, 1024) } // $@, '100/vm-100-disk-0.raw', 'does not stop a task');
+};
+
+subtest 'an image that is blocked until a failed node is recovered' => sub {
+    local $PVE::Storage::Plugin::STALL_S = 14;
+    my %disk = map { $_ => $plugin->alloc_image('vms', $scfg, 101, $_, undef, 1024) } qw(raw qcow2);
+    is($plugin->volume_size_info($scfg, 'vms', $disk{raw}, 5), 1 << 20, 'a task gets its size');
+    for my $format (sort keys %disk) {
+        ok(eval { $plugin->volume_resize($scfg, 'vms', $disk{$format}, 2 << 20, 0); 1 }, "and resizes it as $format") or diag($@);
+        my $info = '';
+        run_command([qw(qemu-img info -f), $format, "$dir/images/$disk{$format}"], outfunc => sub { $info .= shift });
+        like($info, qr/virtual size: 2 MiB/, 'it has grown');
+    }
+    $plugin->volume_resize($scfg, 'vms', $disk{raw}, 3 << 20, 1);
+    is(-s "$dir/images/$disk{raw}", 2 << 20, 'the file of a running VM is left to QEMU');
+    local $PVE::RPCEnvironment::IS_WORKER = 0;
+    is($plugin->volume_size_info($scfg, 'vms', $disk{raw}, 5), undef, 'other callers keep their time limit');
 };
 
 done_testing();

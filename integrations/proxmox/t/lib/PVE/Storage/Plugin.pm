@@ -17,6 +17,9 @@ our @SHARED_STORAGE = ('nfs');
 # The plugindata as it was at the registration.
 our $REGISTERED;
 
+# How long qemu-img would have to wait for an image. The methods compare this with their time limits, and do not really wait.
+our $STALL_S = 0;
+
 sub register {
     my ($class) = @_;
 
@@ -118,6 +121,7 @@ sub volume_resize {
     my ($class, $scfg, $storeid, $volname, $size, $running) = @_;
 
     return 1 if $running;
+    die "command 'qemu-img resize' failed: got timeout\n" if $STALL_S > 10;
     truncate($class->filesystem_path($scfg, $volname), $size) or die "resize failed - $!\n";
     return undef;
 }
@@ -142,8 +146,9 @@ sub map_volume {
 }
 
 sub volume_size_info {
-    my ($class, $scfg, $storeid, $volname) = @_;
+    my ($class, $scfg, $storeid, $volname, $timeout) = @_;
 
+    return undef if $timeout && $STALL_S > $timeout;
     return -s $class->filesystem_path($scfg, $volname);
 }
 
