@@ -7,6 +7,7 @@ use warnings;
 
 use File::Basename qw(dirname);
 use File::Path qw(make_path);
+use Time::HiRes ();
 
 use PVE::ProcFSTools;
 use PVE::Tools qw(run_command);
@@ -15,6 +16,9 @@ our @SHARED_STORAGE = ('nfs');
 
 # The plugindata as it was at the registration.
 our $REGISTERED;
+
+# How long qemu-img would have to wait for an image. The methods compare this with their time limits, and do not really wait.
+our $STALL_S = 0;
 
 sub register {
     my ($class) = @_;
@@ -117,6 +121,7 @@ sub volume_resize {
     my ($class, $scfg, $storeid, $volname, $size, $running) = @_;
 
     return 1 if $running;
+    die "command 'qemu-img resize' failed: got timeout\n" if $STALL_S > 10;
     truncate($class->filesystem_path($scfg, $volname), $size) or die "resize failed - $!\n";
     return undef;
 }
@@ -141,8 +146,9 @@ sub map_volume {
 }
 
 sub volume_size_info {
-    my ($class, $scfg, $storeid, $volname) = @_;
+    my ($class, $scfg, $storeid, $volname, $timeout) = @_;
 
+    return undef if $timeout && $STALL_S > $timeout;
     return -s $class->filesystem_path($scfg, $volname);
 }
 
@@ -161,6 +167,9 @@ sub activate_storage {
 
     my $is_mounted = grep { $_->[1] eq $scfg->{path} } PVE::ProcFSTools::parse_proc_mounts()->@*;
     die "'$scfg->{path}' is not a mount point\n" if $scfg->{is_mountpoint} && !$is_mounted;
+    my $started = Time::HiRes::time();
+    stat($scfg->{path});
+    die "directory '$scfg->{path}' does not exist or is unreachable\n" if Time::HiRes::time() - $started > 2;
     make_path($class->get_subdir($scfg, 'images'));
     return;
 }
