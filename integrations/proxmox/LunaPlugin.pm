@@ -11,7 +11,7 @@ package PVE::Storage::Custom::LunaPlugin;
 # QEMU gets a raw disk as a block device (luna attach) where that is safe, and otherwise as a file. All other programs get the file.
 #
 # Invariant: activating the storage, its status and its listings never block on the mount, because pvestatd serves the whole node.
-# The exception is a task, which should rather wait for a path failover or the recovery of a host than fail halfway.
+# A task waits for a path failover or the recovery of a host rather than fail halfway, but it can be stopped meanwhile.
 
 use strict;
 use warnings;
@@ -44,6 +44,9 @@ our $PROBE_TIMEOUT_S = 3;
 
 # How long a listing may make no progress: longer than the recovery of a failed host, but shorter than the web interface waits.
 our $LIST_TIMEOUT_S = 25;
+
+# The same for a task. It outlasts the recovery of a failed node with the longest settings that HA allows.
+our $TASK_LIST_TIMEOUT_S = 120;
 
 # Whether the caller needs all formats that an image may have, and not only those that are offered for new images.
 our $NEEDS_ALL_FORMATS = 0;
@@ -179,8 +182,8 @@ sub listing {
 
     local $NEEDS_ALL_FORMATS = 1;
     # A task lists the images to name a new disk. It must not fail because a listing for the web interface is stuck.
-    return $code->() if is_task();
-    my $results = without_blocking($storeid, $scfg, name => 'list', code => $code, timeout_s => $LIST_TIMEOUT_S)
+    my %patience = is_task() ? (is_needed => 1, timeout_s => $TASK_LIST_TIMEOUT_S) : (timeout_s => $LIST_TIMEOUT_S);
+    my $results = without_blocking($storeid, $scfg, name => 'list', code => $code, %patience)
         or die "cannot list storage '$storeid': '$scfg->{path}' does not respond; see 'luna status', and try again\n";
     return $results->[0];
 }

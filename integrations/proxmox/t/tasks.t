@@ -74,7 +74,28 @@ subtest 'other outages are reported without delay' => sub {
     like(activate(silent_for(2)), $offline, 'any outage outside a task');
 };
 
+subtest 'an outage counts from when any process has noticed it' => sub {
+    my $paused = { state => 'paused', timing => { failover => 500 } };
+    activate();
+    {
+        local $PVE::RPCEnvironment::IS_WORKER = 0;
+        activate($paused);
+    }
+    sleep(1);
+    like(activate($paused), qr/^storage 'vms' is offline/, 'a new task does not wait again');
+};
+
+subtest 'a listing that an outage has caught' => sub {
+    activate();
+    my $list = sub { eval { PVE::Storage::Custom::LunaPlugin::listing('vms', $scfg, sub { sleep(30); 'blocked' }) } // $@ };
+    @replies = (silent_for(80));
+    like($list->(), qr/is offline/, 'does not block its task');
+    my %job = (name => 'slow', code => sub { sleep(2); 'done' }, check => sub { sleep(4) }, timeout_s => 3);
+    is_deeply(scalar(PVE::Storage::Custom::Luna::Child::run_in_child(%job)), ['done'], 'the wait for the LUN does not use up the time of a job');
+};
+
 subtest 'the wait has an end' => sub {
+    activate();
     my $paused = { state => 'paused', timing => { failover => 1500 } };
     like(activate(($paused) x 3), qr/^waiting .*\nstorage 'vms' is offline: .*'paused'/, 'the task fails with the reason');
     like(activate($paused), qr/^storage 'vms' is offline/, 'its next step does not wait again');

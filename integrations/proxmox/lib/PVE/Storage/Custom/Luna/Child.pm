@@ -8,7 +8,7 @@ package PVE::Storage::Custom::Luna::Child;
 # Invariants:
 # - The caller never waits for a child that has not finished its job.
 # - A child keeps none of the caller's files open, so an abandoned one holds no lock, socket or pipe of the caller.
-# - While a process of an abandoned job exists, no process on this node starts a job of the same name.
+# - While a process of an abandoned job exists, no process on this node starts a job of the same name, unless a task needs it.
 
 use strict;
 use warnings;
@@ -20,7 +20,7 @@ use POSIX ();
 use Storable ();
 use Time::HiRes qw(clock_gettime CLOCK_MONOTONIC);
 
-our @EXPORT_OK = qw(run_in_child);
+our @EXPORT_OK = qw(run_in_child runtime_file);
 
 # The interval at which the caller checks a job that has not finished.
 use constant CHECK_INTERVAL_S => 1;
@@ -40,13 +40,14 @@ my @abandoned;
 #   code       the job
 #   timeout_s  how long the job may make no progress
 #   check      optional; is called at intervals, and dies if further waiting is pointless
+#   is_needed  optional; runs the job even if an earlier one is stuck
 sub run_in_child {
     my (%job) = @_;
 
     return [$job{code}->()] if $is_child;
     @abandoned = grep { waitpid($_, POSIX::WNOHANG) == 0 } @abandoned;
     my $lock = open_lock($job{name});
-    return if !flock($lock, LOCK_SH | LOCK_NB);
+    return if !flock($lock, LOCK_SH | LOCK_NB) && !$job{is_needed};
     flock($lock, LOCK_UN);
 
     pipe(my $reader, my $writer) or die "cannot create a pipe - $!\n";
@@ -73,11 +74,17 @@ sub run_in_child {
     return $reply->{results};
 }
 
-sub open_lock {
+sub runtime_file {
     my ($name) = @_;
 
     my ($file_name) = ($name =~ s/[^\w.]+/-/gar) =~ m/^(.*)$/; # untaint
-    my $path = "$RUN_DIR/proxmox-$file_name.stuck";
+    return "$RUN_DIR/proxmox-$file_name";
+}
+
+sub open_lock {
+    my ($name) = @_;
+
+    my $path = runtime_file("$name.stuck");
     open(my $lock, '>>', $path) or die "cannot open '$path' - $!\n";
     return $lock;
 }
@@ -130,7 +137,10 @@ sub await_reply {
             next if $count || (!defined($count) && $!{EINTR});
             die "the process for the job '$job->{name}' has exited without a result\n";
         }
+        # The check of a task may wait for the LUN, which is not the fault of the job.
+        my $check_began = clock_gettime(CLOCK_MONOTONIC);
         $job->{check}->() if $job->{check};
+        $deadline += clock_gettime(CLOCK_MONOTONIC) - $check_began;
         my $progress = page_faults($pid);
         $deadline = clock_gettime(CLOCK_MONOTONIC) + $job->{timeout_s} if $last_progress && $progress ne $last_progress;
         $last_progress = $progress;

@@ -15,7 +15,7 @@ use Time::HiRes qw(clock_gettime CLOCK_MONOTONIC);
 
 use PVE::ProcFSTools;
 use PVE::RPCEnvironment;
-use PVE::Storage::Custom::Luna::Child qw(run_in_child);
+use PVE::Storage::Custom::Luna::Child qw(run_in_child runtime_file);
 use PVE::Storage::Custom::Luna::Command qw(luna);
 
 our @EXPORT_OK = qw(assert_usable daemon_status is_task mount_point);
@@ -25,9 +25,6 @@ our $STATUS_TIMEOUT_S = 5;
 
 # The default of the volume's setting 'failover', for a daemon that does not report it.
 use constant DEFAULT_FAILOVER_MS => 75_000;
-
-# For each storage, when this task noticed its present outage. A backup job must not wait anew for each of its guests.
-my %outage_noticed_at;
 
 # Whether this process runs a task, such as a backup. Unlike pvestatd and the API daemons, it serves nobody else, and so it may wait.
 sub is_task {
@@ -94,19 +91,22 @@ sub daemon_status {
 sub assert_usable {
     my ($storeid, $scfg, $cache) = @_;
 
+    # A link whose target is the time at which any process has noticed the outage, so that later tasks do not wait anew. pvestatd keeps it current.
+    my $outage = runtime_file("$scfg->{path}.outage");
+    my $has_waited = 0;
     my $report;
     while (1) {
         $report = ask_daemon($storeid, $scfg, $cache);
         my $reason = $report ? why_unusable($report) : no_reply($scfg, $cache);
         last if !$reason;
         my $now = clock_gettime(CLOCK_MONOTONIC);
-        my $waited_s = $now - ($outage_noticed_at{$storeid} // $now);
+        symlink($now, $outage);
+        my $waited_s = $now - (readlink($outage) // $now);
         die "storage '$storeid' is offline: $reason\n" if !is_task() || !is_worth_waiting($report // {}, $waited_s);
-        print STDERR "waiting for storage '$storeid': $reason\n" if !$outage_noticed_at{$storeid};
-        $outage_noticed_at{$storeid} //= $now;
+        print STDERR "waiting for storage '$storeid': $reason\n" if !$has_waited++;
         Time::HiRes::sleep(1);
     }
-    delete $outage_noticed_at{$storeid};
+    unlink($outage);
     return $report;
 }
 
