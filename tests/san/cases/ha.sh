@@ -18,7 +18,7 @@ judge() {
 }
 field() { sed "s/.* $1=\([^ ]*\).*/\1/" <<<"$2"; }
 runs_on() { luna ha /mnt/h2 2>&1 | grep -Eq "^$2 +$1 .*  running"; }
-has_booted() { [[ $(written "$1/small.raw") =~ ^$2\ [0-9][0-9] ]]; }
+has_written() { "$1" domblkstat small hda | tee /out/statistics | grep -Eq 'wr_req [0-9]{2}'; }
 is_stored() { grep -qs the-secret /srv/vms/.luna-protect/guests/*/"$1".*; }
 
 install_packages
@@ -55,7 +55,7 @@ cat >/run/small.xml <<END
 END
 must a define /run/small.xml
 must a start small
-must eventually has_booted /srv/vms 1
+must eventually has_written a
 
 before=$(judge a report)
 san cut h1 a
@@ -65,8 +65,9 @@ is "  after a fence by reservation" "h1 was fenced \(the LUN rejects its writes\
 is "so does the one with the attached image" "\[0\]" eventually runs_on h2 small
 san heal h1 a
 san heal h1 b
-is "  which continues its disk" "\[0\]" eventually has_booted /mnt/h2 2
+must eventually has_written b
 must b destroy small
+is "  which continues its disk" "^2 [0-9]+ \[0\]" written /mnt/h2/small.raw
 after=$(judge b report)
 echo "$before"$'\n'"$after"
 is "the judge approves, and has its secret" "secret=the-secret tpm=the-secret uefi=the-secret attached= faults= end" echo "$after"
