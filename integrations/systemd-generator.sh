@@ -5,9 +5,6 @@ set -euo pipefail
 output=$1
 users=(libvirtd virtqemud libvirt-guests pve-guests pve-ha-lrm luna-protect luna-send@ luna-snapshot@)
 
-# These run the kubelet in the distributions of Kubernetes.
-users+=(kubelet k3s k3s-agent rke2-server rke2-agent)
-
 while read -r escaped_dir options; do
     [[ ,$options, == *,x-luna.wait,* ]] || continue
     # systemd names the mount unit after the path without symbolic links.
@@ -20,3 +17,10 @@ while read -r escaped_dir options; do
         printf '[Unit]\nAfter=%s\n' "$unit" >>"$output/$user.service.d/luna-wait.conf"
     done
 done < <(findmnt --fstab --types luna,fuse.luna --noheadings --raw --output TARGET,OPTIONS)
+
+# The kubelet must stop before the volumes are unmounted. It does not wait for them at boot, because it may run the control plane, and the
+# CSI driver holds back only the pods with claims.
+for kubelet in kubelet k3s k3s-agent rke2-server rke2-agent; do
+    mkdir -p "$output/$kubelet.service.d"
+    printf '[Unit]\nAfter=remote-fs.target\n' >"$output/$kubelet.service.d/luna-order.conf"
+done

@@ -183,3 +183,23 @@ class NodeTest(ApiTest):
         with self.refused("UNAVAILABLE", "cannot grow"):
             self.driver.expand_target(volume, "pod")
         self.driver.unpublish(volume, "pod")
+
+    def test_only_a_shutdown_unmounts_below_an_open_claim(self):
+        def unmount(system_state):
+            (self.work / "systemctl").write_text(f"#!/bin/sh\necho {system_state}\n")
+            (self.work / "systemctl").chmod(0o755)
+            run("env", f"PATH={self.work}:{os.environ['PATH']}", "umount.fuse.luna", self.first.mount)
+
+        (self.work / "umount.fuse.luna").symlink_to(LUNA)
+        volume = self.driver.create("files", capability=EXT4)
+        # Like a pod with hostPID, this process is not stopped.
+        with open(self.driver.publish(volume, "pod", EXT4) / "file", "wb", buffering=0) as file:
+            file.write(b"unflushed")
+            self.assertRaisesRegex(AssertionError, "in use", unmount, "running")
+            unmount("stopping")
+            self.assertEqual(self.first.daemon.wait(), 0)
+            self.assertEqual([member["name"] for member in self.second.status()["members"]], ["node2"])
+        self.assertEqual((self.other_driver.publish(volume, "pod", EXT4) / "file").read_text(), "unflushed")
+        self.first.start_daemon()
+        for driver in (self.driver, self.other_driver):
+            driver.unpublish(volume, "pod")

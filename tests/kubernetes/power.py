@@ -73,7 +73,8 @@ def shut_down(node):
     send(services, signal.SIGTERM)
     wait_until("the services have stopped", lambda: services.isdisjoint(processes_of(node)))
     try:
-        run(*node.enter, "env", f"PATH={programs}:{os.environ['PATH']}", "umount.fuse.luna", MOUNT)
+        output = run(*node.enter, "sh", "-c", f"PATH={programs}:$PATH umount.fuse.luna {MOUNT} 2>&1")
+        assert "by force" not in output, output
     finally:
         turn_off(node)
 

@@ -8,7 +8,7 @@
 //! Invariant: options meant only for mount(8) or fsck(8) themselves are dropped here. An unknown option is a usage error, never ignored.
 //! The words of `-o` are checked in [`mount_options`].
 
-use crate::cmd::umount::{Caller, UmountArgs};
+use crate::cmd::umount::UmountArgs;
 use crate::cmd::{self, fsck::FsckArgs, mkfs::MkfsArgs, mount_args::MountArgs};
 use crate::mount_options::{self, Settings, UnknownOption};
 use anyhow::{Context, Result, anyhow, bail};
@@ -193,8 +193,7 @@ fn run_umount(UmountCall { args, namespace }: &UmountCall) -> Result<u8> {
             return rustix::mount::unmount(&args.dir, flags).map(|()| 0).with_context(|| format!("cannot unmount {}", args.dir.display()));
         }
     }
-    cmd::stop_vms::pods::release_at_shutdown(&args.dir);
-    cmd::umount::run_for(Caller::Umount, args)
+    cmd::stop_vms::pods::release_and_unmount(args)
 }
 
 fn umount_status(ended: Result<u8>) -> u8 {

@@ -35,7 +35,7 @@ use std::{
 };
 
 /// Time limit for the daemon to leave the cluster and end. Its background work may wait out the failover time of a silent host.
-const LEAVE_TIMEOUT: Duration = Duration::from_secs(120);
+pub(super) const LEAVE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// After `--lazy`: a daemon that runs longer than this is still serving processes.
 const LAZY_LEAVE_TIMEOUT: Duration = Duration::from_secs(2);

@@ -3,13 +3,13 @@
 //! The kubelet leaves its pods, their mounts and its loop devices behind when it stops, and systemd removes them only after the network.
 //! They would keep the volume from being unmounted, so their cached writes would be lost, and the other hosts would see a crash.
 //!
-//! Invariant: nothing is stopped unless the host is shutting down, and only the users of the CSI driver's attachments are.
+//! Invariant: nothing is stopped unless the host is shutting down, and only the users of the CSI driver's attachments get signals.
 
 use super::devices::{Devices, loop_devices_on};
 use super::guests::{self, EXIT_TIMEOUT, device_of_data, kill_all, wait_for_exit};
 use super::output::say;
-use crate::cmd::umount::is_shutdown;
-use anyhow::Result;
+use crate::cmd::umount::{self, Caller, LEAVE_TIMEOUT, UmountArgs, is_shutdown};
+use anyhow::{Context, Result, ensure};
 use luna_client::daemon;
 use luna_client::failure::one_line;
 use luna_client::kubernetes::HOLDER_PREFIX;
@@ -26,17 +26,26 @@ use std::time::Duration;
 /// The default of a pod's `terminationGracePeriodSeconds`.
 const GRACE_PERIOD: Duration = Duration::from_secs(30);
 
-/// Prepares the unmount of `dir`. That reports whatever is still in use.
-pub fn release_at_shutdown(dir: &Path) {
-    if !is_shutdown() {
-        return;
+/// Unmounts for umount(8), and returns the exit status of `luna umount`. Only a shutdown releases any claims.
+pub fn release_and_unmount(args: &UmountArgs) -> Result<u8> {
+    let claims = if is_shutdown() { claim_devices(&args.dir).unwrap_or_default() } else { BTreeSet::new() };
+    if claims.is_empty() {
+        return umount::run_for(Caller::Umount, args);
     }
-    let claims = claim_devices(dir).unwrap_or_default();
-    if !claims.is_empty()
-        && let Err(error) = release(&Devices::of_attachments(claims))
-    {
-        say(&format!("cannot release the Kubernetes claims on {}: {}", dir.display(), one_line(&error)));
+    let shown = args.dir.display();
+    if let Err(error) = release(&Devices::of_attachments(claims)) {
+        say(&format!("cannot release the Kubernetes claims on {shown}: {}", one_line(&error)));
     }
+    // A pod with `hostPID`, or a private copy of a claim's mount, still keeps its device open. After a forced unmount, the daemon fails the
+    // I/O of such devices, and leaves the cluster.
+    umount::run_for(Caller::Umount, args).or_else(|error| {
+        let Some(daemon) = daemon::daemon(&args.dir) else { return Err(error) };
+        say(&format!("unmounting by force: {}", one_line(&error)));
+        unmount(&args.dir, UnmountFlags::NOFOLLOW | UnmountFlags::FORCE | UnmountFlags::DETACH)
+            .with_context(|| format!("cannot unmount {shown}"))?;
+        ensure!(daemon.wait(LEAVE_TIMEOUT)?, "{shown} is unmounted, but its daemon has not left the cluster yet");
+        Ok(0)
+    })
 }
 
 /// `None` unless the volume works, because unmounting a claim would otherwise wait for the LUN.
