@@ -82,6 +82,7 @@ test-csi: setup-test-all built
 test-kubernetes: setup-kubernetes
 	[ -n "$(LUNA_BIN)" ] || $(BUILD_LUNA) --locked
 	[ -n "$(LUNA_CSI_BIN)" ] || tests/nextest.sh build-csi
+	tests/csi/run.sh --late-moves
 	tests/kubernetes/run.sh
 
 packages:

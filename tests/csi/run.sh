@@ -1,8 +1,9 @@
 #!/bin/bash
 # Calls the CSI driver over gRPC, on real mounts of two hosts. tests/kubernetes adds the kubelets.
 #
-#   tests/csi/run.sh [-k PATTERN]      all tests, or those whose names contain PATTERN
+#   tests/csi/run.sh [-k PATTERN]      the usual tests, or those whose names contain PATTERN
 #   tests/csi/run.sh --san             the tests that need device-mapper and reservations, in the SAN guest
+#   tests/csi/run.sh --late-moves      the slow tests of images that move to another namespace
 #   tests/csi/run.sh --bench           prints the time of a clone, and the driver's memory with 1,000 claims
 #   tests/csi/run.sh --golden COMMIT   writes tests/golden/csi/COMMIT; LUNA_BIN and LUNA_CSI_BIN must name the programs of that release
 set -euo pipefail
@@ -27,6 +28,7 @@ case ${1:-} in
     export SAN=$PWD/target/san SAN_luna=$LUNA_BIN SAN_csi=$LUNA_CSI_BIN SAN_python=$python SAN_tree=$PWD SAN_limit=600
     exec tests/contain.sh tests/san/case.sh san -n 2 -s 4G -m 1024M "$PWD/tests/csi/in_guest.sh"
     ;;
+--late-moves) arguments=(-m unittest discover --verbose --start-directory tests/csi --pattern late_moves.py "${@:2}") ;;
 --bench) arguments=(tests/csi/bench.py) ;;
 --golden) arguments=(tests/csi/make_golden.py "${2:?}") ;;
 *) arguments=(-m unittest discover --verbose --start-directory tests/csi "$@") ;;

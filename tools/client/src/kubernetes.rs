@@ -4,6 +4,8 @@
 //!
 //! Invariant: when its PersistentVolume is bound to another claim, only the `NAMESPACE` in that path changes.
 
+use crate::escape::escaped;
+use anyhow::bail;
 use luna_format::attribute::CSI_RECORD;
 use rustix::fs::XattrFlags;
 use rustix::io::Errno;
@@ -16,7 +18,7 @@ pub const IMAGE_NAME: &str = "disk.raw";
 /// Begins the holders of all locks of the driver.
 pub const HOLDER_PREFIX: &str = "Kubernetes ";
 /// Begins the names that the provisioner chooses. They are never used again.
-const PROVISIONED_PREFIX: &str = "pvc-";
+pub const PROVISIONED_PREFIX: &str = "pvc-";
 /// CDI makes a clone under such a claim in the namespace of its source, and then binds its PersistentVolume to the real claim.
 const TEMPORARY_CLAIM_PREFIX: &str = "tmp-pvc-";
 /// A clone that still has its temporary claim after this time may be in use, with a controller that has failed to notice.
@@ -34,7 +36,7 @@ pub struct Record {
     pub has_file_system: bool,
     /// In milliseconds since 1970.
     pub created_ms: i64,
-    /// It has followed its claim from the start. An image of 0.4.0 may have been in use in the wrong namespace for a long time.
+    /// No pod has used it while it was in the directory of another namespace. That is unknown for an image of 0.4.0.
     pub follows_claim: bool,
 }
 
@@ -105,7 +107,7 @@ pub struct Location<'a> {
 impl<'a> Location<'a> {
     /// Takes the path of the directory or of its image, relative to the root of the volume.
     pub fn parse(path: &'a Path) -> Option<Self> {
-        let parts: Vec<&str> = path.to_str()?.split('/').collect();
+        let parts: Vec<&str> = path.to_str().filter(|text| text.contains(PROVISIONED_PREFIX))?.split('/').collect();
         let ([driver_directory, namespace, name] | [driver_directory, namespace, name, IMAGE_NAME]) = parts[..] else { return None };
         name.starts_with(PROVISIONED_PREFIX).then_some(Self { driver_directory, namespace, name })
     }
@@ -122,6 +124,12 @@ pub fn moved_directory(root: &Path, former: &str) -> Option<PathBuf> {
     let location = Location::parse(former.as_ref()).filter(|_| matches!(root.join(former).try_exists(), Ok(false)))?;
     let namespaces = root.join(location.driver_directory).read_dir().ok()?.flatten();
     namespaces.map(|namespace| namespace.path().join(location.name)).find(|directory| directory.join(IMAGE_NAME).is_file())
+}
+
+/// Fails if restoring a file to `path` below `root` would give two images the same ID. The driver would then refuse both.
+pub fn require_not_moved(root: &Path, path: &str) -> anyhow::Result<()> {
+    let Some(directory) = moved_directory(root, path) else { return Ok(()) };
+    bail!("{} has moved to {}; restore that VM instead, or restore this copy into another directory", escaped(path), escaped(directory))
 }
 
 /// The claim that an image belongs to. Images with other names cost no request.

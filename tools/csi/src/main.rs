@@ -7,7 +7,7 @@
 //! | `id`, `access`, `parameters` | check what a request says |
 //! | `api` | asks Kubernetes what a request does not say |
 //! | `store`, `lock` | the driver's directory on a mounted volume |
-//! | `placement` | moves an image to the namespace of its claim |
+//! | `placement`, `protection` | move an image to the namespace of its claim |
 //! | `controller` | creates, grows and deletes images and snapshots |
 //! | `node` | gives pods their devices and file systems |
 //! | `ext4` | formats, mounts and grows those file systems |
@@ -31,6 +31,7 @@ mod lock;
 mod node;
 mod parameters;
 mod placement;
+mod protection;
 mod protocol;
 mod server;
 mod store;

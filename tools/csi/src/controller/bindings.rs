@@ -12,7 +12,7 @@ use crate::placement;
 use crate::store::Store;
 use anyhow::{Context, Result};
 use luna_client::failure::one_line;
-use luna_client::kubernetes::{IMAGE_NAME, Record};
+use luna_client::kubernetes::{IMAGE_NAME, PROVISIONED_PREFIX, Record};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -53,7 +53,8 @@ fn settle_all(config: &Config, mut bindings: Vec<Binding>, before: &BTreeMap<Ima
 
 /// An administrator can share an image with other namespaces through further PersistentVolumes. It stays with the one of its own name.
 fn owner_among(bindings: &[Binding]) -> Option<&Binding> {
-    bindings.iter().find(|binding| bindings.len() == 1 || binding.volume_name == binding.image.name())
+    let is_only_static = |binding: &Binding| bindings.len() == 1 && !binding.image.name().starts_with(PROVISIONED_PREFIX);
+    bindings.iter().find(|binding| is_only_static(binding) || binding.volume_name == binding.image.name())
 }
 
 fn settle(config: &Config, store: &Store, listed: &Binding) -> Result<()> {

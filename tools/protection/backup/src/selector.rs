@@ -154,9 +154,11 @@ impl Selector<'_> {
     fn candidate(&self, set: &BackupSet, shows_volume: bool) -> Candidate {
         let describe =
             |volume: &str| format!("the volume {volume:.8} {}", self.catalog.label(volume).unwrap_or_default()).trim_end().to_owned();
+        // A claim takes its name along when it moves.
+        let named = set.backups.last().filter(|_| !self.catalog.has_moved(set, &self.catalog.sets));
         Candidate {
             source: set.source.clone().into(),
-            names: set.backups.last().map(|newest| newest.names.clone()).unwrap_or_default(),
+            names: named.map(|newest| newest.names.clone()).unwrap_or_default(),
             directory: Some(set.directory.clone()),
             volume: set.volume().filter(|_| shows_volume).map(describe),
             is_discontinued: !matches!(self.catalog.presence(set), Presence::Current | Presence::Removed),

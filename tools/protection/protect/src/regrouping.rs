@@ -14,7 +14,7 @@ use std::collections::BTreeSet;
 /// If the job of this record was regrouped away, the sources of the VMs that have its disks now.
 pub(crate) fn successors(store: &JobStore, policies: &Policies, inventory: &Inventory, record: &Record) -> Option<BTreeSet<String>> {
     if let Some(directory) = kubernetes::moved_directory(&store.root, &record.job.source) {
-        // No administrator has asked for the move, so one must confirm it if it ends a kind of copy.
+        // The CSI driver makes no move that ends a kind of copy, so such a move needs the usual confirmation.
         let job = Job { source: store.relative(&directory), ..record.job.clone() };
         let is_continued = policies.job_kinds(&job.source).contains(&job.kind) || store.record(&job).newest.is_some();
         return is_continued.then(|| [job.source].into());

@@ -18,6 +18,7 @@ use luna_client::escape::escaped;
 use luna_client::failure::one_line;
 use luna_client::file_flags::require_unprotected;
 use luna_client::images::{links, test_copies};
+use luna_client::kubernetes::require_not_moved;
 use luna_client::progress;
 use luna_client::snapshots::attribute::{is_snapshot, make, token};
 use luna_client::snapshots::names::dir_of;
@@ -102,6 +103,7 @@ impl VmRestore<'_> {
     fn compare_file(&self, file: &SavedFile) -> Result<Presence> {
         let path = self.destination.resolve(&file.path)?;
         let shown = escaped(&path);
+        require_not_moved(&self.destination.path, &file.path)?;
         let Ok(existing) = path.symlink_metadata() else { return Ok(Presence::Absent) };
         ensure!(!existing.is_symlink(), "{shown} is a symbolic link; choose another directory with --into");
         ensure!(existing.is_file(), "{shown} exists, but is not a regular file; move it away");

@@ -101,6 +101,9 @@ pub(super) fn plan(
     images: &mut [RestoredImage],
     was_begun: bool,
 ) -> Result<Recovery> {
+    if matches!(layout, Layout::Failover) {
+        point.paths().try_for_each(|path| luna_client::kubernetes::require_not_moved(&store.mount.dir, path))?;
+    }
     let gaps = &point.manifest.gaps;
     let describe = |(restored, origin): (&RestoredImage, &str)| {
         let presence = match restored.action {
