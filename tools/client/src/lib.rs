@@ -53,6 +53,7 @@ pub mod signals;
 pub mod size;
 pub mod snapshots;
 pub mod switch;
+pub mod system;
 pub mod temporary;
 pub mod vms;
 

@@ -15,6 +15,7 @@ use luna_client::failure::one_line;
 use luna_client::mount_copies::{self, MountCopy};
 use luna_client::paste::{path, word};
 use luna_client::size::human;
+use luna_client::system::is_shutting_down;
 use luna_client::{daemon, mounts, processes};
 use luna_control::disks::Detached;
 use luna_control::state::HostState;
@@ -146,7 +147,7 @@ pub fn run_for(caller: Caller, args: &UmountArgs) -> Result<u8> {
             note = " (its images are now detached; run 'luna attach' again to use them)";
         } else if !has_socket && daemon.is_some() {
             // Nobody can ask this daemon to detach its images, but after a lazy unmount it does so by itself.
-            if aborts || is_shutdown() {
+            if aborts || is_shutting_down() {
                 result = unmount_beside_reader(&mount, flags | UnmountFlags::DETACH);
             }
             note = " (without the control socket, only --lazy removes attached images; stop their VMs first)";
@@ -234,7 +235,7 @@ impl OtherMounts {
         // again until this daemon has exited.
         let is_forced = args.force && (caller == Caller::Luna || has_stopped());
         // During a shutdown, the other mounts are about to go, and the network must stay up until this host has left the cluster.
-        if self.lose_main_mount && (is_forced || is_shutdown()) {
+        if self.lose_main_mount && (is_forced || is_shutting_down()) {
             return false;
         }
         let is_in_use = || processes::find(&mount.device).iter().any(|user| self.copies.iter().any(|copy| copy.mount.id == user.mount_id));
@@ -377,7 +378,7 @@ fn wait_for_leave(daemon: &daemon::Daemon, mount: &mounts::Mount, is_aborted: bo
     let find_holders = || if is_aborted { None } else { mount_copies::describe_holders(mount, Some(daemon.pid())) };
     let mut holders = find_holders();
     if let Some(first) = &holders {
-        let limit = if is_shutdown() { LEAVE_TIMEOUT } else { COPY_TIMEOUT };
+        let limit = if is_shutting_down() { LEAVE_TIMEOUT } else { COPY_TIMEOUT };
         eprintln!("luna: waiting up to {} s, because {shown} {first}", limit.as_secs());
         if daemon.wait(limit)? {
             return Ok(());
@@ -477,7 +478,7 @@ fn ensure_written(dir: &Path, mut reply: Result<Reply<Status>>) -> Result<()> {
             return Ok(());
         }
         if begun.elapsed() > SPACE_TIMEOUT {
-            let Some(lun) = full.filter(|_| waits_for_space && !is_shutdown()) else { return Ok(()) };
+            let Some(lun) = full.filter(|_| waits_for_space && !is_shutting_down()) else { return Ok(()) };
             let shown = dir.display();
             let unwritten = human(waits);
             let pasted = path(dir);
@@ -494,7 +495,7 @@ fn ensure_written(dir: &Path, mut reply: Result<Reply<Status>>) -> Result<()> {
 /// [`ensure_written`] after the question for the status has failed with `error`.
 fn ensure_written_without_status(dir: &Path, error: anyhow::Error) -> Result<()> {
     // Other users can never ask, and can unmount only their own mounts.
-    if !rustix::process::geteuid().is_root() || is_shutdown() {
+    if !rustix::process::geteuid().is_root() || is_shutting_down() {
         return Ok(());
     }
     let shown = path(dir);
@@ -528,12 +529,6 @@ fn send_mapped_pages(mount: &mounts::Mount) {
     while waiting.read_exact_at(&mut digit, 0).is_ok() && digit != *b"0" && begun.elapsed() < SPACE_TIMEOUT {
         std::thread::sleep(Duration::from_millis(5));
     }
-}
-
-/// Whether this host is shutting down.
-pub(super) fn is_shutdown() -> bool {
-    let asked = Command::new("systemctl").arg("is-system-running").output();
-    asked.is_ok_and(|said| said.stdout.starts_with(b"stopping"))
 }
 
 /// Detaches all attached images, and fails if one is in use. Returns `false` if there are none.

@@ -3,14 +3,13 @@
 use crate::marks::Mark;
 use crate::store::Lack;
 use anyhow::Result;
-use luna_client::limited;
+use luna_client::system::is_shutting_down;
 use luna_guests::Host;
 use luna_ha_core::{Cause, Ending};
 use rustix::process::{Pid, Signal, kill_process};
 use std::fs::{self, File};
 use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::path::Path;
-use std::process::Command;
 use std::time::Duration;
 
 const HOOK: &str = "/etc/libvirt/hooks/qemu.d/luna";
@@ -40,11 +39,6 @@ pub(crate) fn signal(name: &str, uuid: &str, signal: Signal) -> bool {
     process(name, uuid).is_some_and(|pid| kill_process(pid, signal).is_ok())
 }
 
-pub(crate) fn is_host_shutting_down() -> bool {
-    let state = || limited::output(Command::new("systemctl").arg("is-system-running"), QUERY_TIMEOUT);
-    Path::new("/run/systemd/system").exists() && state().is_some_and(|state| state.trim_ascii() == b"stopping")
-}
-
 /// Before version 10.5, libvirt does not tell its hook the reason, but has just written it to the log of the domain.
 pub(crate) fn logged_reason(mark: &Mark) -> Option<String> {
     let log = File::open(format!("/var/log/libvirt/qemu/{}.log", mark.name)).ok()?;
@@ -61,7 +55,7 @@ pub(crate) fn ending(mark: &Mark, reason: Option<&str>) -> Ending {
     match reason.map(String::from).or_else(|| logged_reason(mark)).as_deref() {
         Some("migrated") => Ending::Migrated,
         Some("failed") | None if !mark.has_run => Ending::FailedStart,
-        _ if is_host_shutting_down() => Ending::Interrupted(Cause::HostShutdown),
+        _ if is_shutting_down() => Ending::Interrupted(Cause::HostShutdown),
         Some("shutdown" | "destroyed" | "saved" | "from snapshot" | "from-snapshot") => Ending::Deliberate,
         _ => Ending::Interrupted(Cause::Crash),
     }

@@ -5,7 +5,7 @@ use crate::marks::{self, Mark, Marks};
 use crate::store::Presence;
 use crate::volume::{self, Volume};
 use anyhow::Result;
-use luna_client::{concurrent, progress};
+use luna_client::{concurrent, progress, system};
 use luna_ha_core::Priority;
 use rustix::process::Signal;
 use std::path::{Path, PathBuf};
@@ -33,7 +33,7 @@ fn running(priority: Priority) -> Vec<(String, Mark)> {
 
 /// If the host is shutting down, shuts its VMs down. They stay marked to run, so other hosts start them at once.
 pub fn stop_vms() -> Result<()> {
-    if !libvirt::is_host_shutting_down() {
+    if !system::is_shutting_down() {
         return Ok(());
     }
     std::fs::write(flag(), "")?;

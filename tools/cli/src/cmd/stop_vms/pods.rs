@@ -8,12 +8,13 @@
 use super::devices::{Devices, loop_devices_on};
 use super::guests::{self, EXIT_TIMEOUT, device_of_data, kill_all, wait_for_exit};
 use super::output::say;
-use crate::cmd::umount::{self, Caller, LEAVE_TIMEOUT, UmountArgs, is_shutdown};
+use crate::cmd::umount::{self, Caller, LEAVE_TIMEOUT, UmountArgs};
 use anyhow::{Context, Result, ensure};
 use luna_client::daemon;
 use luna_client::failure::one_line;
 use luna_client::kubernetes::HOLDER_PREFIX;
 use luna_client::mounts::{self, parse_number};
+use luna_client::system::is_shutting_down;
 use luna_control::state::HostState;
 use luna_sys::mapper::Number;
 use rustix::mount::{UnmountFlags, unmount};
@@ -28,7 +29,7 @@ const GRACE_PERIOD: Duration = Duration::from_secs(30);
 
 /// Unmounts for umount(8), and returns the exit status of `luna umount`. Only a shutdown releases any claims.
 pub fn release_and_unmount(args: &UmountArgs) -> Result<u8> {
-    let claims = if is_shutdown() { claim_devices(&args.dir).unwrap_or_default() } else { BTreeSet::new() };
+    let claims = if is_shutting_down() { claim_devices(&args.dir).unwrap_or_default() } else { BTreeSet::new() };
     if claims.is_empty() {
         return umount::run_for(Caller::Umount, args);
     }
