@@ -25,7 +25,7 @@ for unit in luna-snapshot@.service luna-snapshot@.timer; do
     [ -e /usr/lib/systemd/system/$unit ] || fail "no unit $unit"
 done
 [ -d /etc/luna ] || fail "no directory for the configuration of the units"
-[ -z "$(find /etc/systemd -name 'luna*')" ] || fail "the package enables a unit"
+[ "$(find /etc/systemd -name 'luna*' -printf '%f')" = luna-ha.service ] || fail "the package must enable luna-ha.service, and no other unit"
 luna --version
 /usr/libexec/luna/stop-vms --version
 

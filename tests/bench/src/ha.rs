@@ -10,9 +10,8 @@ const CLOCK_HOOK: &str =
 const TPM: &str = "<tpm model='tpm-tis'><backend type='emulator' version='2.0'/></tpm>";
 
 fn last_recovery_ms(site: &Site, host: usize) -> Result<f64> {
-    let output = site.host(host).sh("luna events /srv/vms --json")?.out;
-    let documents = serde_json::Deserializer::from_str(&output).into_iter::<Value>().collect::<Result<Vec<_>, _>>()?;
-    let mut events = documents.iter().flat_map(|document| document.as_array().map_or(std::slice::from_ref(document), Vec::as_slice));
+    let history: Value = serde_json::from_str(&site.host(host).sh("luna events /srv/vms --json")?.out)?;
+    let mut events = history["events"].as_array().into_iter().flatten();
     events.rfind(|event| event["kind"] == "recovered").and_then(|event| event["time_ms"].as_f64()).context("no host was recovered")
 }
 

@@ -2,6 +2,7 @@
 # A host loses all paths, and is fenced by reservation. The judging guest, and a guest on an attached image, come back on the other host.
 #   san.sh run -n 2 -s 2G cases/ha.sh
 # shellcheck disable=SC1091,SC2016,SC2317
+# shellcheck source=tests/san/guest/check
 . check
 . disks
 . libvirt
@@ -16,7 +17,7 @@ judge() {
     echo "$id $2" >&$console
     timeout 100 grep -aom 1 "judge: request=$id .* end" <&$console
 }
-field() { sed "s/.* $1=\([^ ]*\).*/\1/" <<<"$2"; }
+field() { local rest=${2#*" $1="}; echo "${rest%% *}"; }
 runs_on() { luna ha /mnt/h2 2>&1 | grep -Eq "^$2 +$1 .*  running"; }
 has_written() { "$1" domblkstat small hda | tee /out/statistics | grep -Eq 'wr_req [0-9]{2}'; }
 is_stored() { grep -qs the-secret /srv/vms/.luna-protect/guests/*/"$1".*; }
