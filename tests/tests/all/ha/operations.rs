@@ -100,6 +100,16 @@ fn a_vm_can_return_to_the_host_that_has_its_libvirt_snapshots() -> Result {
 }
 
 #[test]
+fn an_unmount_waits_until_the_service_has_closed_its_files() -> Result {
+    Site::run(Layout::default(), |site| {
+        site.define(0, "web", "")?;
+        site.sh(0, "virsh start web; virsh destroy web")?;
+        site.sh(1, &format!("setsid -f flock {RECORDS}/* sleep 7 >/dev/null 2>&1; sleep 1"))?;
+        site.sh(0, "virsh desc web --config edited; sleep 2; luna umount /srv/vms; mount /srv/vms").map(drop)
+    })
+}
+
+#[test]
 fn one_of_two_simultaneous_starts_wins() -> Result {
     Site::run(Layout::default(), |site| {
         site.define(0, "web", "")?;

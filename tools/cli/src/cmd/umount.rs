@@ -332,13 +332,15 @@ fn explain_failure(result: rustix::io::Result<()>, mount: &mounts::Mount) -> Res
     result.with_context(|| format!("cannot unmount {}", path(&mount.dir)))
 }
 
-/// umount2(2), but it ends the scans of `luna web`, and waits for the reader of `luna status`, which a metrics scraper may have started just now.
+/// umount2(2), but it ends the scans of `luna web`, and waits for a round of `luna ha`, and for the reader of `luna status`, which a metrics
+/// scraper may have started just now.
 fn unmount_beside_reader(mount: &mounts::Mount, flags: UnmountFlags) -> rustix::io::Result<()> {
     let _no_scans = luna_client::background_scan::interrupt(mount);
     let result = unmount(&mount.dir, flags);
     if result != Err(Errno::BUSY) {
         return result;
     }
+    let _no_round = luna_ha::service::pause(&mount.dir);
     let _no_reader = reader_lock::lock(&mount.device, Instant::now() + reader_lock::TIME_LIMIT);
     unmount(&mount.dir, flags)
 }

@@ -2,7 +2,10 @@
 
 mod local_vms;
 mod presence;
+mod rounds;
 mod worker;
+
+pub use rounds::pause;
 
 use crate::guard::Guard;
 use crate::{marks, volume};

@@ -5,6 +5,7 @@
 
 use super::local_vms::LocalVms;
 use super::presence::Announcer;
+use super::rounds;
 use crate::marks::Membership;
 use crate::store::{RecordCache, Survey};
 use crate::volume::{self, Volume};
@@ -49,6 +50,7 @@ pub(super) fn run(root: &Path) {
     let mut volume_id = None;
     let mut last_error = None;
     while volume::roots().is_ok_and(|roots| roots.iter().any(|mounted| mounted == root)) {
+        let round = rounds::begin(root);
         let volume = Volume::open(root);
         if volume.as_ref().is_ok_and(|volume| *volume_id.get_or_insert_with(|| volume.status.volume.id.clone()) != volume.status.volume.id)
         {
@@ -60,6 +62,7 @@ pub(super) fn run(root: &Path) {
             error.iter().for_each(|error| progress::warn(format!("{}: {error}", root.display())));
             last_error = error;
         }
+        drop(round);
         std::thread::sleep(ROUND_INTERVAL);
     }
 }
