@@ -69,8 +69,12 @@ fn a_cold_move_keeps_the_settings_and_the_tpm_and_an_unsaved_overlay_is_not_bypa
         site.sh(1, "virsh start web; luna ha /srv/vms | grep high; ! grep manufacturing /var/log/swtpm/libvirt/qemu/web-swtpm.log")?;
 
         site.sh(1, "setsid -f flock /srv/vms/.luna-protect/guests.lock sleep 600 >/dev/null 2>&1; sleep 1")?;
+        let drives = format!(r#"grep -om 1 '"drives":[^}}]*' {RECORDS}/*"#);
+        site.sh(0, &format!("{drives} >drives"))?;
         site.sh(1, "virsh snapshot-create-as web overlay --disk-only --no-metadata")?;
         site.until(0, "luna ha /srv/vms | grep 'cannot save its definition'")?;
+        // That message may be about the TPM state, from before the snapshot.
+        site.until(0, &format!("{drives} | grep -vFf drives"))?;
         site.power_off(1)?;
         site.until(0, "grep 'last had another image' /run/luna/ha.log && luna ha /srv/vms | grep 'failed 3 times' && sleep 2")?;
         site.sh(

@@ -10,7 +10,12 @@ use luna_guests::domains::{Activity, Domain, Keeper, Saving};
 use luna_ha_core::{Actor, Chore, Ending, Local, Obstacle, Profile, Record, Run};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
+
+/// For the store, at the start and the end of a run.
+const MAX_LOCK_WAIT: Duration = Duration::from_secs(5);
+/// Any other save is repeated soon, and must not keep the service from its other work.
+const MAX_ROUTINE_LOCK_WAIT: Duration = Duration::from_secs(1);
 
 /// The mount point of the volume that has the record of a domain: that of its first writable disk on Luna.
 pub(crate) fn record_root(domain: &Domain) -> Option<PathBuf> {
@@ -130,12 +135,17 @@ impl<'a> Entry<'a> {
         };
         let duties = self.locked.record.account(&self.actor, &local);
         if let Some(domain) = domain.filter(|_| duties.saves_firmware) {
-            self.locked.record.drives = domain.drives();
+            self.locked.set_drives(domain.drives())?;
         }
         // QEMU writes the migrated UEFI variables to their file only when the guest continues.
         let has_variables = arrival.is_none() || domain.is_none_or(|domain| domain.activity != Activity::Paused);
-        let saving =
-            Saving { definition: duties.saves_definition, firmware: duties.saves_firmware && has_variables, is_in_use: run != Run::Absent };
+        let is_routine = !matches!(run, Run::Ended(_)) && mark.as_ref().is_none_or(|mark| mark.has_run);
+        let saving = Saving {
+            definition: duties.saves_definition,
+            firmware: duties.saves_firmware && has_variables,
+            is_in_use: run != Run::Absent,
+            max_lock_wait: if is_routine { MAX_ROUTINE_LOCK_WAIT } else { MAX_LOCK_WAIT },
+        };
         let saved =
             domain.map_or(Ok(()), |domain| self.keeper.save(domain, saving)).context("cannot save its definition and firmware state");
         if self.record().lists(&self.actor.host) && (mark.is_some() || run == Run::Running) {

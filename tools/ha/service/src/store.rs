@@ -116,6 +116,16 @@ impl LockedRecord<'_> {
         if self.record == self.stored { Ok(()) } else { self.file.write(&self.record).map(|()| self.store.announce_change()) }
     }
 
+    /// Stores the drives at once, ahead of the other changes, which must wait until the state of the VM has been saved.
+    pub(crate) fn set_drives(&mut self, drives: BTreeMap<String, String>) -> Result<()> {
+        if !self.stored.drives.is_empty() && self.stored.drives != drives {
+            self.stored.drives.clone_from(&drives);
+            self.file.write(&self.stored)?;
+        }
+        self.record.drives = drives;
+        Ok(())
+    }
+
     pub(crate) fn forget(mut self) -> Result<()> {
         self.record = self.record.only_settings();
         if self.record == Record::default() { self.file.remove().map(|()| self.store.announce_change()) } else { self.commit() }

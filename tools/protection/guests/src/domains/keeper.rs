@@ -21,8 +21,6 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 const REPLACED: &str = "var/lib/luna/replaced";
-/// The caller holds the lock of a record, and tries again later.
-const MAX_LOCK_WAIT: Duration = Duration::from_secs(5);
 const MAX_READS: usize = 20;
 const READ_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -35,6 +33,8 @@ pub struct Saving {
     pub firmware: bool,
     /// The domain has just run with this state. Otherwise, a restore on another host may have stored a newer one.
     pub is_in_use: bool,
+    /// For another process that is writing to the store.
+    pub max_lock_wait: Duration,
 }
 
 /// Which files of the host yield to the stored ones.
@@ -135,7 +135,7 @@ impl Keeper {
         if files.is_empty() {
             return Ok(());
         }
-        let _lock = lock_within(&self.store, MAX_LOCK_WAIT)?;
+        let _lock = lock_within(&self.store, saving.max_lock_wait)?;
         let description = Catalog::stored(&self.store).unwrap_or_default().into_iter().find(|guest| key_of(guest) == domain.uuid);
         description.as_ref().map(|guest| Directory::inherit(&self.store, guest, guest)).transpose()?;
         let mut history = self.history(&domain.uuid)?;
