@@ -172,6 +172,11 @@ fn main_mounts(table: &[Mount]) -> Vec<Mount> {
     chosen
 }
 
+/// The main mount of the Luna file system with this device number, unless only a part of it is mounted here.
+pub fn whole(device: &str) -> Result<Option<Mount>> {
+    Ok(all_luna()?.into_iter().find(|mount| mount.device == device && mount.is_whole()))
+}
+
 /// All Luna mounts of this host except the standalone ones.
 pub fn all_members() -> Result<Vec<Mount>> {
     Ok(all_luna()?.into_iter().filter(|mount| !mount.is_standalone()).collect())

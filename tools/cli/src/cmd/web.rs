@@ -73,6 +73,6 @@ fn mount_point(given: Option<&Path>) -> Result<PathBuf> {
     };
     let shown = escaped(&mount.dir);
     ensure!(!mount.is_standalone(), "{shown} is a standalone mount, which has no cluster to show; use 'luna status' or 'luna disks'");
-    let whole = mounts::all_luna()?.into_iter().find(|main| main.device == mount.device && main.is_whole());
+    let whole = mounts::whole(&mount.device)?;
     Ok(whole.with_context(|| format!("{shown} shows only a part of its volume; mount the whole volume"))?.dir)
 }

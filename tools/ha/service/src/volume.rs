@@ -34,7 +34,7 @@ pub(crate) fn roots() -> Result<Vec<PathBuf>> {
 /// The main mount point of the volume that holds a path.
 pub(crate) fn root_of(path: &Path) -> Option<PathBuf> {
     let device = mounts::holding(path).ok()??.device;
-    mounts::all_members().ok()?.into_iter().find(|mount| mount.device == device && mount.is_whole()).map(|mount| mount.dir)
+    mounts::whole(&device).ok()?.filter(|mount| !mount.is_standalone()).map(|mount| mount.dir)
 }
 
 impl Volume {

@@ -146,8 +146,7 @@ pub fn why_blocked(status: &Status) -> Option<&'static str> {
 fn read(device: &str) -> Result<(limited::Output, PathBuf)> {
     let deadline = Instant::now() + TIME_LIMIT;
     // The command may have been given a bind mount of a subdirectory.
-    let whole = mounts::all_luna()?.into_iter().find(|mount| mount.device == device && mount.is_whole());
-    let mount = whole.context("the root directory of the volume is not mounted here")?;
+    let mount = mounts::whole(device)?.context("the root directory of the volume is not mounted here")?;
     let lock = reader_lock::lock(device, deadline).context("cannot open the lock file in /run/luna/mounts")?;
     let lock = lock.context("an earlier query is still waiting for the volume")?;
     let mut command = limited::own_command(reader_lock::COMMAND);
