@@ -1,6 +1,7 @@
 //! `luna ha` with the real libvirt and QEMU. `tools/ha/core` has the simulation.
 
 mod failures;
+mod images;
 mod operations;
 mod outages;
 

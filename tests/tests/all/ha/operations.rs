@@ -97,9 +97,21 @@ fn a_vm_can_return_to_the_host_that_has_its_libvirt_snapshots() -> Result {
         site.await_running(1, "web")?;
         site.sh(1, "virsh snapshot-create-as web second --disk-only; virsh destroy web; virsh dumpxml web >/srv/vms/web.def")?;
         site.fails(0, "virsh start web", "predates its last run on hostb")?;
+        site.fails(0, "virsh desc web --config edited; virsh start web", "predates its last run on hostb")?;
         site.sh(0, "virsh define /srv/vms/web.def; virsh start web; virsh snapshot-info web first")?;
         ensure!(site.sh(0, "luna ha /srv/vms web --exclude 2>&1")?.contains("hostb may have an outdated definition of web"));
         Ok(())
+    })
+}
+
+#[test]
+fn a_hook_that_an_upgrade_replaces_stays_loaded_on_a_standby_host() -> Result {
+    Site::run(Layout::default(), |site| {
+        site.kill_service(1)?;
+        site.sh(1, &format!("cp {HOOK} hook; install hook {HOOK}; touch upgraded"))?;
+        site.start_service(1)?;
+        site.until(1, "test /srv/vms/.luna-protect/ha/hosts/1 -nt upgraded && sleep 1")?;
+        site.sh(1, "luna ha /srv/vms").map(drop)
     })
 }
 
@@ -130,6 +142,42 @@ fn one_of_two_simultaneous_starts_wins() -> Result {
             site.until(0, &format!(r#"grep '"stale":\[\]' {RECORDS}/*"#))?;
         }
         Ok(())
+    })
+}
+
+#[test]
+fn a_start_that_waits_for_the_record_sees_an_edit_that_is_saved_meanwhile() -> Result {
+    const PREPARE: &str = "-f '^[^ ]*luna ha-hook prepare'";
+    Site::run(Layout::default(), |site| {
+        site.define(0, "web", "")?;
+        site.sh(0, "virsh start web")?;
+        site.sh(0, &format!("setsid -f flock -F {RECORDS}/* sleep 601 >/dev/null 2>&1"))?;
+        site.until(0, "pgrep -xf 'sleep 601'")?;
+        site.sh(1, "virsh define /srv/vms/web.def; setsid -f sh -c 'virsh start web; echo status $?' >outcome 2>&1")?;
+        // Between its attempts, the hook sleeps with the record open.
+        site.until(1, &format!("cd /proc/$(pgrep {PREPARE}) && grep nanosleep wchan && ls -l fd | grep {RECORDS}"))?;
+        site.sh(1, &format!("pkill -STOP {PREPARE}"))?;
+        site.sh(0, "pkill -xf 'sleep 601'; virsh desc web --config edited; virsh destroy web")?;
+        site.until(0, "luna ha /srv/vms | grep '^web .* stopped'")?;
+        site.sh(1, &format!("pkill -CONT {PREPARE}"))?;
+        site.until(1, "grep ^status outcome")?;
+        ensure!(site.sh(1, "cat outcome")?.contains("this definition of web predates its last run on hosta"));
+        Ok(())
+    })
+}
+
+#[test]
+fn a_host_that_cannot_write_its_presence_still_restarts_vms() -> Result {
+    Site::run(Layout::default(), |site| {
+        site.define(0, "web", "")?;
+        site.kill_service(1)?;
+        site.sh(1, "cd /srv/vms/.luna-protect/ha/hosts; rm 1; mkdir 1")?;
+        site.start_service(1)?;
+        site.until(1, "grep 'cannot open .*/hosts/1' /run/luna/ha.log")?;
+        site.sh(0, "virsh start web")?;
+        site.await_running(0, "web")?;
+        site.power_off(0)?;
+        site.await_running(1, "web")
     })
 }
 

@@ -75,6 +75,9 @@ pub struct HaArgs {
     /// Start the VM on the best host, and wait until it runs
     #[arg(long, group = "of_vm", conflicts_with = "stop")]
     start: bool,
+    /// With --start, use the saved definition even if the VM last had other images; its writes to those are lost
+    #[arg(long, requires = "start")]
+    force: bool,
     /// End the attempts to restart a VM that is down
     #[arg(long, group = "of_vm")]
     stop: bool,
@@ -119,7 +122,7 @@ impl HaArgs {
             Self { disable: true, .. } => admin::disable(volume)?,
             Self { drain: Some(host), .. } => drain::drain(volume, host)?,
             Self { undrain: Some(host), .. } => drain::undrain(volume, host)?,
-            Self { vm: Some(vm), start: true, .. } => admin::start(volume, vm)?,
+            Self { vm: Some(vm), start: true, .. } => admin::start(volume, vm, self.force)?,
             Self { vm: Some(vm), stop: true, .. } => admin::stop(volume, vm)?,
             _ => return Ok(self.changes_settings()),
         }

@@ -12,7 +12,7 @@ pub struct Start {
     pub has_saved_memory: bool,
     /// The definition on this host differs from the stored one, and was written before it.
     pub has_older_definition: bool,
-    /// This host keeps its definition even when the VM has left, and has no autostart for it.
+    /// This host keeps its definition even when the VM has left. That has the images of the last run, and no autostart.
     pub is_kept: bool,
 }
 

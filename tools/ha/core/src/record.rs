@@ -211,6 +211,11 @@ impl Record {
         self.home == host && !self.stale.contains(host)
     }
 
+    /// The first of these drives that last had another image.
+    pub fn outdated_drive(&self, drives: BTreeMap<String, String>) -> Option<String> {
+        drives.into_iter().find(|(drive, image)| self.drives.get(drive).is_some_and(|used| used != image)).map(|(drive, _)| drive)
+    }
+
     /// The hosts that it has left, and that may still have its definition.
     pub fn former_hosts(&self) -> impl Iterator<Item = &String> {
         self.stale.iter().filter(|host| **host != self.home && !self.lists(host))
@@ -275,14 +280,13 @@ impl Record {
     pub fn request_start(&mut self, actor: &Actor) {
         if self.live_hosts(&actor.members).next().is_none() {
             self.instances.clear();
-            self.drives.clear();
             self.give_up();
             self.is_wanted = true;
             self.outage = Some(Outage { cause: Cause::Request, host: actor.host.clone(), began_ms: actor.now_ms, ended_ms: None });
         }
     }
 
-    /// The user has just undefined it on this host. That gives up a VM that is down.
+    /// The user has undefined it on this host, or moved it to other storage. That gives up a VM that is down.
     pub fn note_undefined(&mut self, host: &str) {
         let is_down = self.instances.is_empty() && self.outage.as_ref().is_some_and(|outage| outage.ended_ms.is_none());
         if is_down && self.is_current_on(host) {

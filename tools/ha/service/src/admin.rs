@@ -115,10 +115,13 @@ pub fn configure(volume: &Volume, vm: &str, edit: impl FnOnce(&mut Settings)) ->
 }
 
 /// Has the best host start a VM, and waits for that.
-pub fn start(volume: &Volume, vm: &str) -> Result<()> {
+pub fn start(volume: &Volume, vm: &str, accepts_other_images: bool) -> Result<()> {
     let shown = escaped(vm);
     let uuid = change(volume, vm, |record, actor| {
         ensure!(record.is_covered(), "HA does not cover {shown}, because {}; start it with virsh", why_uncovered(record));
+        if accepts_other_images && record.live_hosts(&actor.members).next().is_none() {
+            record.drives.clear();
+        }
         record.request_start(actor);
         Ok(())
     })?;

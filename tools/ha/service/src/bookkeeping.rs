@@ -124,6 +124,7 @@ impl<'a> Entry<'a> {
         let has_left = domain.is_some_and(|domain| record_root(domain).as_ref() != Some(&self.volume.root));
         if has_left && !matches!(run, Run::InTransition | Run::Ended(Ending::FailedStart)) {
             run = Run::Ended(Ending::Deliberate);
+            self.locked.record.note_undefined(&self.actor.host);
         }
         let domain = domain.filter(|_| !has_left);
         let arrival = mark.as_ref().filter(|mark| mark.is_incoming).map(|mark| mark.created);

@@ -9,7 +9,7 @@ use luna_client::escape::escaped;
 use luna_client::{daemon, paste};
 use luna_guests::Host;
 use luna_guests::domains::{Activity, Domain, Replace};
-use luna_ha_core::{Refusal, Start};
+use luna_ha_core::{Record, Refusal, Start};
 use std::fs::{self, File};
 use std::io::Read;
 use std::time::{Duration, Instant};
@@ -81,15 +81,27 @@ fn admit(volume: &Volume, domain: &Domain, is_incoming: bool) -> Result<Option<R
     if obstacle(&keeper, domain).is_some() && volume.store.record(uuid).is_none_or(|record| record.obstacle().is_some()) {
         return Ok(None);
     }
+    let locked = Entry::lock(volume, &keeper, uuid);
     let saved_memory = domain.saved_memory(&Host::default());
+    // Until this host has the lock, the home can still save an edit.
     let has_older_definition = keeper.has_later_definition(domain).unwrap_or(false);
     let is_kept = domain.has_snapshots(&Host::default()) && !domain.has_autostart(&Host::default());
-    let start = Start { is_incoming, has_saved_memory: saved_memory.is_some(), has_older_definition, is_kept };
-    let mut entry = match Entry::lock(volume, &keeper, uuid).and_then(|mut entry| entry.settle(Some(domain)).map(|_| entry)) {
+    let start_for = |record: &Record| Start {
+        is_incoming,
+        has_saved_memory: saved_memory.is_some(),
+        has_older_definition,
+        // Any edit makes a kept definition look new.
+        is_kept: is_kept && record.outdated_drive(domain.drives()).is_none(),
+    };
+    let mut entry = match locked.and_then(|mut entry| entry.settle(Some(domain)).map(|_| entry)) {
         Ok(entry) => entry,
         // A record that cannot be changed may still forbid the start.
-        Err(error) => return volume.store.record(uuid).unwrap_or_default().admit(&volume.actor()?.0, start).err().map(Some).ok_or(error),
+        Err(error) => {
+            let mut record = volume.store.record(uuid).unwrap_or_default();
+            return record.admit(&volume.actor()?.0, start_for(&record)).err().map(Some).ok_or(error);
+        }
     };
+    let start = start_for(entry.record());
     let needs_firmware = match entry.locked.record.admit(&entry.actor, start) {
         Ok(needs_firmware) => needs_firmware,
         Err(refusal) => return Ok(Some(refusal)),

@@ -80,8 +80,14 @@ pub(crate) fn lack() -> Option<Lack> {
     // libvirt looks for hooks only when it starts.
     let modified = |path: &str| fs::metadata(path).ok()?.modified().ok();
     let started = PID_FILES.into_iter().filter_map(modified).max()?;
-    let is_proven = modified(LAST_HOOK_CALL) >= Some(started);
-    (!is_proven && started < hook.metadata().ok()?.created().ok()?).then_some(Lack::LoadedHook)
+    if modified(LAST_HOOK_CALL) < Some(started) {
+        if started < hook.metadata().ok()?.created().ok()? {
+            return Some(Lack::LoadedHook);
+        }
+        // A standby host may see no start before the next upgrade.
+        note_hook_call();
+    }
+    None
 }
 
 /// Shows the service that libvirt calls the hook, even if an upgrade replaces its file.

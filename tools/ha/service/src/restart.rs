@@ -8,7 +8,7 @@ use luna_client::failure::one_line;
 use luna_client::progress;
 use luna_control::ha::HaEvent;
 use luna_guests::Host;
-use luna_guests::domains::{Domain, Keeper, Replace};
+use luna_guests::domains::{Activity, Domain, Keeper, Replace};
 use luna_ha_core::{Cause, Claim, Ending, Record};
 use std::time::Duration;
 
@@ -35,25 +35,26 @@ pub(crate) fn claim(volume: &Volume, keeper: &Keeper, uuid: &str) -> Result<Opti
     Ok((claim == Claim::Granted).then(|| entry.record().clone()))
 }
 
-/// The guest would lose its writes to an overlay, and corrupt that by writing to the base.
-fn require_same_images(record: &Record, stored: &Domain) -> Result<()> {
-    for (drive, image) in stored.drives() {
-        ensure!(
-            record.drives.get(&drive).is_none_or(|used| *used == image),
-            "its drive {drive} last had another image than its saved definition says, as after an external snapshot; define it with the \
-             right one and start it with virsh, or accept the saved one with --start"
-        );
-    }
-    Ok(())
+/// Defines a VM that has run elsewhere, but never with an image that it has left. The guest would lose its writes to an overlay, and corrupt
+/// that by writing to the base.
+pub(crate) fn install_current(keeper: &Keeper, uuid: &str, record: &Record, present: Option<&Domain>) -> Result<Domain> {
+    let Some(drive) = record.outdated_drive(keeper.stored(uuid)?.drives()) else { return keeper.install(uuid, present, Replace::All) };
+    // A running domain has the right images, whatever its definition says.
+    let is_corrected = present.is_some_and(|own| own.activity == Activity::Stopped && own.drives() == record.drives);
+    ensure!(
+        is_corrected,
+        "its drive {drive} last had another image than its saved definition says, as after an external snapshot; define it with the right \
+         one and start it with virsh, or accept the saved one with --start --force"
+    );
+    keeper.install(uuid, present, Replace::Firmware)
 }
 
 fn install_and_start(volume: &Volume, uuid: &str, record: &Record, present: Option<&Domain>) -> Result<()> {
     let keeper = volume.keeper()?;
-    let replace = if record.is_current_on(&volume.host) { Replace::Outdated } else { Replace::All };
-    if replace == Replace::All {
-        require_same_images(record, &keeper.stored(uuid)?)?;
-    }
-    let domain = keeper.install(uuid, present, replace)?;
+    let domain = match record.is_current_on(&volume.host) {
+        true => keeper.install(uuid, present, Replace::Outdated)?,
+        false => install_current(&keeper, uuid, record, present)?,
+    };
     keeper.require_restored(&domain)?;
     if record.home != volume.host && domain.saved_memory(&Host::default()).is_some() {
         libvirt::virsh(&["managedsave-remove", uuid], QUERY_TIMEOUT)?;

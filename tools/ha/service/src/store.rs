@@ -77,6 +77,16 @@ pub(crate) struct Survey {
     pub(crate) damaged: BTreeSet<String>,
 }
 
+impl Survey {
+    pub(crate) fn update_receiver(&mut self, host: &str, presence: &Presence) {
+        if presence.is_ready() && !self.policy.drained.contains(host) {
+            self.cluster.receivers.insert(host.to_owned(), presence.capacity.clone());
+        } else {
+            self.cluster.receivers.remove(host);
+        }
+    }
+}
+
 struct CachedRecord {
     modified: Option<SystemTime>,
     /// It was read twice with that time. Two writes in quick succession may have the same one.
@@ -223,9 +233,7 @@ impl Store {
             survey.cluster.members.insert(member.name.clone());
             let presence = fixed_file::read::<Presence>(&self.path(&format!("hosts/{}", member.slot))).valid();
             let Some(presence) = presence.filter(|presence| presence.incarnation == member.incarnation) else { continue };
-            if presence.is_ready() && !survey.policy.drained.contains(&member.name) {
-                survey.cluster.receivers.insert(member.name.clone(), presence.capacity.clone());
-            }
+            survey.update_receiver(&member.name, &presence);
             survey.presences.insert(member.name.clone(), presence);
         }
         let entries: Vec<DirEntry> =

@@ -1,16 +1,16 @@
 //! Follows the domains of this host: saves what changes, notices what the hook has missed, and does the chores.
 
 use crate::bookkeeping::{Entry, record_root};
-use crate::libvirt;
 use crate::marks::Mark;
 use crate::store::Survey;
 use crate::volume::Volume;
+use crate::{libvirt, restart};
 use anyhow::{Context, Result};
 use luna_client::failure::one_line;
 use luna_client::progress;
 use luna_control::ha::HaEvent;
 use luna_guests::Host;
-use luna_guests::domains::{Activity, Domain, DomainCache, Keeper, Replace};
+use luna_guests::domains::{Activity, Domain, DomainCache, Keeper};
 use luna_ha_core::{Chore, Ending, Record};
 use rustix::process::Signal;
 use std::collections::{BTreeMap, BTreeSet};
@@ -118,7 +118,7 @@ impl LocalVms {
 
     fn settle(&mut self, volume: &Volume, keeper: &Keeper, uuid: &str, was_defined: bool) -> Result<()> {
         let mut entry = Entry::lock(volume, keeper, uuid)?;
-        let domain = self.cache.list(&Host::default())?.remove(uuid);
+        let domain = self.cache.find(&Host::default(), uuid)?;
         if was_defined && domain.is_none() {
             entry.locked.record.note_undefined(&volume.host);
         }
@@ -126,6 +126,7 @@ impl LocalVms {
         if balance.chore == Some(Chore::Forget) {
             return entry.locked.forget();
         }
+        let record = entry.record().clone();
         drop(entry);
         match (balance.chore, domain.as_deref()) {
             (Some(Chore::Kill), Some(domain)) if libvirt::signal(&domain.name, uuid, Signal::KILL) => {
@@ -133,7 +134,7 @@ impl LocalVms {
                 volume.tell(HaEvent::Killed, &domain.name);
             }
             (Some(Chore::Install), present) => {
-                keeper.install(uuid, present, Replace::All).context("cannot define it after its migration")?;
+                restart::install_current(keeper, uuid, &record, present).context("cannot define it after its migration")?;
                 volume.change(uuid, |record, actor| {
                     record.note_installed(&actor.host);
                     Ok(())
@@ -142,7 +143,7 @@ impl LocalVms {
             (Some(Chore::Retire), Some(domain)) => {
                 let retired = keeper.retire(domain).context("cannot remove its outdated definition");
                 // A migration with `--undefinesource` may have done it meanwhile.
-                if self.cache.list(&Host::default())?.contains_key(uuid) {
+                if self.cache.find(&Host::default(), uuid)?.is_some() {
                     retired?;
                 } else {
                     progress::notice(format!("{} is no longer defined here, because it has moved to another host", domain.name));

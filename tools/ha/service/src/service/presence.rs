@@ -46,7 +46,7 @@ impl Probe {
 }
 
 #[derive(Default)]
-pub(super) struct Announcer {
+pub(super) struct Prober {
     probe: Option<Probe>,
     next_probe: Option<JoinHandle<Probe>>,
 }
@@ -57,16 +57,16 @@ fn memory_for_vms() -> u64 {
     total_bytes.saturating_sub(RESERVED_BYTES + total_bytes / 100 * RESERVED_PERCENT)
 }
 
-impl Announcer {
-    /// Returns `false` until it knows whether libvirt works.
-    pub(super) fn announce(&mut self, volume: &Volume, survey: &mut Survey, local: &LocalVms, is_renewal: bool) -> Result<bool> {
+impl Prober {
+    /// `None` until it knows whether libvirt works.
+    pub(super) fn presence(&mut self, volume: &Volume, survey: &Survey, local: &LocalVms, is_renewal: bool) -> Option<Presence> {
         if let Some(finished) = self.next_probe.take_if(|thread| thread.is_finished()) {
             self.probe = finished.join().ok();
         }
         if is_renewal || self.probe.as_ref().is_none_or(Probe::is_outdated) {
             self.next_probe.get_or_insert_with(|| std::thread::spawn(Probe::run));
         }
-        let Some(probe) = &self.probe else { return Ok(false) };
+        let probe = self.probe.as_ref()?;
         let active = local.domains.values().filter(|domain| domain.activity != Activity::Stopped);
         // The mark of a VM on another volume exists from its claim on.
         let elsewhere = BTreeMap::from_iter(Marks::of_all_volumes().filter(|marks| *marks != volume.marks).flat_map(|marks| marks.all()));
@@ -79,7 +79,7 @@ impl Announcer {
             Some(true) => None,
         };
         let stored = survey.presences.get(&volume.host);
-        let presence = Presence {
+        Some(Presence {
             incarnation: volume.membership.incarnation,
             time_ms: stored.map_or(0, |stored| stored.time_ms),
             address: rustix::system::uname().nodename().to_string_lossy().into_owned(),
@@ -91,17 +91,19 @@ impl Announcer {
             is_shutting_down: shutdown::has_begun(),
             lacks: probe.lack.into_iter().chain(mount_lack).collect(),
             troubles: local.troubles(survey).take(MAX_TROUBLES).map(|trouble| shortened(&trouble)).collect(),
-        };
-        // The plan of this very round must already go by it.
-        survey.cluster.receivers.entry(volume.host.clone()).and_modify(|capacity| *capacity = presence.capacity.clone());
-        survey.cluster.receivers.retain(|host, _| *host != volume.host || presence.is_ready());
-        let has_changed = stored != Some(&presence);
-        if has_changed || is_renewal {
-            volume.store.write_presence(volume.membership.slot, &Presence { time_ms: now_ms(), ..presence })?;
-        }
-        if has_changed {
-            volume.store.announce_change();
-        }
-        Ok(true)
+        })
     }
+}
+
+/// The plan of this round goes by the new presence, even if that cannot be written.
+pub(super) fn announce(volume: &Volume, survey: &mut Survey, presence: Presence, is_renewal: bool) -> Result<()> {
+    survey.update_receiver(&volume.host, &presence);
+    let has_changed = survey.presences.get(&volume.host) != Some(&presence);
+    if has_changed || is_renewal {
+        volume.store.write_presence(volume.membership.slot, &Presence { time_ms: now_ms(), ..presence })?;
+    }
+    if has_changed {
+        volume.store.announce_change();
+    }
+    Ok(())
 }

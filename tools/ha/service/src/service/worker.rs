@@ -4,7 +4,7 @@
 //! daemon does not count an access of it that was caught before.
 
 use super::local_vms::LocalVms;
-use super::presence::Announcer;
+use super::presence::{Prober, announce};
 use super::rounds;
 use crate::marks::Membership;
 use crate::store::{RecordCache, Survey};
@@ -38,7 +38,7 @@ struct Worker {
     /// `None` unless HA is enabled.
     survey: Option<(Survey, Keeper)>,
     local: LocalVms,
-    announcer: Announcer,
+    prober: Prober,
     /// By UUID.
     starts: BTreeMap<String, JoinHandle<()>>,
 }
@@ -91,10 +91,9 @@ impl Worker {
         let Some((survey, keeper)) = &mut self.survey else { return Ok(()) };
         self.starts.retain(|_, thread| !thread.is_finished());
         self.local.list(is_renewal)?;
+        let Some(presence) = self.prober.presence(volume, survey, &self.local, is_renewal) else { return Ok(()) };
         // This comes first, so that the others leave a host that has just booted its own VMs.
-        if !self.announcer.announce(volume, survey, &self.local, is_renewal)? {
-            return Ok(());
-        }
+        let announced = announce(volume, survey, presence, is_renewal);
         // Nothing is hurt by a plan that is outdated, and the upkeep can take a while.
         for uuid in self.scheduler.starts(&survey.cluster, &volume.host, now_ms()) {
             if self.starts.contains_key(&uuid) || self.local.is_active(volume, &uuid) {
@@ -106,7 +105,7 @@ impl Worker {
             self.starts.insert(uuid.clone(), std::thread::spawn(move || restart::start(&volume, &uuid, &record, present.as_deref())));
         }
         self.local.look_after(volume, keeper, survey, |uuid| self.starts.contains_key(uuid));
-        Ok(())
+        announced
     }
 
     /// While HA is disabled, it reads the volume only after a membership record, such as the event of `luna ha --enable`.

@@ -174,6 +174,14 @@ pub(super) fn file_times(host: &Host, name: &str) -> [Option<SystemTime>; 2] {
 pub struct DomainCache(BTreeMap<String, ([Option<SystemTime>; 2], Arc<Domain>)>);
 
 impl DomainCache {
+    /// One domain as it is now. The others are listed only if it is new, changed or gone.
+    pub fn find(&mut self, host: &Host, uuid: &str) -> Result<Option<Arc<Domain>>> {
+        match self.0.values().rfind(|(_, domain)| domain.uuid == uuid) {
+            Some((times, domain)) if *times == file_times(host, &domain.name) => Ok(Some(Arc::clone(domain))),
+            _ => Ok(self.list(host)?.remove(uuid)),
+        }
+    }
+
     /// By UUID. Like libvirt, it ignores a file that is not the definition of the domain with that name.
     pub fn list(&mut self, host: &Host) -> Result<BTreeMap<String, Arc<Domain>>> {
         let mut earlier = std::mem::take(&mut self.0);

@@ -42,6 +42,8 @@ pub struct Saving {
 pub enum Replace {
     /// The domain has run elsewhere.
     All,
+    /// All but the definition.
+    Firmware,
     /// Those that are missing, or of which another host has stored a later version.
     Outdated,
     /// The same, but what was saved from this host and is missing now was deleted on purpose.
@@ -125,6 +127,9 @@ impl Keeper {
     }
 
     fn save_files(&self, domain: &Domain, mut files: Vec<HostFile>, saving: Saving) -> Result<()> {
+        if files.is_empty() {
+            return Ok(());
+        }
         let history = self.history(&domain.uuid)?;
         let is_stored = |file: &HostFile| matches!(history.current(&file.suffix), Ok(Some((content, _))) if content == file.content);
         let origin_of = |file: &HostFile| Origin { host: self.member.clone(), instance: file.instance.clone() };
@@ -196,7 +201,7 @@ impl Keeper {
         for suffix in history.firmware_suffixes() {
             let present = own.iter().find(|file| file.suffix == suffix);
             let stays = match (replace, present) {
-                (Replace::All, _) | (Replace::Outdated, None) => false,
+                (Replace::All | Replace::Firmware, _) | (Replace::Outdated, None) => false,
                 (Replace::OutdatedUnlessDeleted, None) => self.is_from_here(&history, suffix),
                 (_, Some(file)) => !self.is_superseded(&history, file),
             };
@@ -215,6 +220,7 @@ impl Keeper {
     pub fn install(&self, uuid: &str, present: Option<&Domain>, replace: Replace) -> Result<Domain> {
         let defined = present.filter(|domain| domain.defined.is_some());
         let name = match defined {
+            Some(own) if replace == Replace::Firmware => own.name.clone(),
             Some(own) if replace != Replace::All && !self.has_later_definition(own).unwrap_or(false) => own.name.clone(),
             _ => {
                 let stored = self.stored(uuid)?;

@@ -1,0 +1,56 @@
+//! A VM never starts from an image that it has left.
+
+use anyhow::ensure;
+use luna_tests::Result;
+use luna_tests::ha::{Layout, Site};
+
+/// Leaves the VM running on the first host. The second one keeps the store locked.
+fn take_unsaved_snapshot(site: &Site) -> Result {
+    site.define(0, "web", "")?;
+    site.sh(0, "virsh start web")?;
+    site.sh(1, "setsid -f flock -F /srv/vms/.luna-protect/guests.lock sleep 600 >/dev/null 2>&1")?;
+    site.until(1, "pgrep -xf 'sleep 600'")?;
+    site.sh(0, "virsh snapshot-create-as web overlay --disk-only --no-metadata; virsh dumpxml --inactive web >/srv/vms/web.def")?;
+    site.until(1, "luna ha /srv/vms | grep 'cannot save its definition'")
+}
+
+#[test]
+fn a_requested_start_bypasses_an_unsaved_overlay_only_by_force() -> Result {
+    Site::run(Layout::default(), |site| {
+        take_unsaved_snapshot(site)?;
+        site.sh(0, "virsh destroy web; luna umount /srv/vms")?;
+        site.power_off(0)?;
+        site.fails(1, "pkill -xf 'sleep 600'; luna ha /srv/vms web --start", "last had another image")?;
+        ensure!(site.sh(1, "luna ha /srv/vms web --start --force; virsh domblklist web")?.contains("web.raw"));
+        Ok(())
+    })
+}
+
+#[test]
+fn the_destination_of_a_migration_gets_no_definition_without_the_overlay() -> Result {
+    Site::run(Layout::default(), |site| {
+        take_unsaved_snapshot(site)?;
+        site.sh(0, "virsh migrate --live web qemu+ssh://hostb/system")?;
+        site.until(1, "luna ha /srv/vms | grep 'last had another image' || test -e /etc/libvirt/qemu/web.xml")?;
+        site.sh(1, "test ! -e /etc/libvirt/qemu/web.xml")?;
+        site.sh(1, "pkill -xf 'sleep 600'; virsh destroy web; virsh define /srv/vms/web.def")?;
+        site.until(1, "virsh start web")?;
+        ensure!(site.sh(1, "virsh domblklist web")?.contains("web.overlay"));
+        site.until(1, "luna ha /srv/vms")
+    })
+}
+
+#[test]
+fn a_vm_that_moves_to_other_storage_while_it_is_down_is_given_up() -> Result {
+    Site::run(Layout::default(), |site| {
+        site.define(0, "web", "")?;
+        site.sh(0, "virsh start web; luna ha /srv/vms web --hosts hostc; kill -KILL $(cat /run/libvirt/qemu/web.pid)")?;
+        site.until(1, "luna ha /srv/vms | grep '^web .* down'")?;
+        site.sh(
+            0,
+            "cp /srv/vms/web.raw /tmp; sed 's|/srv/vms|/tmp|; s/directsync/writeback/; s/native/threads/' /srv/vms/web.def >local.xml",
+        )?;
+        site.sh(0, "virsh define local.xml; virsh start web")?;
+        site.until(1, "luna ha /srv/vms | grep 'No VM'")
+    })
+}
