@@ -185,21 +185,34 @@ class NodeTest(ApiTest):
         self.driver.unpublish(volume, "pod")
 
     def test_only_a_shutdown_unmounts_below_an_open_claim(self):
-        def unmount(system_state):
+        def unmount(system_state, directory=self.first.mount):
             (self.work / "systemctl").write_text(f"#!/bin/sh\necho {system_state}\n")
             (self.work / "systemctl").chmod(0o755)
-            run("env", f"PATH={self.work}:{os.environ['PATH']}", "umount.fuse.luna", self.first.mount)
+            run("env", f"PATH={self.work}:{os.environ['PATH']}", "umount.fuse.luna", directory)
 
         (self.work / "umount.fuse.luna").symlink_to(LUNA)
         volume = self.driver.create("files", capability=EXT4)
+        block_volume = self.driver.create("blocks")
+        bind_mount = self.work / "bind"
+        bind_mount.mkdir()
         # Like a pod with hostPID, this process is not stopped.
-        with open(self.driver.publish(volume, "pod", EXT4) / "file", "wb", buffering=0) as file:
+        with (
+            open(self.driver.publish(volume, "pod", EXT4) / "file", "wb", buffering=0) as file,
+            open(self.driver.publish(block_volume, "vm"), "wb", buffering=0) as device,
+        ):
+            run("mount", "--bind", self.first.mount, bind_mount)
+            with open(bind_mount / "busy", "wb"):
+                self.assertRaisesRegex(AssertionError, "in use", unmount, "stopping", bind_mount)
+            unmount("stopping", bind_mount)
             file.write(b"unflushed")
+            device.write(b"unflushed")
             self.assertRaisesRegex(AssertionError, "in use", unmount, "running")
             unmount("stopping")
             self.assertEqual(self.first.daemon.wait(), 0)
             self.assertEqual([member["name"] for member in self.second.status()["members"]], ["node2"])
         self.assertEqual((self.other_driver.publish(volume, "pod", EXT4) / "file").read_text(), "unflushed")
+        self.assertEqual(self.second.image(block_volume).read_bytes()[:9], b"unflushed")
         self.first.start_daemon()
+        self.driver.unpublish(block_volume, "vm")
         for driver in (self.driver, self.other_driver):
             driver.unpublish(volume, "pod")

@@ -36,7 +36,7 @@ use std::{
 };
 
 /// Time limit for the daemon to leave the cluster and end. Its background work may wait out the failover time of a silent host.
-pub(super) const LEAVE_TIMEOUT: Duration = Duration::from_secs(120);
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// After `--lazy`: a daemon that runs longer than this is still serving processes.
 const LAZY_LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -181,6 +181,15 @@ pub fn run_for(caller: Caller, args: &UmountArgs) -> Result<u8> {
         _ => {}
     }
     Ok(conclude(farewell, has_socket && absence != Some(Absence::Exited), &mount))
+}
+
+/// Unmounts a working volume whose attached images cannot be detached, and fails their I/O. Returns the exit status.
+pub(super) fn abort_below_open_devices(mount: &mounts::Mount, daemon: &daemon::Daemon) -> Result<u8> {
+    send_mapped_pages(mount);
+    let farewell = daemon::Farewell::ask(&mount.dir);
+    explain_failure(unmount(&mount.dir, UnmountFlags::NOFOLLOW | UnmountFlags::FORCE | UnmountFlags::DETACH), mount)?;
+    wait_for_leave(daemon, mount, true)?;
+    Ok(conclude(farewell, true, mount))
 }
 
 /// Prepares a forced unmount, which must not lose what the LUN can take. `reply` is a recent status.

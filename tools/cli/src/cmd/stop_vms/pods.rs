@@ -8,19 +8,19 @@
 use super::devices::{Devices, loop_devices_on};
 use super::guests::{self, EXIT_TIMEOUT, device_of_data, kill_all, wait_for_exit};
 use super::output::say;
-use crate::cmd::umount::{self, Caller, LEAVE_TIMEOUT, UmountArgs};
-use anyhow::{Context, Result, ensure};
+use crate::cmd::umount::{self, Caller, UmountArgs};
+use anyhow::Result;
 use luna_client::daemon;
 use luna_client::failure::one_line;
 use luna_client::kubernetes::HOLDER_PREFIX;
-use luna_client::mounts::{self, parse_number};
+use luna_client::mounts::{self, Mount, parse_number};
 use luna_client::system::is_shutting_down;
 use luna_control::state::HostState;
 use luna_sys::mapper::Number;
 use rustix::mount::{UnmountFlags, unmount};
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::fs::File;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
@@ -29,37 +29,40 @@ const GRACE_PERIOD: Duration = Duration::from_secs(30);
 
 /// Unmounts for umount(8), and returns the exit status of `luna umount`. Only a shutdown releases any claims.
 pub fn release_and_unmount(args: &UmountArgs) -> Result<u8> {
-    let claims = if is_shutting_down() { claim_devices(&args.dir).unwrap_or_default() } else { BTreeSet::new() };
+    let claims = if is_shutting_down() { claim_devices(&args.dir).unwrap_or_default() } else { BTreeMap::new() };
     if claims.is_empty() {
         return umount::run_for(Caller::Umount, args);
     }
     let shown = args.dir.display();
-    if let Err(error) = release(&Devices::of_attachments(claims)) {
+    if let Err(error) = release(&claims) {
         say(&format!("cannot release the Kubernetes claims on {shown}: {}", one_line(&error)));
     }
     // A pod with `hostPID`, or a private copy of a claim's mount, still keeps its device open. After a forced unmount, the daemon fails the
     // I/O of such devices, and leaves the cluster.
     umount::run_for(Caller::Umount, args).or_else(|error| {
-        let Some(daemon) = daemon::daemon(&args.dir) else { return Err(error) };
+        let Some((mount, daemon)) = main_mount(&args.dir).zip(daemon::daemon(&args.dir)) else { return Err(error) };
         say(&format!("unmounting by force: {}", one_line(&error)));
-        unmount(&args.dir, UnmountFlags::NOFOLLOW | UnmountFlags::FORCE | UnmountFlags::DETACH)
-            .with_context(|| format!("cannot unmount {shown}"))?;
-        ensure!(daemon.wait(LEAVE_TIMEOUT)?, "{shown} is unmounted, but its daemon has not left the cluster yet");
-        Ok(0)
+        umount::abort_below_open_devices(&mount, &daemon)
     })
 }
 
-/// `None` unless the volume works, because unmounting a claim would otherwise wait for the LUN.
-fn claim_devices(dir: &Path) -> Option<BTreeSet<Number>> {
-    let mount = mounts::at(dir).ok()?.filter(|mount| mount.is_luna() && mount.is_whole())?;
-    let status = daemon::status(&mount.dir).ok().filter(|status| status.state == HostState::Member && status.silent_luns.is_empty())?;
-    let claims = status.disks.iter().filter(|disk| disk.holder.as_ref().is_some_and(|holder| holder.starts_with(HOLDER_PREFIX)));
-    Some(claims.filter_map(|disk| device_of_data(disk.device.as_ref())).map(|(number, _)| number).collect())
+fn main_mount(dir: &Path) -> Option<Mount> {
+    let mount = mounts::at(dir).ok()??;
+    mounts::whole(&mount.device).ok()?.filter(|main| *main == mount)
 }
 
-fn release(devices: &Devices) -> Result<()> {
+/// `None` unless the volume works, because unmounting a claim would otherwise wait for the LUN.
+fn claim_devices(dir: &Path) -> Option<BTreeMap<Number, PathBuf>> {
+    let mount = main_mount(dir)?;
+    let status = daemon::status(&mount.dir).ok().filter(|status| status.state == HostState::Member && status.silent_luns.is_empty())?;
+    let claims = status.disks.iter().filter(|disk| disk.holder.as_ref().is_some_and(|holder| holder.starts_with(HOLDER_PREFIX)));
+    Some(claims.filter_map(|disk| Some((device_of_data(disk.device.as_ref())?.0, PathBuf::from(&disk.device)))).collect())
+}
+
+fn release(claims: &BTreeMap<Number, PathBuf>) -> Result<()> {
+    let devices = Devices::of_attachments(claims.keys().copied().collect());
     let table = mounts::table()?;
-    let mut pods = guests::find(devices, &table)?;
+    let mut pods = guests::find(&devices, &table)?;
     for pod in pods.iter().filter(|pod| pod.terminate().is_ok()) {
         say(&format!("stopping {pod} for the shutdown"));
     }
@@ -72,6 +75,12 @@ fn release(devices: &Devices) -> Result<()> {
         let unmounted = unmount(&mount.dir, UnmountFlags::NOFOLLOW | UnmountFlags::DETACH);
         if let Err(error) = synced.and(unmounted.map_err(Into::into)) {
             say(&format!("cannot release {}: {error}", mount.dir.display()));
+        }
+    }
+    // Only the last close of a block device writes its page cache back.
+    for device in claims.values() {
+        if let Err(error) = File::open(device).and_then(|device| device.sync_all()) {
+            say(&format!("cannot sync {}: {error}", device.display()));
         }
     }
     // The kubelet keeps each block device open with a loop device.
