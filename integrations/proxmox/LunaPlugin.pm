@@ -141,7 +141,7 @@ sub without_blocking {
     my ($storeid, $scfg, %job) = @_;
 
     my $check = sub { assert_usable($storeid, $scfg) if defined(mount_point($scfg)) };
-    return run_in_child(%job, name => "$job{name}$scfg->{path}", check => $check);
+    return run_in_child(%job, name => "$job{name}$scfg->{path}", check => $check, may_wait => is_task());
 }
 
 # The check of the mount is here, and not in check_connection. That method can give a reason only by dying, and a migration calls it on

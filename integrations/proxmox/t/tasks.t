@@ -91,7 +91,8 @@ subtest 'a listing that an outage has caught' => sub {
     @replies = (silent_for(80));
     like($list->(), qr/is offline/, 'does not block its task');
     my %job = (name => 'slow', code => sub { sleep(2); 'done' }, check => sub { sleep(4) }, timeout_s => 3);
-    is_deeply(scalar(PVE::Storage::Custom::Luna::Child::run_in_child(%job)), ['done'], 'the wait for the LUN does not use up the time of a job');
+    is_deeply(scalar(PVE::Storage::Custom::Luna::Child::run_in_child(%job, may_wait => 1)), ['done'], 'the wait for the LUN does not use up the time of a job');
+    is(scalar(PVE::Storage::Custom::Luna::Child::run_in_child(%job)), undef, 'outside a task, a slow check does');
 };
 
 subtest 'the wait has an end' => sub {

@@ -40,6 +40,7 @@ my @abandoned;
 #   code       the job
 #   timeout_s  how long the job may make no progress
 #   check      optional; is called at intervals, and dies if further waiting is pointless
+#   may_wait   optional; the time of the checks does not count
 #   is_needed  optional; runs the job even if an earlier one is stuck
 sub run_in_child {
     my (%job) = @_;
@@ -140,7 +141,7 @@ sub await_reply {
         # The check of a task may wait for the LUN, which is not the fault of the job.
         my $check_began = clock_gettime(CLOCK_MONOTONIC);
         $job->{check}->() if $job->{check};
-        $deadline += clock_gettime(CLOCK_MONOTONIC) - $check_began;
+        $deadline += clock_gettime(CLOCK_MONOTONIC) - $check_began if $job->{may_wait};
         my $progress = page_faults($pid);
         $deadline = clock_gettime(CLOCK_MONOTONIC) + $job->{timeout_s} if $last_progress && $progress ne $last_progress;
         $last_progress = $progress;
