@@ -61,7 +61,7 @@ class LateMoveTest(ClaimCase):
         for root in (self.work / "all", site):
             self.assertEqual(os.listdir(root / "kubernetes"), ["shop"])
             self.assertEqual(get(root / "kubernetes/shop/pvc-web/disk.raw"), "tuesday")
-        self.assertRaisesRegex(AssertionError, "has moved to", run, LUNA, "replica", "failover", site / "replica/images+pvc-web")
+        self.assertRaisesRegex(AssertionError, "same ID as", run, LUNA, "replica", "failover", site / "replica/images+pvc-web")
         run(LUNA, "umount", site)
 
     def test_a_move_waits_rather_than_end_backups_or_exceed_a_quota(self):
@@ -84,7 +84,7 @@ class LateMoveTest(ClaimCase):
             self.driver.publish(volume, "vm", **Vm().launcher())
             self.driver.unpublish(volume, "vm")
         self.assertEqual(os.listdir(self.store / "shop"), ["pvc-a"])
-        self.assertRaisesRegex(AssertionError, "has moved to", run, LUNA, "backup", "restore", self.repository, "kubernetes/images/pvc-a")
+        self.assertRaisesRegex(AssertionError, "same ID as", run, LUNA, "backup", "restore", self.repository, "kubernetes/images/pvc-a")
         self.assertFalse((self.store / "images/pvc-a").exists())
         run(LUNA, "protect", self.store, "--run")
         self.driver.delete(volumes["a"])
@@ -97,9 +97,17 @@ class LateMoveTest(ClaimCase):
         fill(self.driver.publish(volume, "vm", **vm.launcher()), 2)
         bind(volume, "shop/web")
         self.let_controller_reach({"velero/pvc-web": "shop/web"})
+        run(LUNA, "protect", self.store / "shop", "--snapshots", "daily=7")
+        self.assertEqual(self.protection(), {"velero/pvc-web": ("shop/web", "unprotected")})
         self.other_driver.publish(volume, "vm", **vm.target())
         for driver in (self.driver, self.other_driver):
             driver.unpublish(volume, "vm")
+
+    def test_a_manual_backup_does_not_hold_up_a_move(self):
+        volume = self.create_clone_as_0_4()
+        run(LUNA, "backup", "run", self.store / "images/pvc-web", "--to", self.repository)
+        bind(volume, "shop/web")
+        self.let_controller_reach({"shop/pvc-web": "shop/web"})
 
     def test_only_its_own_persistent_volume_moves_an_image(self):
         names = ("pvc-foreign", "pvc-released", "pvc-shared", "static")

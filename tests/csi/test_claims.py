@@ -92,3 +92,9 @@ class ClaimTest(ClaimCase):
         self.assertEqual(self.claims(), {"shop/pvc-web": "shop/web"})
         self.assertEqual(get(self.other_driver.publish(volume, "vm", **Vm().launcher())), "imported")
         self.other_driver.unpublish(volume, "vm")
+
+        self.driver.delete(volume)
+        self.driver.create("pvc-new", **of_claim("web"))
+        run(LUNA, "protect", self.store, "--run")
+        restore = subprocess.run([LUNA, "backup", "restore", self.repository, "shop/web"], capture_output=True, text=True, check=True)
+        self.assertIn("for its backups, specify kubernetes/shop/pvc-web", restore.stderr)

@@ -129,7 +129,12 @@ pub fn moved_directory(root: &Path, former: &str) -> Option<PathBuf> {
 /// Fails if restoring a file to `path` below `root` would give two images the same ID. The driver would then refuse both.
 pub fn require_not_moved(root: &Path, path: &str) -> anyhow::Result<()> {
     let Some(directory) = moved_directory(root, path) else { return Ok(()) };
-    bail!("{} has moved to {}; restore that VM instead, or restore this copy into another directory", escaped(path), escaped(directory))
+    bail!(
+        "{} has the same ID as {}, because its claim has moved; if the latter is outdated, move it out of the driver's directory and try \
+         again, or else restore this copy into another directory",
+        escaped(path),
+        escaped(directory)
+    )
 }
 
 /// The claim that an image belongs to. Images with other names cost no request.

@@ -70,10 +70,11 @@ impl PausedJobs {
         let has_own = policies.iter().map(|policy| &policy.directory).chain(excluded).any(|path| path.starts_with(&self.source));
         ensure!(!has_own, "it has its own policy or exclusion; remove that with 'luna protect --remove', and set it again after the move");
         let next_policy = self.policies.covering(destination.strip_prefix(&self.store.root)?);
+        let own_policy = self.policies.covering(&self.source);
         for record in self.records.iter().filter(|record| record.newest.is_some()) {
             let kind = record.job.kind;
-            let is_continued = next_policy.is_some_and(|policy| policy.has(kind));
-            ensure!(is_continued, "it would get no {} there; add that to the namespace with 'luna protect'", kind.product());
+            let would_end = own_policy.is_some_and(|policy| policy.has(kind)) && next_policy.is_none_or(|policy| !policy.has(kind));
+            ensure!(!would_end, "it would get no {} there; add that to the namespace with 'luna protect'", kind.product());
             // It may have failed over. Under a new path, its stale data would be sent as a new primary.
             let is_stalled = record.troubles(now_ms()).iter().any(|trouble| matches!(trouble, Trouble::Failed(..) | Trouble::Late(..)));
             ensure!(kind != JobKind::Replication || !is_stalled, "its replication has failed or is late; see 'luna protect'");

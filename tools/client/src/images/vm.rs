@@ -92,6 +92,8 @@ pub struct VmFiles {
     pub notes: Vec<String>,
     /// It has a disk on the volume, or a symbolic link that stands for one.
     pub is_present: bool,
+    /// For a misplaced Kubernetes claim, the directory of its namespace.
+    pub due_directory: Option<PathBuf>,
 }
 
 impl VmFiles {

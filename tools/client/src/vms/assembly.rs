@@ -122,7 +122,11 @@ impl<'a> Assembly<'a> {
             Standing::Settled => {}
             Standing::InTransit => self.vm.is_present = false,
             Standing::Misplaced => {
-                self.vm.notes.push("it is not in the directory of its claim's namespace; see the log of the CSI controller".into());
+                let claim = escaped(record.claim.as_deref().unwrap_or_default());
+                self.vm
+                    .notes
+                    .push(format!("the claim {claim} is not in the directory of its namespace; see the log of the CSI controller"));
+                self.vm.due_directory = record.namespace().map(|namespace| dir_of(source).with_file_name(namespace));
             }
         }
         self.vm.names.extend(record.claim);

@@ -14,6 +14,7 @@ use luna_client::escape::escaped;
 use luna_client::failure::one_line;
 use luna_client::images::vm::Role;
 use luna_client::jobs::JobStore;
+use luna_client::kubernetes::Location;
 use luna_client::snapshots::attribute::volume_of;
 use luna_client::vms::Description;
 use luna_client::vms::selection::{Candidate, Reach, Reading, VmSelector};
@@ -102,7 +103,19 @@ impl Selector<'_> {
             let candidates = self.candidates(&self.catalog.sets);
             self.among(&candidates).point_out_guest(vm, &self.candidate(set, false), self.guests);
         }
+        self.vm.iter().for_each(|word| self.point_out_earlier_claims(word, &sets));
         Ok(sets)
+    }
+
+    /// A StatefulSet or a DataVolume replaces a deleted claim at once, with an empty one of the same name.
+    fn point_out_earlier_claims(&self, word: &Path, selected: &[BackupSet]) {
+        let has_name = |set: &&BackupSet| set.backups.last().is_some_and(|newest| newest.names.iter().any(|name| Path::new(name) == word));
+        let is_claim =
+            |set: &&BackupSet| Location::parse(set.source.as_ref()).is_some() && !self.catalog.has_moved(set, &self.catalog.sets);
+        let sources = BTreeSet::from_iter(self.catalog.sets.iter().filter(has_name).filter(is_claim).map(|set| &set.source));
+        for source in sources.into_iter().filter(|source| selected.iter().all(|set| set.source != **source)) {
+            progress::notice(format!("another claim was also called {}; for its backups, specify {}", escaped(word), paste::word(source)));
+        }
     }
 
     fn find(&self, purpose: Purpose) -> Result<Vec<BackupSet>> {

@@ -139,6 +139,14 @@ fn gather(survey: &Survey<'_>, vm: &str, policy: &Policy, files: &VmFiles, now_m
     facts
 }
 
+/// Why a misplaced Kubernetes claim lacks a kind of copy that its namespace would give it.
+fn missed_copies(survey: &Survey<'_>, vm: &str, files: &VmFiles) -> Option<String> {
+    let namespace = survey.store.relative(files.due_directory.as_ref()?);
+    let own_kinds = survey.policies.job_kinds(vm);
+    let missed = survey.policies.job_kinds(&namespace).into_iter().find(|kind| !own_kinds.contains(kind))?;
+    Some(format!("it gets no {} until it has moved to {namespace}; see the log of the CSI controller", missed.product()))
+}
+
 impl Report {
     /// All VMs in and below a directory, as [`JobStore::holding`] returns it.
     pub fn of_tree(store: &JobStore, directory: &Path) -> Result<Self> {
@@ -197,6 +205,11 @@ impl Report {
                     let is_served = !report.hosts.is_empty();
                     vm.judge(files, &Facts { unattended_host, is_served, ..gather(survey, &vm.vm, policy, files, now_ms) });
                 }
+            }
+            if !matches!(vm.state, State::Excluded | State::Standby)
+                && let Some(reason) = files.as_ref().ok().and_then(|files| missed_copies(survey, &vm.vm, files))
+            {
+                vm.add_reason(State::Unprotected, reason);
             }
             vm.notes.extend(description.into_iter().flat_map(|guest| luna_guests::firmware_notes(store, guest)));
             report.vms.push(vm);
