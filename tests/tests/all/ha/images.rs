@@ -2,12 +2,12 @@
 
 use anyhow::ensure;
 use luna_tests::Result;
-use luna_tests::ha::{Layout, Site};
+use luna_tests::ha::{Layout, Site, disk};
 
 /// Leaves the VM running on the first host. The second one keeps the store locked.
 fn take_unsaved_snapshot(site: &Site) -> Result {
     site.define(0, "web", "")?;
-    site.sh(0, "virsh start web")?;
+    site.sh(0, "cp /srv/vms/web.def /srv/vms/base.def; virsh start web")?;
     site.sh(1, "setsid -f flock -F /srv/vms/.luna-protect/guests.lock sleep 600 >/dev/null 2>&1")?;
     site.until(1, "pgrep -xf 'sleep 600'")?;
     site.sh(0, "virsh snapshot-create-as web overlay --disk-only --no-metadata; virsh dumpxml --inactive web >/srv/vms/web.def")?;
@@ -33,7 +33,12 @@ fn the_destination_of_a_migration_gets_no_definition_without_the_overlay() -> Re
         site.sh(0, "virsh migrate --live web qemu+ssh://hostb/system")?;
         site.until(1, "luna ha /srv/vms | grep 'last had another image' || test -e /etc/libvirt/qemu/web.xml")?;
         site.sh(1, "test ! -e /etc/libvirt/qemu/web.xml")?;
-        site.sh(1, "pkill -xf 'sleep 600'; virsh destroy web; virsh define /srv/vms/web.def")?;
+        site.sh(1, "pkill -xf 'sleep 600'; virsh define /srv/vms/base.def; virsh destroy web")?;
+        site.fails(1, "virsh start web", "--start")?;
+        // The corrected definition may have further disks. The service accepts it in its next round.
+        let new_disk = disk("hdb", "/srv/vms/data.raw");
+        site.sh(1, &format!(r#"truncate -s 1M /srv/vms/data.raw; sed "s|</devices>|{new_disk}&|" /srv/vms/web.def >right.xml"#))?;
+        site.sh(1, "virsh define right.xml")?;
         site.until(1, "virsh start web")?;
         ensure!(site.sh(1, "virsh domblklist web")?.contains("web.overlay"));
         site.until(1, "luna ha /srv/vms")

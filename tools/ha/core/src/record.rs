@@ -212,8 +212,8 @@ impl Record {
     }
 
     /// The first of these drives that last had another image.
-    pub fn outdated_drive(&self, drives: BTreeMap<String, String>) -> Option<String> {
-        drives.into_iter().find(|(drive, image)| self.drives.get(drive).is_some_and(|used| used != image)).map(|(drive, _)| drive)
+    pub fn outdated_drive(&self, drives: &BTreeMap<String, String>) -> Option<String> {
+        drives.iter().find(|(drive, image)| self.drives.get(*drive).is_some_and(|used| used != *image)).map(|(drive, _)| drive.clone())
     }
 
     /// The hosts that it has left, and that may still have its definition.

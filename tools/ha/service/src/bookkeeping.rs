@@ -115,6 +115,12 @@ impl<'a> Entry<'a> {
         }
     }
 
+    /// Once the VM has arrived, a new definition may be just an edit of an outdated one.
+    fn has_migrated_definition(&self, domain: &Domain, arrival: &Mark) -> bool {
+        let is_outdated = arrival.has_run && self.record().outdated_drive(&domain.defined_drives).is_some();
+        domain.defined >= Some(arrival.created) && !is_outdated
+    }
+
     /// `domain` must have been read under this lock, or come from the hook.
     pub(crate) fn settle(&mut self, domain: Option<&Domain>) -> Result<Balance> {
         let marks = &self.volume.marks;
@@ -127,15 +133,16 @@ impl<'a> Entry<'a> {
             self.locked.record.note_undefined(&self.actor.host);
         }
         let domain = domain.filter(|_| !has_left);
-        let arrival = mark.as_ref().filter(|mark| mark.is_incoming).map(|mark| mark.created);
+        let arrival = mark.as_ref().filter(|mark| mark.is_incoming);
         let local = Local {
             run,
             profile: domain.map(|domain| self.profile(domain)),
-            has_migrated_definition: arrival.is_some() && domain.is_some_and(|domain| domain.defined >= arrival),
+            has_migrated_definition: domain.zip(arrival).is_some_and(|(domain, arrival)| self.has_migrated_definition(domain, arrival)),
             has_rejoined: mark.as_ref().is_some_and(|mark| mark.membership != self.membership),
         };
         let duties = self.locked.record.account(&self.actor, &local);
-        if let Some(domain) = domain.filter(|_| duties.saves_firmware) {
+        let is_start_forced = run == Run::Absent && self.record().is_wanted && self.record().drives.is_empty();
+        if let Some(domain) = domain.filter(|_| duties.saves_firmware && !is_start_forced) {
             self.locked.set_drives(domain.drives())?;
         }
         // QEMU writes the migrated UEFI variables to their file only when the guest continues.

@@ -91,7 +91,7 @@ fn admit(volume: &Volume, domain: &Domain, is_incoming: bool) -> Result<Option<R
         has_saved_memory: saved_memory.is_some(),
         has_older_definition,
         // Any edit makes a kept definition look new.
-        is_kept: is_kept && record.outdated_drive(domain.drives()).is_none(),
+        is_kept: is_kept && record.outdated_drive(&domain.drives()).is_none(),
     };
     let mut entry = match locked.and_then(|mut entry| entry.settle(Some(domain)).map(|_| entry)) {
         Ok(entry) => entry,

@@ -8,7 +8,7 @@ use luna_client::failure::one_line;
 use luna_client::progress;
 use luna_control::ha::HaEvent;
 use luna_guests::Host;
-use luna_guests::domains::{Activity, Domain, Keeper, Replace};
+use luna_guests::domains::{Domain, Keeper, Replace};
 use luna_ha_core::{Cause, Claim, Ending, Record};
 use std::time::Duration;
 
@@ -38,13 +38,14 @@ pub(crate) fn claim(volume: &Volume, keeper: &Keeper, uuid: &str) -> Result<Opti
 /// Defines a VM that has run elsewhere, but never with an image that it has left. The guest would lose its writes to an overlay, and corrupt
 /// that by writing to the base.
 pub(crate) fn install_current(keeper: &Keeper, uuid: &str, record: &Record, present: Option<&Domain>) -> Result<Domain> {
-    let Some(drive) = record.outdated_drive(keeper.stored(uuid)?.drives()) else { return keeper.install(uuid, present, Replace::All) };
-    // A running domain has the right images, whatever its definition says.
-    let is_corrected = present.is_some_and(|own| own.activity == Activity::Stopped && own.drives() == record.drives);
+    let Some(drive) = record.outdated_drive(&keeper.stored(uuid)?.drives()) else { return keeper.install(uuid, present, Replace::All) };
+    let is_corrected = present.filter(|own| own.defined.is_some()).is_some_and(|own| {
+        record.outdated_drive(&own.defined_drives).is_none() && keeper.has_later_definition(own).is_ok_and(|has_later| !has_later)
+    });
     ensure!(
         is_corrected,
-        "its drive {drive} last had another image than its saved definition says, as after an external snapshot; define it with the right \
-         one and start it with virsh, or accept the saved one with --start --force"
+        "its drive {drive} last had another image than its saved definition says, as after an external snapshot or a restore; define it \
+         with the right one and start it with virsh, or accept the saved one with --start --force"
     );
     keeper.install(uuid, present, Replace::Firmware)
 }

@@ -41,6 +41,8 @@ pub struct Domain {
     pub activity: Activity,
     /// When its definition was written. `None` for a transient domain.
     pub defined: Option<SystemTime>,
+    /// The [`Self::drives`] of that definition alone.
+    pub defined_drives: BTreeMap<String, String>,
     /// OpenStack has defined it.
     pub has_other_manager: bool,
     /// It has a PCI, USB or SCSI device of the host.
@@ -91,6 +93,7 @@ impl Domain {
             memory_bytes: child(domain, "memory")?.text()?.parse::<u64>().ok()?.saturating_mul(1024),
             activity: status.map_or(Activity::Stopped, activity),
             defined: None,
+            defined_drives: BTreeMap::new(),
             has_other_manager: namespaces.any(|namespace| namespace.starts_with("http://openstack.org/xmlns/libvirt/nova/")),
             has_host_device: devices.clone().any(|device| device.has_tag_name("hostdev") || device.attribute("type") == Some("hostdev")),
             is_uncached: disks.clone().all(|disk| child(disk, "driver").is_some_and(is_direct)),
@@ -108,6 +111,7 @@ impl Domain {
         let path = file_of(host, DEFINITIONS, name);
         let defined = modified(&path);
         let Some(mut inactive) = Self::from_file(host, &path)? else { return Ok(live) };
+        inactive.defined_drives = inactive.drives();
         if let Some(live) = live {
             inactive.activity = live.activity;
             inactive.memory_bytes = inactive.memory_bytes.max(live.memory_bytes);
