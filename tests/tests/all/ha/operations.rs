@@ -239,7 +239,8 @@ fn enabling_adopts_running_vms_and_names_what_a_host_lacks() -> Result {
     Site::run(Layout::default(), |site| {
         site.sh(0, "luna ha /srv/vms --disable")?;
         (0..2).try_for_each(|host| site.kill_service(host))?;
-        site.sh(0, "rm /etc/libvirt/hooks/qemu.d/luna; luna umount /srv/vms; sed -i 's/,on_evict=[^ ]*//' /etc/fstab; mount /srv/vms")?;
+        site.sh(0, &format!("rm {HOOK}; systemctl restart libvirtd"))?;
+        site.sh(0, "luna umount /srv/vms; sed -i 's/,on_evict=[^ ]*//' /etc/fstab; mount /srv/vms")?;
         site.define(0, "web", "")?;
         site.sh(0, "virsh start web")?;
         site.start_service(0)?;
@@ -254,6 +255,8 @@ fn enabling_adopts_running_vms_and_names_what_a_host_lacks() -> Result {
 
         std::fs::copy(site.host(1).path(HOOK), site.host(0).path(HOOK))?;
         site.until(0, "luna ha /srv/vms | grep 'libvirt was started before'")?;
+        site.sh(0, "systemctl restart libvirtd")?;
+        site.until(0, "luna ha /srv/vms | grep -A 1 'hosta: ready' | grep 'lacks the option'")?;
         site.sh(0, &format!("virsh start web; luna ha /srv/vms web --exclude; {KILL_WEB}"))?;
         site.until(0, &format!(r#"grep '"instances":{{}}' {RECORDS}/*"#))?;
         let report = site.sh(0, "luna ha /srv/vms web --include")?;
