@@ -8,9 +8,10 @@ use std::thread::sleep;
 use std::time::Duration;
 
 /// Each thread declares itself unattended, and then waits for the silent host in another way. The files were opened before the outage.
+/// It locks several files, because a lock that the surviving host masters is refused first, and then awaited on another thread.
 const CAUGHT_ACCESSES: &str = r#"
 import fcntl, glob, os, socket, threading, time
-files = [os.open(f"/srv/vms/held/{n}", os.O_RDWR) for n in range(3)]
+files = [os.open(f"/srv/vms/held/{n}", os.O_RDWR) for n in range(8)]
 open("opened", "w")
 while not os.path.exists("cut"): time.sleep(0.05)
 def unattended(access):
@@ -19,8 +20,9 @@ def unattended(access):
         daemon.sendall(f"unattended {threading.get_native_id()}\n".encode())
         daemon.recv(100)
     access()
-for access in [lambda: os.read(files[0], 9), lambda: (os.write(files[1], b"x"), os.fsync(files[1])), lambda: fcntl.flock(files[2], fcntl.LOCK_EX),
-               lambda: os.stat("/srv/vms/held/3"), lambda: os.listdir("/srv/vms/held")]:
+for access in [lambda: os.read(files[0], 9), lambda: (os.write(files[1], b"x"), os.fsync(files[1])),
+               *[lambda file=file: fcntl.flock(file, fcntl.LOCK_EX) for file in files[2:]],
+               lambda: os.stat("/srv/vms/held/8"), lambda: os.listdir("/srv/vms/held")]:
     threading.Thread(target=unattended, args=[access]).start()
     time.sleep(1)
 "#;
@@ -67,11 +69,13 @@ fn an_access_that_an_outage_catches_gets_no_host_evicted() -> Result {
         // The script takes the place of the service.
         site.kill_service(1)?;
         std::fs::write(site.host(1).path("caught.py"), CAUGHT_ACCESSES)?;
-        site.sh(1, "mkdir /srv/vms/held; touch /srv/vms/held/{0..2}; setsid -f python3 caught.py >/run/luna/caught.log 2>&1")?;
+        site.sh(1, "mkdir /srv/vms/held; touch /srv/vms/held/{0..7}; setsid -f python3 caught.py >/run/luna/caught.log 2>&1")?;
         site.until(1, "test -e opened")?;
-        site.sh(0, "echo text | tee /srv/vms/held/{0..3}; setsid -f flock /srv/vms/held/2 sleep 30 >/dev/null 2>&1; sleep 1")?;
+        site.sh(0, "echo text | tee /srv/vms/held/{0..8}")?;
+        site.sh(0, "for n in {2..7}; do setsid -f flock /srv/vms/held/$n sleep 30 >/dev/null 2>&1; done")?;
+        site.until(0, "test $(pgrep -cxf 'sleep 30') = 6")?;
         site.machines.net.cut(0)?;
-        ensure!(site.sh(1, "touch cut; sleep 25; ls /proc/$(pgrep -xf 'python3 caught.py')/task | wc -l")? == "6", "some did not wait");
+        ensure!(site.sh(1, "touch cut; sleep 25; ls /proc/$(pgrep -xf 'python3 caught.py')/task | wc -l")? == "11", "some did not wait");
         site.machines.net.heal(0)?;
         site.until(1, "! pgrep -xf 'python3 caught.py'")?;
         has_survived(site)
