@@ -5,17 +5,18 @@
 use crate::log::LogFile;
 use libc::SIGHUP;
 use luna_client::signals::{STOP, STRAY, disarm, is_caught_by, on_signal};
+use luna_sys::process::ProcessHandle;
 use parking_lot::Mutex;
-use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
+use rustix::process::{Pid, Signal};
 use rustix::termios::{LocalModes, tcgetattr};
-use std::{io, os::fd::OwnedFd, process::Child};
+use std::{io, process::Child};
 
 /// The child processes that write to the log of this daemon.
 static LOG_WRITERS: Mutex<Vec<LogWriter>> = Mutex::new(Vec::new());
 
 struct LogWriter {
     pid: u32,
-    pidfd: OwnedFd,
+    handle: ProcessHandle,
 }
 
 /// Makes SIGHUP reopen `log`, and disarms all signals but [`STOP`] that would kill or suspend this process.
@@ -30,7 +31,7 @@ pub fn act_as_daemon(log: Option<LogFile>) -> io::Result<()> {
         log.iter().for_each(LogFile::reopen);
         // A child that has only just started would be killed.
         for writer in LOG_WRITERS.lock().iter().filter(|writer| is_caught_by(writer.pid, SIGHUP)) {
-            let _ = pidfd_send_signal(&writer.pidfd, Signal::HUP);
+            let _ = writer.handle.signal(Signal::HUP);
         }
     })
 }
@@ -49,8 +50,8 @@ pub fn share_log_with(child: &Child) {
 
 /// Like [`share_log_with`], for a child that was started before this process called exec.
 pub fn share_log_with_pid(pid: u32) {
-    if let Some(Ok(pidfd)) = Pid::from_raw(pid.cast_signed()).map(|pid| pidfd_open(pid, PidfdFlags::empty())) {
-        LOG_WRITERS.lock().push(LogWriter { pid, pidfd });
+    if let Some(Ok(handle)) = Pid::from_raw(pid.cast_signed()).map(ProcessHandle::open) {
+        LOG_WRITERS.lock().push(LogWriter { pid, handle });
     }
 }
 

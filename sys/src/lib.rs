@@ -1,4 +1,5 @@
-//! What Luna needs from Linux besides its LUNs: the threads that read `/dev/fuse` and their AIO, memory, virtual block devices and the watchdog.
+//! What Luna needs from Linux besides its LUNs: the threads that read `/dev/fuse` and their AIO, memory, processes, virtual block devices and the
+//! watchdog.
 //!
 //! Invariant: each `unsafe` block says why it is sound, and no caller needs one. This crate knows no LUNs, volumes or locks.
 
@@ -16,6 +17,7 @@ pub mod peer;
 mod poll_briefly;
 pub mod polling;
 pub mod priority;
+pub mod process;
 pub mod program_pages;
 pub mod request_buffers;
 pub mod shared_memory;

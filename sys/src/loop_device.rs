@@ -53,6 +53,10 @@ pub fn create(file: &File, sector_bytes: u32) -> io::Result<LoopDevice> {
         if unsafe { libc::ioctl(device.as_raw_fd(), LOOP_CONFIGURE as libc::Ioctl, &raw const config) } < 0 {
             match io::Error::last_os_error() {
                 e if e.raw_os_error() == Some(libc::EBUSY) => continue,
+                // Older kernels reject any unknown ioctl in this way.
+                e if e.raw_os_error() == Some(libc::EINVAL) => {
+                    return Err(io::Error::new(e.kind(), format!("LOOP_CONFIGURE, which needs Linux 5.8, has failed: {e}")));
+                }
                 e => return Err(e),
             }
         }

@@ -91,7 +91,10 @@ pub fn serve(backing: &BackingFile<'_>) {
 fn open(backing: &BackingFile<'_>) -> Result<File, AttachError> {
     let BackingFile { dir, path, sector_bytes, .. } = *backing;
     let mount = rustix::mount::open_tree(rustix::fs::CWD, dir, OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC);
-    let mount = mount.map_err(|e| AttachError::Io { action: "open", path: dir.into(), cause: e.into() })?;
+    let mount = mount.map_err(|error| match error {
+        rustix::io::Errno::NOSYS => AttachError::OldKernel,
+        error => AttachError::Io { action: "open", path: dir.into(), cause: error.into() },
+    })?;
     // O_PATH checks the file without really opening it. Its owner may have put something else under that name.
     let find = |name: PathBuf| {
         let file = File::from(rustix::fs::openat(&mount, name, OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty()).ok()?);

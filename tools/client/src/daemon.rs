@@ -18,11 +18,8 @@ use luna_control::{
     disks::Disks,
     reply::{Leaving, MetadataPaused, MetadataResumed},
 };
-use rustix::{
-    event::{PollFd, PollFlags, poll},
-    fd::OwnedFd,
-    process::{Pid, PidfdFlags, Signal, geteuid, pidfd_open, pidfd_send_signal},
-};
+use luna_sys::process::ProcessHandle;
+use rustix::process::{Pid, Signal, geteuid};
 use serde::de::DeserializeOwned;
 use std::{
     io::{BufRead, BufReader, Error, ErrorKind, Write},
@@ -290,9 +287,9 @@ fn next_line(stream: &mut BufReader<UnixStream>) -> Option<Leaving> {
 #[derive(Debug)]
 pub struct Daemon {
     pid: i32,
-    fd: OwnedFd,
+    handle: ProcessHandle,
     /// Its parent after `luna restart`, which exits last.
-    supervisor: Option<OwnedFd>,
+    supervisor: Option<ProcessHandle>,
 }
 
 /// The hidden `luna` subcommand of a supervisor.
@@ -314,8 +311,8 @@ pub fn has_exited(dir: &Path) -> bool {
 pub fn daemon(dir: &Path) -> Option<Daemon> {
     let mount = mounts::at(dir).ok()??;
     let pid = Pid::from_raw(open_socket(&mount).map_or_else(|_| socket_owner(&mount), |stream| peer_pid(&stream))?)?;
-    let fd = pidfd_open(pid, PidfdFlags::empty()).ok()?;
-    Some(Daemon { pid: pid.as_raw_nonzero().get(), fd, supervisor: supervisor_of(pid) })
+    let handle = ProcessHandle::open(pid).ok()?;
+    Some(Daemon { pid: pid.as_raw_nonzero().get(), handle, supervisor: supervisor_of(pid) })
 }
 
 /// The process that has bound the control socket of a mount. The kernel remembers the path of a socket after its file was deleted.
@@ -342,10 +339,10 @@ fn parent_of(pid: i32) -> Option<i32> {
     status.lines().find_map(|line| line.strip_prefix("PPid:"))?.trim().parse().ok()
 }
 
-fn supervisor_of(daemon: Pid) -> Option<OwnedFd> {
+fn supervisor_of(daemon: Pid) -> Option<ProcessHandle> {
     let parent = parent_of(daemon.as_raw_nonzero().get())?;
     let supervises = is_supervisor(parent) || is_future_supervisor(parent, daemon.as_raw_nonzero().get());
-    pidfd_open(Pid::from_raw(parent).filter(|_| supervises)?, PidfdFlags::empty()).ok()
+    ProcessHandle::open(Pid::from_raw(parent).filter(|_| supervises)?).ok()
 }
 
 /// With the option `resume`, `luna mount` returns just before the daemon's parent gets the command line of a supervisor.
@@ -397,20 +394,18 @@ impl Daemon {
 
     /// Kills the process (SIGKILL), and its supervisor, which might replace it. The other hosts then recover this host.
     pub fn kill(&self) {
-        self.supervisor.iter().for_each(|supervisor| _ = pidfd_send_signal(supervisor, Signal::KILL));
+        self.supervisor.iter().for_each(|supervisor| _ = supervisor.signal(Signal::KILL));
         self.crash();
     }
 
     /// Kills only the process itself.
     pub fn crash(&self) {
-        let _ = pidfd_send_signal(&self.fd, Signal::KILL);
+        let _ = self.handle.signal(Signal::KILL);
     }
 
     /// Waits until the process has exited. `false` if it still runs after `limit`.
     pub fn wait(&self, limit: Duration) -> Result<bool> {
-        let time = limit.try_into().context("the time limit is too large")?;
-        let has_exited = |process: &OwnedFd| poll(&mut [PollFd::new(process, PollFlags::IN)], Some(&time)).map(|ready| ready > 0);
-        Ok(has_exited(&self.fd)? && self.supervisor.as_ref().map_or(Ok(true), has_exited)?)
+        Ok(self.handle.wait(limit)? && self.supervisor.as_ref().map_or(Ok(true), |supervisor| supervisor.wait(limit))?)
     }
 }
 

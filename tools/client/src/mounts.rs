@@ -5,10 +5,12 @@
 
 use anyhow::{Context, Result, bail};
 use rustix::fs::{Mode, OFlags};
+use rustix::io::Errno;
+use rustix::mount::{FsOpenFlags, MountFlags, fsopen};
 use std::{
     ffi::OsString,
     fs::File,
-    os::unix::ffi::OsStringExt,
+    os::{fd::AsRawFd, unix::ffi::OsStringExt},
     path::{Component, Path, PathBuf},
 };
 
@@ -82,11 +84,21 @@ impl Mount {
         let path = format!("{}/{name}", self.device.split_once(':').context("a device without ':'")?.1);
         let flags = access | OFlags::CLOEXEC;
         let mode = Mode::empty();
-        if let Ok(file) = rustix::fs::open(format!("{CONNECTIONS}/{path}"), flags, mode) {
+        let open_in_usual_place = || rustix::fs::open(format!("{CONNECTIONS}/{path}"), flags, mode);
+        if let Ok(file) = open_in_usual_place() {
             return Ok(file.into());
         }
         // fusectl is not mounted here: open a detached instance of it
-        let context = rustix::mount::fsopen("fusectl", rustix::mount::FsOpenFlags::FSOPEN_CLOEXEC)?;
+        let context = match fsopen("fusectl", FsOpenFlags::FSOPEN_CLOEXEC) {
+            // Before Linux 5.2, it needs a mount point.
+            Err(Errno::NOSYS) => {
+                if at(Path::new(CONNECTIONS))?.is_none() {
+                    rustix::mount::mount("fusectl", CONNECTIONS, "fusectl", MountFlags::empty(), None)?;
+                }
+                return Ok(open_in_usual_place()?.into());
+            }
+            context => context?,
+        };
         rustix::mount::fsconfig_create(&context)?;
         let root = rustix::mount::fsmount(&context, rustix::mount::FsMountFlags::FSMOUNT_CLOEXEC, rustix::mount::MountAttrFlags::empty())?;
         Ok(rustix::fs::openat(&root, path, flags, mode)?.into())
@@ -96,6 +108,13 @@ impl Mount {
 /// All mounts that this process sees. A later one hides an earlier one on the same directory.
 pub fn table() -> Result<Vec<Mount>> {
     Ok(parse(&std::fs::read("/proc/self/mountinfo").context("cannot read /proc/self/mountinfo")?))
+}
+
+/// The [`Mount::id`] of the mount on which this file is open. Unlike the device number, it tells a bind mount from its origin.
+pub fn id_of(file: &impl AsRawFd) -> Result<u64> {
+    let path = format!("/proc/self/fdinfo/{}", file.as_raw_fd());
+    let info = std::fs::read_to_string(&path).with_context(|| format!("cannot read {path}"))?;
+    info.lines().find_map(|line| line.strip_prefix("mnt_id:")?.trim().parse().ok()).with_context(|| format!("{path} names no mount"))
 }
 
 /// The mounts that another process sees; none if it has exited.

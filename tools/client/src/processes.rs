@@ -2,8 +2,9 @@
 //!
 //! Invariant: only `/proc` and attributes that the kernel has cached are read, so a mount that hangs cannot block the search.
 
-use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
-use std::{collections::BTreeSet, fmt, fs, path::PathBuf};
+use crate::mounts;
+use rustix::fs::{AtFlags, CWD, Mode, OFlags, StatxFlags, open, statx};
+use std::{collections::BTreeSet, fmt, fs, path::Path, path::PathBuf};
 
 /// Further items of a list are only counted.
 const MAX_NAMED: usize = 5;
@@ -46,11 +47,18 @@ pub fn find(device: &str) -> BTreeSet<MountUser> {
         for link in open_files(pid).chain(others) {
             let Ok(stat) = statx(CWD, &link, AtFlags::STATX_DONT_SYNC, StatxFlags::MNT_ID) else { continue };
             if format!("{}:{}", stat.stx_dev_major, stat.stx_dev_minor) == device {
-                users.insert(MountUser { pid, mount_id: stat.stx_mnt_id });
+                let is_reported = StatxFlags::from_bits_retain(stat.stx_mask).contains(StatxFlags::MNT_ID);
+                let mount_id = if is_reported { Some(stat.stx_mnt_id) } else { look_up_mount_id(&link) };
+                users.extend(mount_id.map(|mount_id| MountUser { pid, mount_id }));
             }
         }
     }
     users
+}
+
+/// For kernels before Linux 5.8, whose statx(2) does not report it. `None` if the process has closed the file meanwhile.
+fn look_up_mount_id(link: &Path) -> Option<u64> {
+    mounts::id_of(&open(link, OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).ok()?).ok()
 }
 
 /// Names these users. The daemon holds its own mount while it has attached images. `None` if there are no users.

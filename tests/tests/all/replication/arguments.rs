@@ -68,18 +68,24 @@ fn a_restricted_receiver_stays_below_its_directory(sites: &Sites) -> Result {
     let outside = set.path(B, "replica-of-others");
     [&allowed, &outside].into_iter().try_for_each(fs::create_dir)?;
     symlink(&outside, allowed.join("link"))?;
+    // This mount has the same device number as the directory above it.
+    let bound = allowed.join("bound");
+    fs::create_dir(&bound)?;
+    tool("mount", &["--bind", &text(&outside), &text(&bound)])?;
     let via = receiver(&format!("--only '{}'", allowed.display()));
     for (path, code, reason) in [
         ("replica-of-others/vm", NEEDS_DECISION, "may only write"),
         ("replica/../replica-of-others/vm", NEEDS_DECISION, "may only write"),
         ("replica/.hidden/vm", NEEDS_DECISION, "may only write"),
         ("replica/link/vm", FAILED, "symbolic link"),
+        ("replica/bound/vm", FAILED, "mount point"),
     ] {
         let target = set.path(B, path);
         let output = luna(&["send", &text(set.image_dir(A)), "--dir", &text(set.replica_dir(A)), "--via", &via, "--to", &text(&target)])?;
         expect_exit(&output, code, reason)?;
-        ensure!(names_in(&outside)?.is_empty() && names_in(&allowed)? == ["link"], "{} was created", target.display());
+        ensure!(names_in(&outside)?.is_empty() && names_in(&allowed)? == ["bound", "link"], "{} was created", target.display());
     }
+    tool("umount", &[&text(&bound)])?;
     let output = luna(&set.send_args(A, &via, &[]))?;
     set.expect_round(A, output)?;
     Ok(())

@@ -73,7 +73,8 @@ impl Disks {
 
 /// What this system lacks, if that is why `luna attach` has failed with `error`.
 fn why_files(error: &str) -> Option<String> {
-    (error.contains("/dev/mapper/control: ") || error.contains("loop device: /dev/loop")).then(|| format!("'luna attach' failed: {error}"))
+    let causes = ["/dev/mapper/control: ", "loop device: /dev/loop", "needs Linux 5.8"];
+    causes.iter().any(|cause| error.contains(cause)).then(|| format!("'luna attach' failed: {error}"))
 }
 
 #[cfg(test)]
@@ -81,10 +82,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_an_inaccessible_driver_is_a_reason_for_files() {
+    fn only_a_missing_driver_or_an_old_kernel_is_a_reason_for_files() {
         for error in [
             "/dev/mapper/control: Operation not permitted (os error 1); the kernel needs the module dm_mod",
             "cannot make a loop device: /dev/loop-control: No such file or directory (os error 2)",
+            "cannot make a loop device: LOOP_CONFIGURE, which needs Linux 5.8, has failed: Invalid argument (os error 22)",
         ] {
             assert_eq!(why_files(error), Some(format!("'luna attach' failed: {error}")));
         }

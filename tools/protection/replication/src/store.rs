@@ -9,7 +9,7 @@ use luna_client::held_locks::{self, HeldLock};
 use luna_client::mounts::{self, Mount};
 use luna_client::snapshots::attribute::{path_of, volume_of};
 pub(crate) use luna_format::lock_files::{RECEIVE_LOCK, SEND_LOCK, SERVICE_LOCK};
-use rustix::fs::{FlockOperation, Mode, OFlags, ResolveFlags, flock};
+use rustix::fs::{FlockOperation, Mode, OFlags, flock};
 use rustix::io::Errno;
 use serde::Serialize;
 use std::{
@@ -67,10 +67,13 @@ pub(crate) fn json_text(value: &impl Serialize) -> Result<String> {
     Ok(text + "\n")
 }
 
+fn open_directory(path: &Path) -> std::io::Result<File> {
+    OpenOptions::new().read(true).custom_flags(libc::O_DIRECTORY).open(path)
+}
+
 impl Store {
     pub(crate) fn open(path: &Path) -> Result<Self> {
-        let directory = OpenOptions::new().read(true).custom_flags(libc::O_DIRECTORY).open(path);
-        Self::new(directory.with_context(|| format!("cannot open {}", escaped(path)))?)
+        Self::new(open_directory(path).with_context(|| format!("cannot open {}", escaped(path)))?)
     }
 
     fn new(directory: File) -> Result<Self> {
@@ -94,9 +97,8 @@ impl Store {
         let mut components = relative.components().peekable();
         while let Some(component) = components.next() {
             let Component::Normal(name) = component else { bail!("{}: the path contains '..'", context()) };
-            let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
-            let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_XDEV;
-            let open = || rustix::fs::openat2(&directory, name, flags, Mode::empty(), resolve);
+            // `O_PATH` pins whatever has the name, without opening it. openat2(2) could do the checks too, but needs Linux 5.6.
+            let open = || rustix::fs::openat(&directory, name, OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty());
             let opened = match open() {
                 Err(Errno::NOENT) => {
                     // The last directory holds the data of VMs. Those above it can be shared with the sets of other users.
@@ -108,13 +110,15 @@ impl Store {
                 }
                 opened => opened,
             };
+            let entry = File::from(opened.with_context(context)?);
+            // The mount is checked first, because the attributes of another one may hang.
             ensure!(
-                !matches!(opened, Err(Errno::LOOP | Errno::XDEV)),
+                mounts::id_of(&entry)? == mounts::id_of(&directory)? && !entry.metadata().with_context(context)?.is_symlink(),
                 "{}: {} is a symbolic link or a mount point",
                 context(),
                 escaped(name)
             );
-            directory = opened.with_context(context)?.into();
+            directory = open_directory(&path_of(&entry)).with_context(context)?;
         }
         Self::new(directory)
     }

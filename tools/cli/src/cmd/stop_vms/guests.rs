@@ -8,13 +8,12 @@ use anyhow::{Context, Result};
 use luna_client::mounts::{self, Mount, parse_number};
 use luna_client::processes::{open_files, try_process_ids};
 use luna_sys::mapper::Number;
-use rustix::event::{PollFd, PollFlags, poll};
+use luna_sys::process::ProcessHandle;
 use rustix::fs::{AtFlags, CWD, FileType, Statx, StatxFlags};
-use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
+use rustix::process::{Pid, Signal};
 use std::{
     collections::BTreeSet,
-    fmt, fs,
-    os::fd::OwnedFd,
+    fmt, fs, io,
     path::{Path, PathBuf},
     time::{Duration, Instant},
 };
@@ -29,24 +28,24 @@ pub(super) struct Guest {
     pid: Pid,
     /// The process's cgroup, whose name tells the administrator which guest it is.
     cgroup: String,
-    /// Refers to this process even if its ID is reused.
-    pidfd: OwnedFd,
+    handle: ProcessHandle,
+    /// SIGKILL has been sent to it.
+    pub(super) is_killed: bool,
 }
 
 impl Guest {
     /// SIGKILL also ends a QEMU that is stopped or hangs. An orderly shutdown is impossible without disks.
-    fn kill(&self) -> rustix::io::Result<()> {
-        pidfd_send_signal(&self.pidfd, Signal::KILL)
+    fn kill(&self) -> io::Result<()> {
+        self.handle.signal(Signal::KILL)
     }
 
     /// Asks it to exit, as systemd does at the end of a shutdown.
-    pub(super) fn terminate(&self) -> rustix::io::Result<()> {
-        pidfd_send_signal(&self.pidfd, Signal::TERM)
+    pub(super) fn terminate(&self) -> io::Result<()> {
+        self.handle.signal(Signal::TERM)
     }
 
     fn exits_within(&self, limit: Duration) -> bool {
-        let limit = limit.try_into().unwrap_or_default();
-        poll(&mut [PollFd::new(&self.pidfd, PollFlags::IN)], Some(&limit)).is_ok_and(|ready| ready > 0)
+        self.handle.wait(limit).unwrap_or(false)
     }
 }
 
@@ -65,7 +64,7 @@ struct Process {
     is_qemu: bool,
     has_file_open: bool,
     /// Only for a QEMU process and for the init process of a container.
-    pidfd: Option<OwnedFd>,
+    handle: Option<ProcessHandle>,
 }
 
 /// The guests that use one of `devices`. `table` is this host's mount table. Logs the containers that are spared.
@@ -101,16 +100,18 @@ pub(super) fn find(devices: &Devices, table: &[Mount]) -> Result<Vec<Guest>> {
         say(&format!("spared the container with process ID {pid} (cgroup {}), because {reason}", cgroup(&process.dir)));
         false
     };
-    let guests = processes.into_iter().filter(|process| process.pidfd.is_some() && is_affected(process)).filter_map(|process| {
+    let guests = processes.into_iter().filter(|process| process.handle.is_some() && is_affected(process)).filter_map(|process| {
         let kind = if process.is_qemu { "VM" } else { "container" };
-        Some(Guest { kind, pid: process.pid, cgroup: cgroup(&process.dir), pidfd: process.pidfd? })
+        Some(Guest { kind, pid: process.pid, cgroup: cgroup(&process.dir), handle: process.handle?, is_killed: false })
     });
     Ok(guests.collect())
 }
 
-pub(super) fn kill_all(guests: &[Guest]) {
+pub(super) fn kill_all(guests: &mut [Guest]) {
     for guest in guests {
-        match guest.kill() {
+        let result = guest.kill();
+        guest.is_killed = result.is_ok();
+        match result {
             Ok(()) => say(&format!("killed {guest}")),
             Err(error) => say(&format!("cannot kill {guest}: {error}")),
         }
@@ -126,14 +127,14 @@ pub(super) fn wait_for_exit(guests: &mut Vec<Guest>, limit: Duration) {
 /// Returns `None` if the process has exited.
 fn examine(pid: Pid, devices: &Devices) -> Option<Process> {
     // If the ID is reused after this, the signal goes nowhere.
-    let pidfd = pidfd_open(pid, PidfdFlags::empty()).ok()?;
+    let handle = ProcessHandle::open(pid).ok()?;
     let dir = PathBuf::from(format!("/proc/{}", pid.as_raw_nonzero()));
     let namespace = dir.join("ns/pid").read_link().ok()?;
     let is_qemu = dir.join("exe").read_link().is_ok_and(|program| is_qemu(&program));
-    let pidfd = (is_qemu || is_container_init(&dir)).then_some(pidfd);
+    let handle = (is_qemu || is_container_init(&dir)).then_some(handle);
     let files = open_files(pid.as_raw_nonzero().get().cast_unsigned());
     let has_file_open = files.filter_map(|file| device_of_data(&file)).any(|(device, ino)| devices.contains_file(device, ino));
-    Some(Process { pid, dir, namespace, is_qemu, has_file_open, pidfd })
+    Some(Process { pid, dir, namespace, is_qemu, has_file_open, handle })
 }
 
 /// Whether this is QEMU's system emulator, and not a tool such as `qemu-img`.

@@ -58,7 +58,7 @@ fn run(args: &StopVms) -> Result<()> {
         let inodes = inodes.split_whitespace().map(str::parse).collect::<Result<_, _>>().context(on_evict::LOST_INODES)?;
         let table = mounts::table()?;
         let mut guests = guests::find(&Devices::of_files(mount_device, &inodes, device_owner, &table), &table)?;
-        kill_all(&guests);
+        kill_all(&mut guests);
         wait_for_exit(&mut guests, EXIT_TIMEOUT);
         ensure!(guests.is_empty(), "not all guests have exited");
         return Ok(());
@@ -78,7 +78,7 @@ fn run(args: &StopVms) -> Result<()> {
     if guests.is_empty() {
         say(&format!("no VM or container uses {shown}"));
     }
-    kill_all(&guests);
+    kill_all(&mut guests);
     let fstab_entry = lost.as_ref().map(remount::fstab_entry);
     wait_for_exit(&mut guests, EXIT_TIMEOUT);
     if !guests.is_empty() && !is_reused {
@@ -89,7 +89,7 @@ fn run(args: &StopVms) -> Result<()> {
         }
         wait_for_exit(&mut guests, EXIT_TIMEOUT);
     }
-    for guest in &guests {
+    for guest in guests.iter().filter(|guest| guest.is_killed) {
         say(&format!("{guest} cannot exit while its I/O is queued in the kernel; restore a path to the LUN, or reboot this host"));
     }
     match fstab_entry.transpose()? {

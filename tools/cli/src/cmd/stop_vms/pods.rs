@@ -67,7 +67,7 @@ fn release(claims: &BTreeMap<Number, PathBuf>) -> Result<()> {
         say(&format!("stopping {pod} for the shutdown"));
     }
     wait_for_exit(&mut pods, GRACE_PERIOD);
-    kill_all(&pods);
+    kill_all(&mut pods);
     wait_for_exit(&mut pods, EXIT_TIMEOUT);
     for mount in table.iter().rev().filter(|mount| parse_number(&mount.device).is_some_and(|device| devices.contains(device))) {
         // The unmount writes nothing back if another container has a private copy of the mount.
