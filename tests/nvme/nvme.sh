@@ -43,12 +43,12 @@ module() {
     local file other name=${1//-/_}
     [ ! -e "initramfs/lib/$name.ko" ] && [ ! -e "$2/$name.ko" ] || return 0
     mkdir -p "$2"
-    file=$(find kernel -name "${name//_/[-_]}.ko.xz")
+    file=$(find kernel -name "${name//_/[-_]}.ko*")
     if [ -z "$file" ]; then
         grep -rq --include=modules.builtin "/${name//_/[-_]}\.ko" kernel || die "the kernel has no module $name"
         return
     fi
-    xz -dc "$file" >"$2/$name.ko"
+    xz -dcf "$file" >"$2/$name.ko"
     # This also drops the signature. Verifying it and the type information would take a third of each boot.
     objcopy --remove-section=.BTF "$2/$name.ko"
     for other in $(tr '\0' '\n' <"$2/$name.ko" | sed -n 's/^depends=//p' | tr , ' '); do module "$other" "$2"; done

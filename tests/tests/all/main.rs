@@ -69,6 +69,7 @@ mod mount_helper;
 mod netns;
 mod no_answer;
 mod nvme;
+mod old_kernel;
 mod on_evict;
 mod operations;
 mod outages;

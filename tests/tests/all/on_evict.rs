@@ -49,7 +49,7 @@ impl Process {
     }
 
     /// The first process of a PID namespace, which has `file` open and `root` as its root directory.
-    fn namespace(root: &Path, file: &Path) -> Result<Self> {
+    pub(crate) fn namespace(root: &Path, file: &Path) -> Result<Self> {
         let script = r#"open(my $file, "<", $ARGV[1]) or die; chroot($ARGV[0]) or die; $| = 1; print "ready\n"; <STDIN>"#;
         Self::start(Command::new("unshare").args(["--pid", "--kill-child", "perl", "-e", script]).arg(root).arg(file))
     }

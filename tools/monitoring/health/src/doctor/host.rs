@@ -37,7 +37,7 @@ pub(super) fn clock(scene: &Scene) -> Vec<Finding> {
         return Vec::new();
     }
     let why = "file timestamps may differ between hosts, which confuses backup software (leases are not affected)";
-    let advice = "apt install chrony, or timedatectl set-ntp true";
+    let advice = "install chrony, or run timedatectl set-ntp true";
     vec![finding(State::Warn, HOST, "the clock is not synchronized", why, advice)]
 }
 

@@ -10,6 +10,7 @@ mod boot;
 mod cluster;
 pub mod fragmentation;
 mod host;
+mod kernel;
 mod lun;
 mod lvm;
 mod mount_points;
@@ -65,6 +66,7 @@ const fn check(name: &'static str, group: Group, run: fn(&Scene) -> Vec<Finding>
 const CHECKS: &[Check] = &[
     check("fuse", Group::Host, host::fuse),
     check("fuse-timeout", Group::Host, host::fuse_timeout),
+    check("kernel", Group::Host, kernel::features),
     check("host-name", Group::Host, host::name),
     check("clock", Group::Host, host::clock),
     check("run-dir", Group::Host, host::run_dir),
@@ -203,7 +205,7 @@ fn line(f: &Finding) -> String {
 fn this_host() -> Result<Scene> {
     let dead = mounts::all_luna()?.into_iter().map(|m| m.dir).filter(|dir| daemon::has_exited(dir));
     let is_clock_right = luna_sys::clock::is_synchronized();
-    Ok(Scene { root: "/".into(), is_clock_right, dead_mounts: dead.collect(), ..Scene::default() })
+    Ok(Scene { root: "/".into(), is_clock_right, missing_calls: kernel::probe_calls(), dead_mounts: dead.collect(), ..Scene::default() })
 }
 
 /// Whether the volume on the LUN has format 0. False if the LUN does not reply in time.

@@ -2,14 +2,13 @@
 //!
 //! Invariant: the path of a storage is looked up in the mount table and never accessed, so a mount that hangs cannot block them.
 
+use super::kernel::{MIN_VERSION_FOR_SHARED_MMAP, version_of};
 use super::scene::{Finding, HOST, Scene, State, finding};
 use luna_client::manual::page;
 use luna_client::{mounts, paste};
 use std::path::Path;
 
 const PLUGIN: &str = "usr/share/perl5/PVE/Storage/Custom/LunaPlugin.pm";
-/// The first Linux version in which a file that is opened for direct I/O by FUSE can be mapped shared, as swtpm does with its state.
-const MIN_KERNEL_FOR_TPM: [u32; 2] = [6, 6];
 /// HA starts the guests of a failed node after 120 s, and Luna needs some of that time to fence and recover the node.
 const MAX_EVICTION_MS_FOR_HA: u64 = 90_000;
 
@@ -93,8 +92,7 @@ pub(super) fn storage(scene: &Scene) -> Vec<Finding> {
 /// A virtual TPM needs a recent kernel.
 pub(super) fn kernel(scene: &Scene) -> Vec<Finding> {
     let release = scene.read("proc/sys/kernel/osrelease");
-    let version: Vec<u32> = release.split(['.', '-']).take(2).map_while(|number| number.parse().ok()).collect();
-    if !is_node(scene) || version.len() < 2 || version.as_slice() >= MIN_KERNEL_FOR_TPM.as_slice() {
+    if !is_node(scene) || version_of(&release).is_none_or(|version| version >= MIN_VERSION_FOR_SHARED_MMAP) {
         return Vec::new();
     }
     let why = "VMs whose TPM state is on a Luna volume, such as Windows 11, cannot start";

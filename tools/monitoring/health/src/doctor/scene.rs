@@ -55,6 +55,7 @@ pub(super) struct Scene {
     pub(super) root: PathBuf,
     /// See [`luna_sys::clock`].
     pub(super) is_clock_right: Option<bool>,
+    pub(super) missing_calls: MissingCalls,
     /// Mount points whose daemon has ended.
     pub(super) dead_mounts: Vec<PathBuf>,
     pub(super) held_volumes: Vec<HeldVolume>,
@@ -70,6 +71,13 @@ pub(super) struct Scene {
     pub(super) mount: Option<Mount>,
     /// The LUNs of the given or mounted volume.
     pub(super) signatures: Vec<Signature>,
+}
+
+/// The system calls that the kernel lacks, or that a seccomp filter disables.
+#[derive(Default)]
+pub(super) struct MissingCalls {
+    pub(super) pidfd_open: bool,
+    pub(super) open_tree: bool,
 }
 
 /// What other programs find at the start of a volume's LUN.
