@@ -3,6 +3,7 @@
 #   make demo          shows Luna on this host: three mounts of one LUN, and a VM that migrates, survives a daemon crash and fails over to a second site
 #   make install       builds Luna and installs the same files as the package
 #   make deb           builds the Debian packages luna and luna-proxmox in target/packages; make repo makes a signed apt repository of them
+#   make dist          builds a binary for glibc 2.17 and later, as an archive with an installer and as RPMs, in target/dist
 #   make csi-image     builds the container image of the Kubernetes CSI driver in target/packages
 #   make test          all tests without a real mount, and one or two with real mounts for each promise in tests/promises
 #   make test-all      also the other real mounts, the SAN guests, the CSI calls, the previous release, packages, linters and the manual
@@ -14,7 +15,7 @@
 # Open-ended tests: soak, busy, linear, rounds, fuzz. make fstests FSTESTS=DIR runs a built fstests tree. make deny checks the dependencies.
 SHELL := /bin/bash
 export PATH := $(HOME)/.cargo/bin:$(PATH)
-.PHONY: demo test test-all test-release test-esxi test-proxmox test-csi test-kubernetes built packages tests safety clippy rest doc book bench bench-csi bench-micro bench-san soak busy linear san rounds model-large fuzz fstests lint fix build deny setup-% install deb repo csi-image
+.PHONY: demo test test-all test-release test-esxi test-proxmox test-csi test-kubernetes test-old-kernel built packages tests safety clippy rest doc book bench bench-csi bench-micro bench-san soak busy linear san rounds model-large fuzz fstests lint fix build deny setup-% install deb dist test-dist repo csi-image
 
 setup-%:
 	@tests/setup.sh $*
@@ -77,6 +78,10 @@ test-proxmox: setup-test built
 test-csi: setup-test-all built
 	$(TIMED) "CSI calls" tests/csi/run.sh
 	$(TIMED) "CSI calls on the SAN" tests/csi/run.sh --san
+
+# Runs the conformance suites on Linux 5.10, or on another kernel: OLD_KERNEL="--kernel BZIMAGE" (docs/internals/conformance.md).
+test-old-kernel: setup-test-all built
+	tests/old-kernel/run.sh $(OLD_KERNEL)
 
 # Runs the CSI driver under two real kubelets (tests/kubernetes/README.md). LUNA_BIN and LUNA_CSI_BIN name other binaries.
 test-kubernetes: setup-kubernetes
@@ -197,7 +202,16 @@ PACKAGES := target/packages
 deb: setup-deb
 	integrations/debian/build.sh $(PACKAGES) $(VERSION)
 
-# Adds these packages to the apt repository REPO, which hosts find at URL. KEY is a GPG key of yours; without KEY, a new one is used once, for a try.
+# The same for other distributions; VERSION is an RPM version with its release, in the same form.
+DIST := target/dist
+dist: setup-dist
+	integrations/portable/build.sh $(DIST) $(VERSION)
+
+# Installs the results of `make dist` in throwaway copies of this host, and runs the binary on glibc 2.17.
+test-dist: dist setup-test-dist
+	tests/dist/run.sh $(DIST)
+
+# Adds the Debian packages to the apt repository REPO, which hosts find at URL. KEY is a GPG key of yours; without KEY, a new one is used once, for a try.
 REPO ?= target/repo
 URL ?= file:$(abspath $(REPO))
 repo: deb

@@ -1,5 +1,5 @@
 #!/bin/sh
-# Copies all files of Luna for `make install` and for the Debian package. BINARY must run on this machine.
+# Copies all files of Luna for `make install`, for the packages and for the installer of the archive. BINARY must run on this machine.
 #
 #   integrations/install.sh BINARY PREFIX [ROOT]
 set -eu

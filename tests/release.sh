@@ -35,6 +35,8 @@ tests/timed.sh "Debian packages, beside the guests" nice -n 19 make --no-print-d
 packages=$!
 step tests/timed.sh "long SAN and NVMe cases" make --no-print-directory san
 wait $packages || failures+=("make deb")
+step tests/timed.sh "archive and RPMs" make --no-print-directory test-dist
+step tests/timed.sh "old kernel" make --no-print-directory test-old-kernel
 # The measurements also check their own setup.
 step tests/timed.sh "measurements" make --no-print-directory bench-micro bench-san
 [ ${#failures[@]} = 0 ]

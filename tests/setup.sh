@@ -1,7 +1,7 @@
 #!/bin/bash
 # Installs the Debian packages that the build, the demo, the tests and the benchmarks of Luna need. Run it as root.
 #
-#   tests/setup.sh build|book|demo|deb|csi-image|lint|test|test-all|bench|exports|older-libvirt|fstests|kubernetes
+#   tests/setup.sh build|book|demo|deb|dist|test-dist|csi-image|lint|test|test-all|bench|exports|older-libvirt|fstests|kubernetes
 #
 # It never changes or removes installed packages. If nothing is missing, it starts no package tool, so it can run before every `make`.
 # It starts and enables no services, and writes only through apt, to the directory of rustup, and to target/ (the kernel for the virtual
@@ -53,7 +53,7 @@ test | test-all | bench)
     ;;
 esac
 case $what in
-demo | test | test-all | bench | kubernetes)
+demo | test | test-dist | test-all | bench | kubernetes)
     want qemu-img qemu-utils
     want qemu-system-x86_64 qemu-system-x86
     # Only the static busybox runs in an initramfs without libraries.
@@ -77,13 +77,21 @@ test-all)
     ;;
 esac
 case $what in
-deb | test-all)
+deb | test-dist | test-all)
     want dh debhelper
     want gpg gpg
     want gpg-agent gpg-agent
     want apt-ftparchive apt-utils
     ;;
 esac
+case $what in
+dist | test-dist | test-all)
+    want rpmbuild rpm
+    want objdump binutils
+    want pip3 python3-pip
+    ;;
+esac
+[[ $what != test-dist && $what != test-all ]] || want rpmlint rpmlint
 case $what in
 test-all | bench)
     want ip iproute2
@@ -215,13 +223,13 @@ guest_kernel() {
     compgen -G "$dir/vmlinuz-*" >/dev/null
 }
 case $what in
-demo | test | test-all | bench | kubernetes)
+demo | test | test-dist | test-all | bench | kubernetes)
     # Without this kernel, the demo moves a plain writer process instead of a virtual machine, and prints that.
     guest_kernel || lacks "no guest kernel: the demo cannot run a virtual machine"
     ;;
 esac
 case $what in
-demo | test | test-all | bench | kubernetes)
+demo | test | test-dist | test-all | bench | kubernetes)
     [ -e /dev/fuse ] || modprobe fuse || { say "no /dev/fuse: this machine's kernel has no FUSE"; exit 1; }
     ;;
 esac
@@ -261,6 +269,18 @@ if [ "$what" = book ] && ! has_suitable_mdbook; then
     if ! have micromamba || ! micromamba create -q -y -p "$PWD/target/mdbook" -c conda-forge "mdbook=$mdbook_version" >&2; then
         cargo install mdbook --version "$mdbook_version" --locked --debug --no-default-features --features search --root target/mdbook -q
     fi
+fi
+# Zig compiles and links against the symbols of an old glibc. Debian has no package of it.
+if [ "$what" = dist ] && [ ! -x target/zigbuild/bin/cargo-zigbuild ]; then
+    say "unpacking Zig and cargo-zigbuild into target/zigbuild (not installed)"
+    python3 -m pip install --quiet --disable-pip-version-check --upgrade --target target/zigbuild cargo-zigbuild==0.24.1 ziglang==0.15.2
+fi
+# The C library of CentOS 7 and XCP-ng 8, as conda-forge ships it for compilers.
+if [ "$what" = test-dist ] && ! compgen -G 'target/glibc-2.17/*/sysroot/lib64/libc.so.6' >/dev/null; then
+    say "unpacking glibc 2.17 into target/glibc-2.17 (not installed)"
+    rm -rf target/glibc-2.17
+    micromamba create -q -y -p "$PWD/target/glibc-2.17" -c conda-forge sysroot_linux-64=2.17 >&2 ||
+        lacks "cannot unpack glibc 2.17; is micromamba installed?"
 fi
 # External POSIX test cases. Debian has no package for them.
 if [ "$what" = test-all ] && ! have pjdfstest; then

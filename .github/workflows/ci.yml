@@ -28,7 +28,7 @@ jobs:
         run: |
           chmod 1777 /tmp
           apt-get update
-          apt-get install -y --no-install-recommends build-essential ca-certificates git kmod procps python3-pip
+          apt-get install -y --no-install-recommends build-essential bzip2 ca-certificates git kmod procps python3-pip
           git config --system --add safe.directory '*'
       - uses: actions/checkout@v4
         with:
@@ -37,6 +37,9 @@ jobs:
           persist-credentials: false
       - if: github.event_name != 'schedule'
         run: .ci/run
+      # It provides the old C library for make test-dist.
+      - if: github.event_name == 'schedule'
+        uses: mamba-org/setup-micromamba@v2
       - if: github.event_name == 'schedule'
         run: make test-release
 

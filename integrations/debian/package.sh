@@ -40,18 +40,7 @@ cp -r "$selftest/lib/Luna" debian/luna-proxmox/usr/share/perl5/
 install -m 644 "$tree/docs/proxmox-selftest.md" debian/luna-proxmox/usr/share/doc/luna-proxmox/
 install -d debian/luna-proxmox/usr/share/man/man8
 pod2man --section 8 --center Luna --release "luna $version" "$selftest/luna-proxmox-selftest" debian/luna-proxmox/usr/share/man/man8/luna-proxmox-selftest.8
-# The program contains libraries whose licences ask for their text. Each text appears once, after the names of its libraries.
-awk -F'"' '/^name/ { name = $2 } /^version/ { print name "-" $2 }' "$tree/Cargo.lock" | while read -r library; do
-    find "${CARGO_HOME:-$HOME/.cargo}"/registry/src/*/"$library" -maxdepth 1 -type f 2>/dev/null || true
-done | grep -E '/(LICEN[CS]E|COPYING|COPYRIGHT|NOTICE)[^/]*$' | xargs -d '\n' sha1sum | sort -u | {
-    last=
-    while read -r sum text; do
-        if [ -n "$last" ] && [ "$last" != "$sum" ]; then printf '\n%s\n\n----\n' "$(cat "$before")"; fi
-        echo "$text" | sed 's|.*/\([^/]*/[^/]*\)$|\1|'
-        last=$sum before=$text
-    done
-    printf '\n%s\n' "$(cat "$before")"
-} >debian/luna/usr/share/doc/luna/licences
+"$tree/integrations/licences.sh" >debian/luna/usr/share/doc/luna/licences
 
 # The documents stay uncompressed, because they refer to each other by name. Debug information is not shipped: the same commit can be built again.
 for step in dh_installdocs dh_installchangelogs dh_installman dh_lintian "dh_compress -X.md -X.conf" "dh_strip --no-automatic-dbgsym" dh_fixperms \

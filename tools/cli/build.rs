@@ -52,7 +52,8 @@ fn checked_out_commit(root: &Path) -> Option<String> {
 
 fn main() {
     println!("cargo::rerun-if-changed=build.rs");
-    println!("cargo::rustc-link-arg-bins=-Wl,--wrap=madvise");
+    // This is the only spelling of `--wrap=madvise` that the linker of `make dist` accepts too.
+    println!("cargo::rustc-link-arg-bins=-Wl,-wrap,madvise");
     let commit = if ARCHIVED_COMMIT.starts_with('$') {
         checked_out_commit(Path::new("../..")).unwrap_or_else(|| {
             println!("cargo::warning=git cannot tell the commit of this tree, so 'luna --version' will show it as unknown");

@@ -1,7 +1,7 @@
-//! The Debian packages: made from the binary under test, and installed from a signed repository in a throwaway copy of this machine.
+//! The Debian packages, the RPM and the archive: made from the binary under test, and installed in a throwaway copy of this machine.
 
 use anyhow::ensure;
-use luna_tests::{Result, copied_machine::Shared, copied_machine::tree, tool};
+use luna_tests::{Result, copied_machine::Shared, copied_machine::tree, luna_bin, tool};
 use std::fs;
 
 /// Install, mount by fstab, upgrade and remove under a running mount, purge: `tests/machine/package.sh`.
@@ -21,6 +21,18 @@ fn a_package_lives_on_a_machine() -> Result {
     args.extend(packages.iter().map(|p| p.display().to_string()));
     tool(&script, &args)?;
     let out = shared.run("package.sh")?;
+    ensure!(out.code == 0 && out.out.ends_with("== all is well\n"), "{}{}", out.out, out.err);
+    Ok(())
+}
+
+/// `tests/machine/portable.sh`. `make test-dist` repeats it with the binary that users get.
+#[test]
+fn the_archive_and_the_rpm_install_the_files_of_the_debian_package() -> Result {
+    let shared = Shared::new("portable")?;
+    shared.make_packages("deb", "1-1")?;
+    let script = tree().join("integrations/portable/package.sh").display().to_string();
+    tool(&script, &[luna_bin().canonicalize()?, shared.path("dist")])?;
+    let out = shared.run("portable.sh")?;
     ensure!(out.code == 0 && out.out.ends_with("== all is well\n"), "{}{}", out.out, out.err);
     Ok(())
 }
