@@ -18,6 +18,14 @@ use std::{
 /// Interval in which the status line of a service is checked.
 const STATUS: Duration = Duration::from_secs(2);
 
+/// Arguments of systemd-run that older versions refuse, each after the property that it sets. They remove a scope that has failed, and keep
+/// systemd from killing a whole scope for lack of memory.
+const OPTIONAL_SCOPE_ARGUMENTS: [(&str, &str); 3] = [
+    ("CollectMode", "--collect"),
+    ("OOMPolicy", "--property=OOMPolicy=continue"),
+    ("ManagedOOMPreference", "--property=ManagedOOMPreference=omit"),
+];
+
 /// The command that starts the program `luna` as the daemon of a mount on `dir`.
 ///
 /// systemd ends all processes of a service or a login session with it. At a shutdown, it stops sessions immediately, while VMs
@@ -37,23 +45,22 @@ pub fn scope_command(luna: &Path, description: &str) -> Option<Command> {
         return None;
     }
     let mut command = Command::new("systemd-run");
-    command.args(["--scope", "--quiet", "--collect", "--slice=system.slice", "--property=DefaultDependencies=no"]);
-    command.args(oom_properties());
+    command.args(["--scope", "--quiet", "--slice=system.slice", "--property=DefaultDependencies=no"]);
+    command.args(known_scope_arguments(&scope_properties()));
     command.arg(format!("--description={description}")).arg("--").arg(luna);
     Some(command)
 }
 
-/// Keeps systemd from killing a whole scope for lack of memory. Older versions would refuse a property that their scopes do not have.
-fn oom_properties() -> Vec<String> {
+/// Those of [`OPTIONAL_SCOPE_ARGUMENTS`] that this systemd knows. `properties` is the output of `systemctl show` for a scope.
+fn known_scope_arguments(properties: &str) -> impl Iterator<Item = &'static str> {
+    let is_known = |name: &str| properties.lines().any(|line| line.split_once('=').is_some_and(|(known, _)| known == name));
+    OPTIONAL_SCOPE_ARGUMENTS.into_iter().filter(move |(property, _)| is_known(property)).map(|(_, argument)| argument)
+}
+
+fn scope_properties() -> String {
     let mut show = Command::new("systemctl");
-    show.args(["show", "init.scope", "--property=OOMPolicy,ManagedOOMPreference"]).env_remove("NOTIFY_SOCKET");
-    let known = show.output().map(|output| String::from_utf8_lossy(&output.stdout).into_owned()).unwrap_or_default();
-    let wanted = [("OOMPolicy=", "continue"), ("ManagedOOMPreference=", "omit")];
-    wanted
-        .iter()
-        .filter(|(key, _)| known.lines().any(|line| line.starts_with(key)))
-        .map(|(key, value)| format!("--property={key}{value}"))
-        .collect()
+    show.args(["show", "init.scope"]).args(OPTIONAL_SCOPE_ARGUMENTS.map(|(property, _)| format!("--property={property}")));
+    show.env_remove("NOTIFY_SOCKET").output().map(|output| String::from_utf8_lossy(&output.stdout).into_owned()).unwrap_or_default()
 }
 
 /// Marks the mount on `dir` as a network file system, like the option `_netdev` of mount(8).
@@ -148,6 +155,14 @@ mod tests {
     use super::*;
     use luna_control::Reply;
     use serde_json::json;
+
+    #[test]
+    fn an_old_systemd_gets_only_the_arguments_that_it_knows() {
+        let arguments = |properties| known_scope_arguments(properties).collect::<Vec<_>>();
+        assert_eq!(arguments(""), [""; 0], "version 219, as in XCP-ng 8");
+        assert_eq!(arguments("CollectMode=inactive\n"), ["--collect"]);
+        assert_eq!(arguments("ManagedOOMPreference=none\nOOMPolicy=stop\nCollectMode=inactive\n").len(), 3);
+    }
 
     #[test]
     fn the_summary_is_one_line() {

@@ -1,15 +1,16 @@
-//! Signals another process and waits for its exit, even on a kernel without pidfds (before Linux 5.3).
+//! Refers to other processes and their files, even on a kernel without pidfds (before Linux 5.3).
 //!
 //! Invariant: a signal reaches only the process for which the handle was opened, even if its ID has been reused since. kill(2) cannot
 //! promise that, because the ID may change hands after any check.
 
 use rustix::event::{PollFd, PollFlags, poll};
-use rustix::fs::{Mode, OFlags, fcntl_setfl, open, openat};
+use rustix::fs::{AtFlags, CWD, Mode, OFlags, StatxFlags, fcntl_setfl, open, openat, statx};
 use rustix::io::Errno;
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal, test_kill_process};
 use std::fs::File;
 use std::io::{self, Read, Write};
 use std::os::fd::{AsRawFd, OwnedFd};
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 /// Without a pidfd, nothing announces the exit of a process that is not a child.
@@ -28,6 +29,15 @@ enum Reference {
 /// Whether the kernel has pidfds, and allows this process to use them.
 pub fn has_pidfds() -> bool {
     !pidfd_open(rustix::process::getpid(), PidfdFlags::empty()).is_err_and(is_unavailable)
+}
+
+/// The inode number of an open file, from its link in `/proc/PID/fd` and the text of its `fdinfo`. Sends no request to its file system.
+pub fn inode_of(descriptor: &Path, fdinfo: &str) -> Option<u64> {
+    match fdinfo.lines().find_map(|line| line.strip_prefix("ino:")) {
+        Some(number) => number.trim().parse().ok(),
+        // The field is missing before Linux 5.14.
+        None => statx(CWD, descriptor, AtFlags::STATX_DONT_SYNC, StatxFlags::INO).ok().map(|cached| cached.stx_ino),
+    }
 }
 
 /// Whether this error of a system call means that the kernel lacks it. The seccomp filters of older container runtimes answer `EPERM`.
@@ -190,6 +200,15 @@ mod tests {
         assert!(reused.wait(Duration::ZERO)?);
         of_second.signal(Signal::TERM)?;
         assert_eq!(second.wait()?.signal(), Some(libc::SIGTERM));
+        Ok(())
+    }
+
+    #[test]
+    fn an_inode_is_found_with_any_format_of_fdinfo() -> io::Result<()> {
+        let file = File::open("/")?;
+        let descriptor = format!("/proc/self/fd/{}", file.as_raw_fd());
+        assert_eq!(inode_of(descriptor.as_ref(), "pos:\t0\nmnt_id:\t25\nino:\t77\n"), Some(77));
+        assert_eq!(inode_of(descriptor.as_ref(), "pos:\t0\nmnt_id:\t25\n"), Some(rustix::fs::fstat(&file)?.st_ino));
         Ok(())
     }
 

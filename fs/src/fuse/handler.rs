@@ -50,6 +50,7 @@ const STEPS_PER_KILL_CHECK: u32 = 64;
 
 impl Filesystem for FuseHandler {
     fn init(&mut self, _req: &Request, config: &mut KernelConfig) -> std::io::Result<()> {
+        self.has_kill_suidgid_flag = config.kernel_abi() >= fuser::Version(7, 31);
         let wanted = [
             InitFlags::FUSE_ASYNC_READ,
             InitFlags::FUSE_BIG_WRITES,
@@ -365,7 +366,7 @@ impl Filesystem for FuseHandler {
         fh: FileHandle,
         offset: u64,
         data: &[u8],
-        write_flags: WriteFlags,
+        mut write_flags: WriteFlags,
         flags: OpenFlags,
         _lock_owner: Option<LockOwner>,
         reply: ReplyWrite,
@@ -373,6 +374,9 @@ impl Filesystem for FuseHandler {
         let request = self.begin_for(req);
         if is_resent(req) && flags.0 & libc::O_APPEND != 0 {
             return reply.error(Errno::EIO);
+        }
+        if !self.has_kill_suidgid_flag && req.uid() != 0 {
+            write_flags |= WriteFlags::FUSE_WRITE_KILL_SUIDGID;
         }
         request.write_data(Transfer { tid: req.pid(), fh, offset, flags }, ino, data, write_flags, reply);
     }

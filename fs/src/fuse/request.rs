@@ -134,6 +134,8 @@ pub(super) struct FuseHandler {
     pub(super) root_attributes: Arc<RootAttributes>,
     pub(super) look_ahead: Arc<LookAhead>,
     pub(super) root: Ino,
+    /// The kernel says which writes must clear set-ID bits. Before Linux 5.2, it does not, and leaves the bits alone for direct I/O.
+    pub(super) has_kill_suidgid_flag: bool,
 }
 
 /// A request that a FUSE thread handles. When it is dropped, the thread sends what was submitted to the LUN, and receives completions. That may last
@@ -173,7 +175,14 @@ impl Drop for FuseRequest<'_> {
 impl FuseHandler {
     pub(super) fn new(fs: &Arc<Fs>, session: &Arc<SessionState>) -> Self {
         let root = fs.volume.sb().root_ino;
-        Self { fs: Arc::clone(fs), session: Arc::clone(session), root_attributes: Arc::default(), look_ahead: Arc::default(), root }
+        Self {
+            fs: Arc::clone(fs),
+            session: Arc::clone(session),
+            root_attributes: Arc::default(),
+            look_ahead: Arc::default(),
+            root,
+            has_kill_suidgid_flag: true,
+        }
     }
 
     pub(super) fn begin(&self) -> FuseRequest<'_> {

@@ -30,7 +30,7 @@ use crate::lock_times::timed;
 use crate::pace::TimedDisk;
 use crate::{AlignedBuf, DataQueue, Disk, Durability, LeaseGate, ReadDone, Reservation, WriteDone};
 use luna_sys::aio::{Batch, Completions, MAX_BATCH, Transfer, collected};
-use luna_sys::{Workers, buffers, lane};
+use luna_sys::{Workers, buffers, kernel, lane};
 
 /// For a slower device, I/O is only collected while the lanes are behind. At 1 ms, holding I/O back costs 5% of the IOPS.
 const MAX_LATENCY_FOR_BATCHES: Duration = Duration::from_micros(500);
@@ -39,6 +39,9 @@ const MAX_LATENCY_FOR_BATCHES: Duration = Duration::from_micros(500);
 pub(crate) const MAX_IO_BYTES: usize = 128 << 10;
 /// I/O that is waiting for a stalled device must fail when this host is evicted.
 const LEASE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Older kernels accept `RWF_NOWAIT` for direct I/O on any block device, and then wait all the same.
+const MIN_KERNEL_FOR_NOWAIT: kernel::Version = [5, 13];
 
 /// The device, with the lease and the reservation that must be checked before each I/O.
 pub(crate) struct Device {
@@ -98,7 +101,8 @@ impl AsyncDevice {
     pub(crate) fn start(device: Device, threads: Arc<Threads>) -> Option<Self> {
         let delegated = Completions::new(1, device.depth).ok().filter(|group| group.context(0, 0).is_some())?;
         let workers = Workers::new("luna-submit", 2);
-        let shared = Shared { device, delegated, threads, workers, state: Mutex::default(), may_wait: false.into(), is_slow: false.into() };
+        let may_wait = AtomicBool::new(!kernel::is_at_least(MIN_KERNEL_FOR_NOWAIT));
+        let shared = Shared { device, delegated, threads, workers, state: Mutex::default(), may_wait, is_slow: false.into() };
         Some(Self { shared: Arc::new(shared) })
     }
 

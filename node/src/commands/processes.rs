@@ -1,12 +1,13 @@
 //! Finds the processes of this host that have an image or its block device open.
 //!
-//! Invariant: no link in `/proc` is followed, because that would send a request to a file system, possibly to this daemon.
+//! Invariant: only what the kernel has cached is read, because a request to a file system might go to this daemon.
 
 use crate::state::MountState;
 use luna_control::disks::{HostUse, Process};
 use luna_format::Ino;
 use luna_format::retained::printable;
 use luna_fs::mount::Fs;
+use luna_sys::process::inode_of;
 use std::fs::{read, read_dir, read_link, read_to_string};
 use std::path::{Path, PathBuf};
 
@@ -15,7 +16,7 @@ const MAX_PROCESSES: usize = 100;
 const MAX_NAME_CHARS: usize = 64;
 
 struct Wanted<'a> {
-    ino: String,
+    ino: Ino,
     /// The device number of the mount, as `MAJOR:MINOR`.
     file_system: Option<&'a str>,
     device_paths: Vec<PathBuf>,
@@ -33,7 +34,7 @@ pub(super) fn use_of(mount: &MountState, fs: &Fs, ino: Ino) -> Option<HostUse> {
     let device = attachment.map(|disk| disk.device);
     let mut device_paths = Vec::from_iter(device.as_ref().map(PathBuf::from));
     device_paths.extend(device.as_ref().and_then(|path| std::fs::canonicalize(path).ok()));
-    let wanted = Wanted { ino: ino.to_string(), file_system: mount.disks.file_system.get().map(String::as_str), device_paths };
+    let wanted = Wanted { ino, file_system: mount.disks.file_system.get().map(String::as_str), device_paths };
     let pids = read_dir("/proc").into_iter().flatten().flatten().filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok());
     let found = pids.filter(|pid| *pid != std::process::id()).filter_map(|pid| wanted.examine(pid, holders.contains(&pid)));
     Some(HostUse { host: mount.options.name.clone(), device, locked, holder, processes: found.take(MAX_PROCESSES).collect() })
@@ -56,7 +57,9 @@ impl Wanted<'_> {
         let info = read_to_string(process.join("fdinfo").join(descriptor.file_name()?)).ok()?;
         let field = |name: &str| info.lines().find_map(|line| line.strip_prefix(name)).map(str::trim);
         let flags = i32::from_str_radix(field("flags:")?, 8).ok().filter(|flags| flags & libc::O_PATH == 0)?;
-        let is_wanted = self.device_paths.contains(&target) || field("ino:")? == self.ino && self.is_own_mount(process, field("mnt_id:")?);
+        let mount_id = field("mnt_id:")?;
+        let is_image = || inode_of(descriptor, &info) == Some(self.ino) && self.is_own_mount(process, mount_id);
+        let is_wanted = self.device_paths.contains(&target) || is_image();
         is_wanted.then_some(flags & libc::O_ACCMODE != libc::O_RDONLY)
     }
 

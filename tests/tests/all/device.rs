@@ -151,6 +151,23 @@ fn one_path_of_a_multipath_device_is_refused() -> Result {
     Ok(())
 }
 
+/// Unlike NBD, a block device gets its I/O through the kernel's AIO.
+#[test]
+fn concurrent_writes_reach_the_device() -> Result {
+    let Some(lun) = Loop::new("aio")? else { return Ok(()) };
+    let fio = |pass: &str| {
+        let job = "--name=job --filename=MNT/disk --size=8m --rw=randwrite --ioengine=libaio --iodepth=16 --direct=1 --verify=crc32c";
+        tool("fio", &lun.words(&format!("{job} --verify_state_save=0 {pass}")))
+    };
+    lun.luna("mkfs --yes --slots 2 DEV")?.ok("mkfs")?;
+    for pass in ["--do_verify=0 --end_fsync=1", "--verify_only"] {
+        lun.luna("mount DEV MNT --name a --listen 127.0.0.1:0 -o sync")?.ok("mount")?;
+        fio(pass)?;
+        lun.luna("umount MNT")?.ok("umount")?;
+    }
+    lun.luna("fsck -n DEV")?.ok("fsck").map(drop)
+}
+
 #[test]
 fn a_read_only_device_is_refused_at_once() -> Result {
     let Some(l) = Loop::new("ro")? else { return Ok(()) };

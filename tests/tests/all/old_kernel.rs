@@ -3,7 +3,12 @@
 use crate::on_evict::Process;
 use anyhow::ensure;
 use luna_tests::{Cluster, Output, Result, Setup, copied_machine::tree, luna_bin, run, tool, wait_until};
-use std::{fs, os::unix::fs::symlink, path::Path, time::Duration};
+use std::{
+    fs,
+    os::unix::fs::{PermissionsExt, symlink},
+    path::Path,
+    time::Duration,
+};
 
 const LIMIT: Duration = Duration::from_secs(90);
 
@@ -79,5 +84,21 @@ fn vms_are_stopped_and_what_cannot_work_is_refused_and_listed() -> Result {
     ensure!(!log().contains("its I/O is queued"), "{}", log());
     drop(container);
     cluster.mount(host)?;
+    cluster.finish()
+}
+
+/// On a recent kernel, this passes without Luna's fallback.
+#[test]
+fn an_unprivileged_write_clears_the_set_id_bits() -> Result {
+    let cluster = Cluster::with("set-id", Setup { hosts: 1, ..Setup::default() })?;
+    let file = cluster.path(0, "program");
+    for (user, mode) in [(0, 0o6777), (65534, 0o777)] {
+        fs::write(&file, "old")?;
+        fs::set_permissions(&file, fs::Permissions::from_mode(0o6777))?;
+        tool("sh", &["-c", &format!("setpriv --reuid {user} echo new 1<>\"$0\""), &file.display().to_string()])?;
+        // The kernel may still have the old mode in its cache.
+        let stored = tool("stat", &["--cached=never", "--format=%a", &file.display().to_string()])?;
+        ensure!(stored.trim() == format!("{mode:o}"), "a write of user {user} has left the mode {stored}");
+    }
     cluster.finish()
 }

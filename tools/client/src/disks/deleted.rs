@@ -7,6 +7,7 @@ use super::disk::{Disk, Opener};
 use crate::paste::{self, word};
 use crate::{mounts, processes};
 use luna_control::disks::OpenDisk;
+use luna_sys::process::inode_of;
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs::{read_dir, read_to_string},
@@ -56,7 +57,8 @@ fn openers(device: &str, inodes: &BTreeSet<u64>) -> Vec<(u64, Opener)> {
         let mut seen = BTreeSet::new();
         for fd in read_dir(process.join("fdinfo")).into_iter().flatten().flatten() {
             let info = read_to_string(fd.path()).unwrap_or_default();
-            let (Some(inode), Some(mount)) = (field(&info, "ino:"), field(&info, "mnt_id:")) else { continue };
+            let Some(inode) = inode_of(&process.join("fd").join(fd.file_name()), &info) else { continue };
+            let Some(mount) = field(&info, "mnt_id:") else { continue };
             if !inodes.contains(&inode) || seen.contains(&inode) {
                 continue;
             }

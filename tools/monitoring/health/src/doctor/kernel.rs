@@ -1,9 +1,7 @@
 //! Lists the features that this host's kernel cannot support. They are no faults, because VMs run without them.
 
 use super::scene::{Finding, HOST, MissingCalls, Scene, State, finding};
-
-/// The major and minor number of a release of Linux.
-pub(super) type Version = [u32; 2];
+use luna_sys::kernel::{Version, version_of};
 
 /// The first version in which a file that is opened for direct I/O by FUSE can be mapped shared, as swtpm does with its state.
 pub(super) const MIN_VERSION_FOR_SHARED_MMAP: Version = [6, 6];
@@ -22,12 +20,6 @@ pub(super) fn probe_calls() -> MissingCalls {
     // A kernel that has the call rejects the empty path.
     let opened = rustix::mount::open_tree(rustix::fs::CWD, "", rustix::mount::OpenTreeFlags::OPEN_TREE_CLOEXEC);
     MissingCalls { pidfd_open: !luna_sys::process::has_pidfds(), open_tree: opened.is_err_and(|error| error == rustix::io::Errno::NOSYS) }
-}
-
-/// `None` if the text of `uname -r` does not start with a version.
-pub(super) fn version_of(release: &str) -> Option<Version> {
-    let mut numbers = release.split(['.', '-']).map(str::parse);
-    Some([numbers.next()?.ok()?, numbers.next()?.ok()?])
 }
 
 pub(super) fn features(scene: &Scene) -> Vec<Finding> {

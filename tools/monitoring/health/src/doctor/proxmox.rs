@@ -2,10 +2,11 @@
 //!
 //! Invariant: the path of a storage is looked up in the mount table and never accessed, so a mount that hangs cannot block them.
 
-use super::kernel::{MIN_VERSION_FOR_SHARED_MMAP, version_of};
+use super::kernel::MIN_VERSION_FOR_SHARED_MMAP;
 use super::scene::{Finding, HOST, Scene, State, finding};
 use luna_client::manual::page;
 use luna_client::{mounts, paste};
+use luna_sys::kernel::version_of;
 use std::path::Path;
 
 const PLUGIN: &str = "usr/share/perl5/PVE/Storage/Custom/LunaPlugin.pm";
