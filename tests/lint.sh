@@ -1,6 +1,6 @@
 #!/bin/bash
-# Runs the usual linter of each language over this tree: clippy and rustfmt for Rust, shellcheck, perlcritic, ruff, GCC's analyzer, and
-# those of the dashboard.
+# Runs the usual linter of each language over this tree: clippy and rustfmt for Rust, shellcheck, perlcritic, ruff, mypy, GCC's analyzer,
+# and those of the dashboard.
 #
 #   tests/lint.sh [format] [clippy] [scripts]     only these parts; "scripts" is everything but Rust
 #
@@ -42,5 +42,10 @@ if [ ${#python[@]} -gt 0 ]; then
     [ -x target/ruff/bin/ruff ] || python3 -m pip install --quiet --target target/ruff ruff
     PYTHONPATH=target/ruff target/ruff/bin/ruff check --isolated "${python[@]}"
 fi
+mypy_version=2.5.0
+mypy=target/mypy-$mypy_version
+[ -x $mypy/bin/mypy ] || python3 -m pip install --quiet --target $mypy mypy==$mypy_version
+# The stand-ins have the types of XCP-ng's storage manager.
+PYTHONPATH=$mypy MYPYPATH=integrations/xcp-ng/t/sm python3 -m mypy --strict --no-error-summary --cache-dir $mypy/cache integrations/xcp-ng/driver
 for file in tests/bench/c/*.c; do cc -Wall -Wextra -Werror -fanalyzer -S -o /dev/null "$file"; done
 tools/monitoring/web/lint.sh

@@ -1,0 +1,5 @@
+"""Stands in for sm's search for HBAs."""
+
+
+def adapters() -> None:
+    pass
