@@ -166,8 +166,8 @@ class LunaSR(FileSR.FileSR):
                 text = f"{luna_host.cluster_name(util.get_this_host())}: {problem.message}"
                 self.session.xenapi.message.create("LUNA_SR_UNUSABLE", ALERT_PRIORITY, "SR", sr_uuid, text)
             luna_lun.of(self).restore_paths()
-        except (LunaError, xs_errors.SRException, util.SMException) as error:
-            # An exception would end the checks of all other SRs.
+        except Exception as error:  # noqa: BLE001
+            # Any exception would end the checks of all other SRs.
             util.SMlog(f"Luna: cannot check SR {sr_uuid}: {error}")
 
     def vdi(self, uuid: str) -> "LunaVDI":

@@ -167,6 +167,11 @@ class Mount:
         outage = problems.get("lun-away") or problems.get("write-protected")
         if outage is not None:
             return Problem(Condition.WAITING, f"cannot use {self.directory}: {outage['why']}; {outage['do']}")
+        # I/O blocks long before the lease expires and the daemon reports a problem.
+        silence_ms = max((lun["ms"] for lun in status["silent_luns"]), default=None)
+        if silence_ms is not None:
+            message = f"cannot use {self.directory}: the LUN has not answered for {silence_ms // 1000} s; see 'multipath -ll'"
+            return Problem(Condition.WAITING, message)
         return None
 
     def _problem_with_options(self, entry: Entry) -> Optional[Problem]:
@@ -179,7 +184,8 @@ class Mount:
             return None
         # The remount also fails if the daemon has exited since its reply.
         self.status()
-        return Problem(Condition.UNSAFE, f"{self.directory} lacks the mount option 'sync', which tapdisk needs ({result.message}); {REPLUG}")
+        message = f"{self.directory} lacks the mount option 'sync', which tapdisk needs ({result.message}); {REPLUG}"
+        return Problem(Condition.UNSAFE, message)
 
     def _has_daemon_exited(self) -> bool:
         """Only the kernel can tell. A daemon that does not reply may still serve VMs."""

@@ -74,8 +74,8 @@ def provide_unused(device: str, sr_uuid: str) -> Volume:
         words = [luna_command.LUNA, "mkfs", "--yes", "--slots", str(SLOTS), "--label", volume.label, device]
         result = luna_command.run(words, MKFS_TIMEOUT_S)
         if result.status != 0:
-            advice = f"to overwrite data that is not needed, run 'luna mkfs --force --slots {SLOTS} --label {volume.label}' on the LUN first"
-            raise LunaError(f"cannot create the SR: {result.message}; {advice}")
+            overwrite = f"luna mkfs --force --slots {SLOTS} --label {volume.label} DEVICE"
+            raise LunaError(f"cannot create the SR: {result.message}. If the LUN has data that is not needed, first run: {overwrite}")
     elif volume.sr_uuid() is not None:
         raise LunaError(f"cannot create the SR: {device} holds SR {volume.sr_uuid()}; use 'xe sr-introduce' for it, or choose another LUN")
     elif not volume.is_unused():

@@ -34,6 +34,7 @@ class HostTest(unittest.TestCase):
         self.label = f"sr-{UUID}"
         self.options = []
         self.problems = []
+        self.silent_luns = []
         self.members = ["a"]
         self.failing = set()
         self.calls = []
@@ -88,7 +89,8 @@ class HostTest(unittest.TestCase):
 
     def luna_status(self, words):
         members = [{"name": name, "state": "member"} for name in self.members]
-        return int(self.label is None), json.dumps({"volume": {"label": self.label}, "problems": self.problems, "members": members})
+        report = {"volume": {"label": self.label}, "problems": self.problems, "members": members, "silent_luns": self.silent_luns}
+        return int(self.label is None), json.dumps(report)
 
     def luna_mkfs(self, words):
         self.label = words[words.index("--label") + 1]

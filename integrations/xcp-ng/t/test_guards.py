@@ -58,6 +58,11 @@ class Guards(HostTest):
         self.add_problem("lun-away")
         self.assert_refused("why lun-away; what to do")
 
+    def test_an_outage_before_the_lease_has_expired(self):
+        self.set_mount("fuse.luna")
+        self.silent_luns.append({"ms": 5000})
+        self.assert_refused("not answered for 5 s")
+
     def test_a_silent_daemon(self):
         self.set_mount("fuse.luna")
         self.failing.add("status")
