@@ -87,7 +87,8 @@ def relabel_empty(mount: Mount, label: str) -> None:
     """Gives a mounted volume to another owner. Fails if it has files, or if other hosts use it."""
     names = sorted(os.listdir(mount.directory))
     if names:
-        raise LunaError(f"the Luna volume '{mount.label}' still has files, such as '{names[0]}'; move or delete them")
+        advice = "delete the disks of an SR with 'xe vdi-destroy', and move any other files away"
+        raise LunaError(f"the Luna volume '{mount.label}' still has files, such as '{names[0]}'; {advice}")
     hosts = sorted(member["name"] for member in mount.status()["members"] if member["state"] == "member")
     if len(hosts) > 1:
         raise LunaError(f"the Luna volume '{mount.label}' is mounted on {', '.join(hosts)}; unmount it on the other hosts")
