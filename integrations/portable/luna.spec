@@ -21,10 +21,24 @@ Up to 64 hosts mount the same LUN (iSCSI, Fibre Channel, NVMe or NBD) at the
 same time, and every host sees every disk image. VMs migrate between hosts
 while the LUN stays in place. Images are thin, with instant snapshots.
 
+%package xcp-ng
+Summary: Luna volumes as storage repositories of XCP-ng (preview)
+Group: System Environment/Base
+BuildArch: noarch
+AutoReqProv: no
+Requires: luna = %{version}-%{release}
+Requires: python3
+Requires: sm
+
+%description xcp-ng
+Adds the SR type 'luna' to XCP-ng 8.3: thin VHD files on a shared LUN.
+This is a preview, and no XCP-ng host has been tried.
+
 %install
 cd "%{luna_tree}"
 integrations/install.sh "%{luna_binary}" /usr "%{buildroot}"
 install -m 644 LICENSE-APACHE LICENSE-MIT "%{buildroot}/usr/share/doc/luna/"
+integrations/xcp-ng/install.sh "%{buildroot}"
 integrations/licences.sh | gzip -9n >"%{buildroot}/usr/share/doc/luna/licences.gz"
 cd "%{buildroot}/usr/share"
 mv zsh/vendor-completions zsh/site-functions
@@ -57,6 +71,7 @@ if [ -d /run/systemd/system ]; then systemctl daemon-reload || :; fi
 /usr/sbin/*luna
 /usr/libexec/luna
 /usr/lib/systemd/system/*
+%exclude /usr/lib/systemd/system/luna-sr-gc@.service
 /usr/lib/systemd/system-generators/luna-generator
 /usr/lib/udev/rules.d/*
 /usr/share/bash-completion/completions/luna
@@ -64,6 +79,11 @@ if [ -d /run/systemd/system ]; then systemctl daemon-reload || :; fi
 /usr/share/zsh/site-functions/_luna
 %doc /usr/share/doc/luna
 %doc /usr/share/man/man8/*
+
+%files xcp-ng
+%config(noreplace) /etc/xapi.conf.d/zz-luna.conf
+/opt/xensource/sm/*
+/usr/lib/systemd/system/luna-sr-gc@.service
 
 %changelog
 * %{luna_date} The Luna authors <luna@example.org> - %{version}-%{release}

@@ -375,7 +375,7 @@ impl Filesystem for FuseHandler {
         if is_resent(req) && flags.0 & libc::O_APPEND != 0 {
             return reply.error(Errno::EIO);
         }
-        if !self.has_kill_suidgid_flag && req.uid() != 0 {
+        if !self.has_kill_suidgid_flag && req.uid() != Some(0) {
             write_flags |= WriteFlags::FUSE_WRITE_KILL_SUIDGID;
         }
         request.write_data(Transfer { tid: req.pid(), fh, offset, flags }, ino, data, write_flags, reply);

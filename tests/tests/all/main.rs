@@ -122,3 +122,4 @@ mod vmfs;
 mod wall_clock;
 mod web;
 mod write_protection;
+mod xcp_ng;
