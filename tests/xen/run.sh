@@ -39,7 +39,9 @@ build_initramfs() {
     cp "$(command -v busybox)" "$dom0/bin"
     cp -r "$packages/modules/dom0" "$dom0/lib"
     ln -s "$packages/vmlinux" "$dom0/test/vmlinux"
-    strip -o "$dom0/test/luna" "$luna"
+    # A copy, because a build may replace the program during the run. In the initramfs, it would slow down the boot.
+    cp "$luna" "$out/build/luna"
+    ln -s "$out/build/luna" "$dom0/test/luna"
     script_of_guide /etc/xen/scripts/block-luna >"$dom0/test/block-luna"
     script_of_guide /usr/local/sbin/stop-xen-guests >"$dom0/test/stop-xen-guests"
     pack "$dom0" >"$out/build/initrd"
@@ -49,7 +51,8 @@ build_initramfs() {
 boot() {
     local shared=security_model=none,multidevs=remap
     cd "$out"
-    timeout --foreground --kill-after 10 "$limit_s" qemu-system-x86_64 -accel tcg "${CPU[@]}" -m 2304M -nodefaults -no-reboot -display none \
+    timeout --foreground --kill-after 10 "$limit_s" \
+        qemu-system-x86_64 -accel tcg "${CPU[@]}" -m 2304M -nodefaults -no-reboot -display none \
         -kernel ../packages/xen -append "$XEN_OPTIONS" -initrd "../packages/vmlinux $LINUX_OPTIONS,build/initrd" -serial stdio \
         -virtfs "local,path=/,mount_tag=host,readonly=on,$shared" -virtfs "local,path=.,mount_tag=out,$shared" \
         -virtfs "local,path=../packages/root,mount_tag=packages,readonly=on,$shared" </dev/null | tee console

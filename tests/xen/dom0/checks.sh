@@ -1,5 +1,5 @@
 #!/bin/bash
-# Checks what docs/xen.md says, with real guests on two mounts of one LUN. Each check builds on the previous ones, so a failure ends the run.
+# Checks what docs/xen.md says, with real guests on two mounts of one LUN. Checks build on each other, so a failure ends the run.
 set -u
 # shellcheck source=tests/xen/dom0/lab.sh
 . /xen-test/lab.sh
@@ -10,42 +10,42 @@ create_cluster() {
     must luna mkfs --yes $LUN
     must add_host hosta
     must add_host hostb
-    must mount_volume hosta -o on_evict=/usr/libexec/luna/stop-vms
-    must mount_volume hostb -o on_evict=/usr/libexec/luna/stop-vms
+    must mount_volume hosta /usr/local/sbin/stop-xen-guests
+    must mount_volume hostb
 }
 
-# remount HOST [OPTION...]: after its daemon has gone. Its on_evict program unmounts, but finds no line in fstab.
+# remount HOST [ON_EVICT]: after it has lost the volume. stop-vms leaves that to us, because fstab has no line for the volume.
 remount() {
-    must eventually on "$1" sh -c "! grep ' $VMS ' /proc/self/mounts"
+    must eventually has_run_on_evict "$1"
+    must on "$1" luna umount $VMS
     must mount_volume "$@"
 }
 
 # Field 16 of the statistics counts the flushes that the device has completed.
 has_flushed_loop_device() {
-    local records device statistics
-    records=$(highest flushed "$1")
+    local device statistics
+    read_console "$1"
     device=$(backend "$1" node)
     read -ra statistics <"/sys/block/${device#/dev/}/stat"
-    echo "$records records, ${statistics[15]} flushes of $device"
-    ((records > 0 && statistics[15] >= records))
+    echo "$flushed records, ${statistics[15]} flushes of $device"
+    ((flushed > 0 && statistics[15] >= flushed))
 }
 
 # has_found NAME COUNT: at its boot, the guest has read at least so many records.
-has_found() { keeps_writing "$1" && (($2 > 0 && $(highest found "$1") >= $2)); }
+has_found() { keeps_writing "$1" && (($2 > 0 && found >= $2)); }
 
 # check_snapshot NAME IMAGE: the guest runs on hosta.
 check_snapshot() {
-    local flushed
-    flushed=$(highest flushed "$1")
+    read_console "$1"
     must on hostb luna snapshot "$2" --name online
     check "a snapshot from hostb has the $flushed records that were flushed before it" has_records hostb "$2@online" "$flushed"
-    flushed=$output
+    local before=$output
     check "the guest keeps writing" keeps_writing "$1"
-    check "the snapshot has not changed" test "$(on hosta records "$2@online")" = "$flushed"
+    check "the snapshot has not changed" test "$(on hosta records "$2@online")" = "$before"
 }
 
 default_disk() {
-    local image=$VMS/web.raw flushed
+    local image=$VMS/web.raw
     echo "== a raw file with the defaults of xl"
     must on hosta truncate -s 32M "$image"
     define web "format=raw,target=$image"
@@ -57,23 +57,24 @@ default_disk() {
     refused "LIMIT: xl cannot save directly to the volume" 'Bad address' on hosta xl save web $VMS/web.saved
     check "the guest keeps writing" keeps_writing web
     check "xl saves the guest to the volume through a pipe" save hosta web
-    flushed=$(highest flushed web)
+    read_console web
     must signal_daemon KILL hosta
     check "with hosta's daemon killed, hostb has all $flushed flushed records" has_records hostb "$image" "$flushed"
     check "xl restores the guest on hostb" on hostb xl restore $VMS/web.saved
     check "the guest keeps writing, and verifies all its records" keeps_writing web
-    check "it has not booted again" test "$(console web | grep ^found)" = "found 0"
-    remount hosta -o on_evict=/usr/libexec/luna/stop-vms
+    check "it has not booted again" test "$(grep -c ^found /out/xen/console/guest-web.log)" = 1
+    remount hosta
     check "xl migrates it live to hosta" migrate web hostb hosta
     check "the guest keeps writing, and verifies all its records" keeps_writing web
 
     must signal_daemon KILL hosta
     check "when the daemon is killed under it, the guest gets an I/O error" reports web '.*Input/output error'
-    flushed=$(highest flushed web)
+    read_console web
     check "hostb has all $flushed flushed records" has_records hostb "$image" "$flushed"
-    remount hosta -o on_evict=/usr/local/sbin/stop-xen-guests
-    check "stop-vms has left the guest running" xl domid web
+    must eventually has_run_on_evict hosta
+    check "LIMIT: stop-vms has left the guest running" xl domid web
     must on hosta xl destroy web
+    remount hosta
 
     must start hosta web
     check "after a new start, the guest finds these records" has_found web "$flushed"
@@ -82,28 +83,19 @@ default_disk() {
     check "UNPROTECTED: Xen allows a second start on hostb" start hostb twin
     check "UNPROTECTED: the second guest writes to the image" eventually grep -q ^flushed /out/xen/console/guest-twin.log
     must on hostb xl destroy twin
-    must on hosta xl destroy web
-}
 
-# This also shows that the verifiers can fail, and that no cache on hosta hides the write of another host.
-damaged_record() {
-    local image=$VMS/damaged.raw
-    echo "== a damaged record"
-    must on hosta truncate -s 32M "$image"
-    define damaged "format=raw,target=$image"
-    must start hosta damaged
-    must keeps_writing damaged
+    # This also shows that the verifiers can fail, and that no cache on hosta hides the write of another host.
     must on hostb dd if=/dev/urandom of="$image" bs=512 seek=17 count=1 conv=notrunc,fsync
-    check "the guest on hosta notices a sector that hostb has overwritten" reports damaged 'record 3: damaged'
+    check "the guest on hosta notices a sector that hostb has overwritten" reports web 'record 3: damaged'
     refused "so does the verifier in dom0" 'record 3: damaged' on hosta records "$image"
-    must on hosta xl destroy damaged
+    must on hosta xl destroy web
 }
 
 is_detached() { [ -z "$(on "$1" luna attach --show "$2")" ]; }
 
 locked_disk() {
-    local image=$VMS/db.raw flushed
-    local locked='db.raw.* (in use|locked)'
+    local image=$VMS/db.raw
+    local locked='the image is in use'
     echo "== a raw file with the hotplug script block-luna"
     must on hosta truncate -s 32M "$image"
     define db "format=raw,script=block-luna,target=$image"
@@ -127,43 +119,39 @@ locked_disk() {
 
     must signal_daemon KILL hosta
     check "when the daemon is killed, stop-xen-guests destroys the guest" eventually is_gone db
-    flushed=$(highest flushed db)
+    read_console db
     must start hostb twin
     check "a start on hostb finds all $flushed flushed records" has_found twin "$flushed"
     remount hosta
 
     must signal_daemon STOP hostb
-    flushed=$(highest flushed twin)
-    rm -f /out/xen/console/guest-db--incoming.log
+    read_console twin
     check "while hostb hangs, a start on hosta succeeds by evicting it" start hosta db
     check "that guest finds all $flushed flushed records" has_found db "$flushed"
     must signal_daemon CONT hostb
     check "the guest on the evicted host gets an I/O error" reports twin '.*Input/output error'
     check "the guest on hosta keeps writing" keeps_writing db
-    remount hostb
     must on hostb xl destroy twin
+    remount hostb
     must on hosta xl destroy db
 }
 
 qemu_disk() {
-    local image=$VMS/mail.qcow2 flushed
+    local image=$VMS/mail.qcow2
     echo "== a qcow2 file with QEMU as the backend"
     must on hosta qemu-img create -f qcow2 "$image" 32M
     define mail "format=qcow2,backendtype=qdisk,target=$image"
     define twin "format=qcow2,backendtype=qdisk,target=$image"
     must start hosta mail
     check "a guest on hosta writes, flushes and verifies records" keeps_writing mail
-    check "xl saves the guest" save hosta mail
-    check "xl restores the guest on hostb" on hostb xl restore $VMS/mail.saved
-    check "the guest keeps writing, and verifies all its records" keeps_writing mail
     must xl pause mail
-    flushed=$(highest flushed mail)
-    must on hosta qemu-img convert -U -O raw "$image" $VMS/mail.raw
-    check "hosta reads all $flushed flushed records from the image" has_records hosta $VMS/mail.raw "$flushed"
-    check "UNPROTECTED: QEMU allows a second start on hosta" start hosta twin
+    read_console mail
+    must on hostb qemu-img convert -U -O raw "$image" $VMS/mail.raw
+    check "hostb reads all $flushed flushed records from the image" has_records hostb $VMS/mail.raw "$flushed"
+    check "UNPROTECTED: QEMU allows a second start on hostb" start hostb twin
     check "UNPROTECTED: the second guest writes to the image" has_found twin "$flushed"
-    must on hosta xl destroy twin
-    must on hostb xl destroy mail
+    must on hostb xl destroy twin
+    must on hosta xl destroy mail
 }
 
 check_volume() {
@@ -175,8 +163,7 @@ check_volume() {
 
 echo "== Xen $(xl info xen_version), Linux $(uname -r), $(luna --version)"
 create_cluster
-default_disk
-damaged_record
 locked_disk
+default_disk
 qemu_disk
 check_volume

@@ -5,7 +5,7 @@
 # it was started, so a guest uses the mount of its host. The hosts share the kernel, the hypervisor and XenStore.
 LUN=nbd://127.0.0.1/vms
 VMS=/srv/vms
-MAX_STEP_S=180
+MAX_STEP_S=60
 
 # Does not access a mount, which may hang.
 give_up() {
@@ -31,7 +31,7 @@ run() {
     [ "$first" = $command ] || give_up "$what: '$*' has not ended after $MAX_STEP_S s"
     kill $timer
     output=$(</tmp/step)
-    printf '$ %s\n%s\n[%s]\n' "$*" "$output" $status >>/out/steps
+    printf '$ %s\n%s\n[%s]\n' "$*" "$output" "$status at $SECONDS s" >>/out/steps
 }
 
 # must COMMAND...: a step that only prepares a check.
@@ -54,7 +54,7 @@ refused() {
     echo "ok      $1"
 }
 
-eventually() { until "$@"; do sleep 0.5; done; }
+eventually() { until "$@"; do sleep 1; done; }
 
 add_host() {
     mkdir -p /run/hosts /run/luna $VMS
@@ -65,8 +65,13 @@ add_host() {
 # on HOST COMMAND...
 on() { nsenter --mount="/run/hosts/$1" "${@:2}"; }
 
-# mount_volume HOST [OPTION...]
-mount_volume() { on "$1" luna mount $LUN $VMS --name "$1" --listen 127.0.0.1:0 -o "log=/out/$1.log" "${@:2}"; }
+# mount_volume HOST [ON_EVICT]
+mount_volume() {
+    on "$1" luna mount $LUN $VMS --name "$1" --listen 127.0.0.1:0 -o "log=/out/$1.log,on_evict=${2:-/usr/libexec/luna/stop-vms}"
+}
+
+# Whether that program has finished since the last mount of this host.
+has_run_on_evict() { grep 'the on_evict program' "/out/$1.log" | tail -n 1 | grep -q 'has finished'; }
 
 # signal_daemon SIGNAL HOST
 signal_daemon() { kill "-$1" "$(pgrep -o -f "luna mount .*--name $2 ")"; }
@@ -78,14 +83,14 @@ name = "$1"
 memory = 128
 kernel = "/xen-test/vmlinux"
 ramdisk = "/xen-test/guest.cpio"
-extra = "console=hvc0 quiet mitigations=off init_on_alloc=0 audit=0 cryptomgr.notests"
+extra = "console=hvc0 quiet mitigations=off init_on_alloc=0 audit=0 cryptomgr.notests rodata=off"
 disk = [ "vdev=xvda,$2" ]
 EOF
 }
 
 # start HOST NAME
 start() {
-    rm -f "/out/xen/console/guest-$2.log"
+    rm -f "/out/xen/console/guest-$2"{,--incoming}.log
     on "$1" xl create "/tmp/$2.cfg"
 }
 
@@ -97,34 +102,48 @@ save() {
 # migrate NAME FROM TO: nsenter takes the place of ssh.
 migrate() { on "$2" xl migrate -s '' "$1" "nsenter --target 1 --mount nsenter --mount=/run/hosts/$3 xl migrate-receive"; }
 
-# The destination of a migration keeps the log of its first name.
-console() { cat "/out/xen/console/guest-$1"{,--incoming}.log 2>/dev/null | tr -d '\r'; }
-
-# highest WORD NAME: the highest number that the guest has printed after this word, or 0.
-highest() { console "$2" | awk -v word="$1" '$1 == word && $2 > highest { highest = $2 } END { print highest + 0 }'; }
+# read_console NAME: sets `found`, `flushed` and `verified` to the highest number that the guest has printed with that word, and `error`.
+# It starts no process, which is slow in an emulated dom0. The destination of a migration keeps the log of its first name.
+read_console() {
+    local log word number
+    found=0 flushed=0 verified=0 error=
+    for log in "/out/xen/console/guest-$1"{,--incoming}.log; do
+        [ -e "$log" ] || continue
+        while IFS=$' \r' read -r word number; do
+            case $word in
+            found | flushed | verified) [[ $number =~ ^[0-9]+$ ]] && ((number > ${!word})) && printf -v "$word" %s "$number" ;;
+            ERROR) error=$number ;;
+            esac
+        done <"$log"
+    done
+    return 0
+}
 
 # Waits until the guest has flushed new records, and has then read all of its records again.
 keeps_writing() {
-    local before
-    before=$(highest flushed "$1")
-    until (($(highest verified "$1") > before + 1)); do
-        ! console "$1" | grep ERROR || return 1
-        sleep 0.5
+    read_console "$1"
+    local before=$flushed
+    while [ -z "$error" ] && ((verified <= before + 1)); do
+        sleep 1
+        read_console "$1"
     done
+    echo "found $found, flushed $flushed, verified $verified; $error"
+    [ -z "$error" ]
 }
 
-# reports NAME PATTERN: waits for the first error of the guest, which must match.
+# reports NAME PATTERN: waits for the error of the guest, which must match.
 reports() {
-    until console "$1" | grep ^ERROR; do sleep 0.5; done
-    console "$1" | grep -Eq "^ERROR $2"
+    while read_console "$1" && [ -z "$error" ]; do sleep 1; done
+    echo "$error"
+    [[ $error =~ $2 ]]
 }
 
 # has_records HOST IMAGE COUNT: at least so many.
 has_records() {
-    local found
-    found=$(on "$1" records "$2")
-    echo "$found"
-    (($3 > 0)) && [[ $found =~ ^intact\ ([0-9]+)$ ]] && ((BASH_REMATCH[1] >= $3))
+    local result
+    result=$(on "$1" records "$2")
+    echo "$result"
+    (($3 > 0)) && [[ $result =~ ^intact\ ([0-9]+)$ ]] && ((BASH_REMATCH[1] >= $3))
 }
 
 # backend NAME KEY: a property of the guest's disk in blkback.

@@ -16,7 +16,7 @@
 #include <sys/syscall.h>
 #include <unistd.h>
 
-enum { RECORD_BYTES = 4096, RECORDS_PER_READ = 32, RECORDS_PER_VERIFICATION = 5, PAUSE_US = 500000 };
+enum { RECORD_BYTES = 4096, RECORDS_PER_READ = 32, RECORDS_PER_VERIFICATION = 3, PAUSE_US = 500000 };
 
 struct record {
     uint64_t words[RECORD_BYTES / sizeof(uint64_t)];
@@ -70,7 +70,8 @@ static _Noreturn void append_records(int disk) {
     printf("found %ld\n", number);
     for (;;) {
         fill(buffer, ++number);
-        if (pwrite(disk, buffer, RECORD_BYTES, (number - 1) * RECORD_BYTES) != RECORD_BYTES) fail("writing record", number, strerror(errno));
+        off_t offset = (number - 1) * RECORD_BYTES;
+        if (pwrite(disk, buffer, RECORD_BYTES, offset) != RECORD_BYTES) fail("writing record", number, strerror(errno));
         if (fdatasync(disk) != 0) fail("flushing record", number, strerror(errno));
         printf("flushed %ld\n", number);
         if (number % RECORDS_PER_VERIFICATION == 0) {
