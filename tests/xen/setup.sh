@@ -6,8 +6,10 @@ dir=$PWD/target/xen/packages
 [ ! "$dir/complete" -nt tests/xen/setup.sh ] || exit 0
 
 # apt downloads the libraries that these need, unless this host has them.
-PACKAGES=(xen-hypervisor-4.17-amd64 xen-utils-4.17 qemu-system-xen dmsetup)
-MODULES=(virtio_pci 9pnet_virtio 9p overlay fuse loop dm-mod xenfs xen-evtchn xen-gntdev xen-gntalloc xen-blkback)
+PACKAGES=(xen-utils-4.17 qemu-system-xen dmsetup)
+# Debian's security updates are built without shadow paging, which the live migration of a PV guest needs.
+HYPERVISOR=xen-hypervisor-4.17-amd64/bookworm
+MODULES=(virtio_pci 9pnet_virtio 9p overlay fuse loop dm-mod dm-delay xenfs xen-evtchn xen-gntdev xen-gntalloc xen-blkback)
 
 # The package lists are stored here, so that they are current and those of this host do not change.
 download() {
@@ -18,7 +20,7 @@ download() {
     kernel=$(apt-cache "${options[@]}" depends linux-image-amd64 | sed -n 's/^ *Depends: \(linux-image-[0-9].*\)/\1/p')
     missing=$(apt-get "${options[@]}" --simulate --no-install-recommends install "${PACKAGES[@]}" | sed -n 's/^Inst \([^ ]*\) (.*/\1/p')
     # shellcheck disable=SC2086 # a list of names
-    apt-get "${options[@]}" -qq download "$kernel" "${PACKAGES[@]}" $missing
+    apt-get "${options[@]}" -qq download "$kernel" $HYPERVISOR "${PACKAGES[@]}" $missing
 }
 
 # unpack_module NAME DIR: puts it there, and lists it in DIR/order after the modules that it needs.
@@ -50,6 +52,7 @@ rm linux-image-*.deb
 for package in *.deb; do dpkg -x "$package" files; done
 # Debian 12 has /bin -> usr/bin. A directory /bin in an upper layer would hide the one of the host.
 for name in files/usr/* files/bin files/sbin files/lib; do [ ! -d "$name" ] || cp -a "$name" ../root/usr/; done
+grep -qx CONFIG_SHADOW_PAGING=y files/boot/xen-*.config || { echo "xen: $HYPERVISOR has no shadow paging" >&2; exit 1; }
 cp -a files/etc ../root/
 gzip -dc files/boot/xen-*.gz >../xen
 decompress_kernel kernel/boot/vmlinuz-* >../vmlinux

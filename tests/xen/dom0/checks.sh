@@ -10,8 +10,8 @@ create_cluster() {
     must luna mkfs --yes $LUN
     must add_host hosta
     must add_host hostb
-    must mount_volume hosta /usr/local/sbin/stop-xen-guests
-    must mount_volume hostb
+    must mount_volume hosta
+    must mount_volume hostb /usr/local/sbin/stop-xen-guests
 }
 
 # remount HOST [ON_EVICT]: after it has lost the volume. stop-vms leaves that to us, because fstab has no line for the volume.
@@ -100,8 +100,11 @@ locked_disk() {
     must on hosta truncate -s 32M "$image"
     define db "format=raw,script=block-luna,target=$image"
     define twin "format=raw,script=block-luna,target=$image"
-    must start hosta db
-    check "a guest on hosta writes, flushes and verifies records" keeps_writing db
+    must start hostb db
+    check "a guest on hostb writes, flushes and verifies records" keeps_writing db
+    check "xl migrates it live to hosta" migrate db hostb hosta
+    check "the guest keeps writing, and verifies all its records" keeps_writing db
+    check "hostb has detached the image" is_detached hostb "$image"
     refused "Luna refuses a second start on hostb" "$locked" start hostb twin
     refused "Luna refuses a second start on hosta" "$locked" start hosta twin
     check "the first guest keeps writing" keeps_writing db
@@ -112,28 +115,24 @@ locked_disk() {
     check "xl restores the guest on hostb" on hostb xl restore $VMS/db.saved
     check "the guest keeps writing, and verifies all its records" keeps_writing db
     refused "Luna refuses a second start on hosta" "$locked" start hosta twin
-    check "xl migrates the guest live to hosta" migrate db hostb hosta
-    check "the guest keeps writing, and verifies all its records" keeps_writing db
-    check "hostb has detached the image" is_detached hostb "$image"
-    refused "Luna refuses a second start on hostb" "$locked" start hostb twin
 
-    must signal_daemon KILL hosta
+    must signal_daemon KILL hostb
     check "when the daemon is killed, stop-xen-guests destroys the guest" eventually is_gone db
     read_console db
-    must start hostb twin
-    check "a start on hostb finds all $flushed flushed records" has_found twin "$flushed"
-    remount hosta
-
-    must signal_daemon STOP hostb
-    read_console twin
-    check "while hostb hangs, a start on hosta succeeds by evicting it" start hosta db
-    check "that guest finds all $flushed flushed records" has_found db "$flushed"
-    must signal_daemon CONT hostb
-    check "the guest on the evicted host gets an I/O error" reports twin '.*Input/output error'
-    check "the guest on hosta keeps writing" keeps_writing db
-    must on hostb xl destroy twin
+    must start hosta twin
+    check "a start on hosta finds all $flushed flushed records" has_found twin "$flushed"
     remount hostb
-    must on hosta xl destroy db
+
+    must signal_daemon STOP hosta
+    read_console twin
+    check "while hosta hangs, a start on hostb succeeds by evicting it" start hostb db
+    check "that guest finds all $flushed flushed records" has_found db "$flushed"
+    must signal_daemon CONT hosta
+    check "the guest on the evicted host gets an I/O error" reports twin '.*Input/output error'
+    check "the guest on hostb keeps writing" keeps_writing db
+    must on hosta xl destroy twin
+    remount hosta
+    must on hostb xl destroy db
 }
 
 qemu_disk() {
