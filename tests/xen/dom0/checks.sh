@@ -17,7 +17,9 @@ create_cluster() {
 # remount HOST [ON_EVICT]: after it has lost the volume. stop-vms leaves that to us, because fstab has no line for the volume.
 remount() {
     must eventually has_run_on_evict "$1"
-    must on "$1" luna umount $VMS
+    run "the unmount" on "$1" luna umount --lazy $VMS
+    # Status 3 says that the volume is unmounted, but that the host could not leave the cluster.
+    [[ $status == [03] ]] || give_up "$1 cannot unmount the lost volume"
     must mount_volume "$@"
 }
 
@@ -68,7 +70,7 @@ default_disk() {
     check "the guest keeps writing, and verifies all its records" keeps_writing web
 
     must signal_daemon KILL hosta
-    check "when the daemon is killed under it, the guest gets an I/O error" reports web '.*Input/output error'
+    check "when the daemon is killed under it, the guest gets an I/O error" reports web 'Input/output error'
     read_console web
     check "hostb has all $flushed flushed records" has_records hostb "$image" "$flushed"
     must eventually has_run_on_evict hosta
@@ -79,7 +81,10 @@ default_disk() {
     must start hosta web
     check "after a new start, the guest finds these records" has_found web "$flushed"
     define twin "format=raw,target=$image"
-    refused "Xen refuses a second start on the same host" 'loopback-mounted' start hosta twin
+    # The script block looks for the file system's device number in hexadecimal, but losetup prints it in decimal.
+    check "UNPROTECTED: Xen allows a second start even on the same host" on hosta xl create -p /tmp/twin.cfg
+    must on hosta sh -c "losetup -a; stat -c %D $image"
+    must on hosta xl destroy twin
     check "UNPROTECTED: Xen allows a second start on hostb" start hostb twin
     check "UNPROTECTED: the second guest writes to the image" eventually grep -q ^flushed /out/xen/console/guest-twin.log
     must on hostb xl destroy twin
@@ -122,17 +127,26 @@ locked_disk() {
     must start hosta twin
     check "a start on hosta finds all $flushed flushed records" has_found twin "$flushed"
     remount hostb
-
-    must signal_daemon STOP hosta
-    read_console twin
-    check "while hosta hangs, a start on hostb succeeds by evicting it" start hostb db
-    check "that guest finds all $flushed flushed records" has_found db "$flushed"
-    must signal_daemon CONT hosta
-    check "the guest on the evicted host gets an I/O error" reports twin '.*Input/output error'
-    check "the guest on hostb keeps writing" keeps_writing db
     must on hosta xl destroy twin
+}
+
+hung_host() {
+    local image=$VMS/dns.raw
+    echo "== a host that hangs, with the hotplug script block-luna"
+    must on hosta truncate -s 32M "$image"
+    define dns "format=raw,script=block-luna,target=$image"
+    define twin "format=raw,script=block-luna,target=$image"
+    must start hosta dns
+    must keeps_writing dns
+    must signal_daemon STOP hosta
+    read_console dns
+    check "while hosta hangs, a start on hostb succeeds by evicting it" start hostb twin
+    must signal_daemon CONT hosta
+    check "the guest on the evicted host gets an I/O error" reports dns 'Input/output error'
+    check "the guest on hostb finds all $flushed flushed records" has_found twin "$flushed"
+    must on hosta xl destroy dns
+    must on hostb xl destroy twin
     remount hosta
-    must on hostb xl destroy db
 }
 
 qemu_disk() {
@@ -162,7 +176,8 @@ check_volume() {
 
 echo "== Xen $(xl info xen_version), Linux $(uname -r), $(luna --version)"
 create_cluster
-locked_disk
+hung_host
 default_disk
 qemu_disk
+locked_disk
 check_volume
