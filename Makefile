@@ -7,7 +7,7 @@
 #   make csi-image     builds the container image of the Kubernetes CSI driver in target/packages
 #   make test          all tests without a real mount, and one or two with real mounts for each promise in tests/promises
 #   make test-all      also the other real mounts, the SAN guests, the CSI calls, the previous release, packages, linters and the manual
-#   make test-release  everything: also the slow tests, make test-kubernetes, make model-large and make san. Takes three to four hours on two cores
+#   make test-release  everything: also the slow tests, test-kubernetes, test-xen, test-dist, test-old-kernel, model-large and san. Takes about five hours on two cores
 #   make bench         measures Luna, and for comparison the bare LUN and ext4 on it
 #   make book          builds the searchable manual in target/book, and checks its links
 #   make lint          checks formatting and runs the linter of each language; make fix applies what rustfmt and clippy can correct
@@ -15,7 +15,7 @@
 # Open-ended tests: soak, busy, linear, rounds, fuzz. make fstests FSTESTS=DIR runs a built fstests tree. make deny checks the dependencies.
 SHELL := /bin/bash
 export PATH := $(HOME)/.cargo/bin:$(PATH)
-.PHONY: demo test test-all test-release test-esxi test-proxmox test-csi test-kubernetes test-old-kernel built packages tests safety clippy rest doc book bench bench-csi bench-micro bench-san soak busy linear san rounds model-large fuzz fstests lint fix build deny setup-% install deb dist test-dist repo csi-image
+.PHONY: demo test test-all test-release test-esxi test-proxmox test-csi test-kubernetes test-old-kernel test-xen built packages tests safety clippy rest doc book bench bench-csi bench-micro bench-san soak busy linear san rounds model-large fuzz fstests lint fix build deny setup-% install deb dist test-dist repo csi-image
 
 setup-%:
 	@tests/setup.sh $*
@@ -78,6 +78,11 @@ test-proxmox: setup-test built
 test-csi: setup-test-all built
 	$(TIMED) "CSI calls" tests/csi/run.sh
 	$(TIMED) "CSI calls on the SAN" tests/csi/run.sh --san
+
+# Runs real Xen guests on two mounts, in an emulated host (tests/xen/README.md). LUNA_BIN names another binary.
+test-xen: setup-test
+	[ -n "$(LUNA_BIN)" ] || $(BUILD_LUNA) --locked
+	tests/xen/run.sh
 
 # Runs the conformance suites on Linux 5.10, or on another kernel: OLD_KERNEL="--kernel BZIMAGE" (docs/internals/conformance.md).
 test-old-kernel: setup-test-all built

@@ -3,7 +3,7 @@
 # failures. It ends with the time of each step and the failed steps.
 set -euo pipefail
 cd "$(dirname "$0")/.."
-echo "test-release: this takes three to four hours on two cores"
+echo "test-release: this takes about five hours on two cores"
 rm -f target/times
 failures=()
 
@@ -37,6 +37,7 @@ step tests/timed.sh "long SAN and NVMe cases" make --no-print-directory san
 wait $packages || failures+=("make deb")
 step tests/timed.sh "archive and RPMs" make --no-print-directory test-dist
 step tests/timed.sh "old kernel" make --no-print-directory test-old-kernel
+step tests/timed.sh "Xen" make --no-print-directory test-xen
 # The measurements also check their own setup.
 step tests/timed.sh "measurements" make --no-print-directory bench-micro bench-san
 [ ${#failures[@]} = 0 ]

@@ -50,6 +50,7 @@ test | test-all | bench)
     want fio fio
     want lvmconfig lvm2
     want sfdisk fdisk
+    want pgrep procps
     ;;
 esac
 case $what in
@@ -73,7 +74,6 @@ test-all)
     want sshd openssh-server
     want chromium chromium
     want chromedriver chromium-driver
-    want pgrep procps
     ;;
 esac
 case $what in
