@@ -47,6 +47,8 @@ use std::time::SystemTime;
 const DIR_PAGE: usize = 256;
 /// How many steps of SEEK_DATA or SEEK_HOLE run between checks whether the caller was killed.
 const STEPS_PER_KILL_CHECK: u32 = 64;
+/// Older kernels take two inodes with the same number and type for one, even if their generations differ.
+const MIN_KERNEL_FOR_GENERATIONS: luna_sys::kernel::Version = [5, 13];
 
 impl Filesystem for FuseHandler {
     fn init(&mut self, _req: &Request, config: &mut KernelConfig) -> std::io::Result<()> {
@@ -218,7 +220,12 @@ impl Filesystem for FuseHandler {
         let parent = to_ino(parent, self.root);
         let name = name.as_bytes().to_vec();
         let cred = cred(req, umask);
-        request.run_new_entry(request.checked([parent], move |tx| op::mkdir(tx, parent, &name, mode, &cred)), reply);
+        let numbers_to_avoid = (!luna_sys::kernel::is_at_least(MIN_KERNEL_FOR_GENERATIONS)).then(|| Arc::clone(&self.known));
+        let body = move |tx: &mut Tx<'_>| match &numbers_to_avoid {
+            Some(known) => known.mkdir_with_new_number(tx, parent, &name, mode, &cred),
+            None => op::mkdir(tx, parent, &name, mode, &cred),
+        };
+        request.run_new_entry(request.checked([parent], body), reply);
     }
 
     fn unlink(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {

@@ -10,16 +10,19 @@
 use super::shrink::shrink_if_sparse;
 use crate::error::{FsError, Step};
 use crate::file::mirror::Mirror;
-use crate::metadata::inode;
 use crate::metadata::transaction::Tx;
+use crate::metadata::{inode, protection};
 use crate::mount::Fs;
 use crate::mount::file_identity::{File, Readers};
-use crate::op::Attr;
+use crate::op::{self, Attr, Cred};
 use luna_format::Ino;
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::sync::{Arc, OnceLock};
+
+/// Each number that is skipped adds a block to the transaction.
+const MAX_SKIPPED_NUMBERS: usize = 16;
 
 /// An inode that the kernel knows, and the number of lookup replies that it has not forgotten.
 #[derive(Clone, Debug, serde::Deserialize, serde::Serialize)]
@@ -67,7 +70,7 @@ impl KnownInodes {
         if inode.generation <= a.generation {
             inode.generation = a.generation;
             inode.readers = readers;
-            inode.is_file = !crate::op::is_dir(a.mode);
+            inode.is_file = !op::is_dir(a.mode);
             if let Some((mirror, _)) = self.mirror.get() {
                 mirror.table.lock().add_known(a.ino, a.generation, !inode.is_file);
             }
@@ -108,6 +111,21 @@ impl KnownInodes {
             .map_or_else(|| self.check_unknown(ino).and_then(|()| fs.file(ino)), |(generation, _)| Ok(File::new(ino, generation)))
     }
 
+    /// Creates a directory with a number that the kernel does not know. Before Linux 5.13, the kernel ignores the generation. If a process still
+    /// has a removed directory open, a new one with that number would count as removed too, and nothing could be created in it.
+    pub(super) fn mkdir_with_new_number(&self, tx: &mut Tx<'_>, parent: Ino, name: &[u8], mode: u32, cred: &Cred) -> Step<Attr> {
+        for _ in 0..MAX_SKIPPED_NUMBERS {
+            let created = op::mkdir(tx, parent, name, mode, cred)?;
+            let is_append_only = protection::require_unprotected(&inode::get(tx, parent)?).is_err();
+            if is_append_only || self.readers(created.ino).is_none() {
+                return Ok(created);
+            }
+            // As an orphan, it occupies the number until after this transaction.
+            op::rmdir(tx, parent, name)?;
+        }
+        op::mkdir(tx, parent, name, mode, cred)
+    }
+
     /// Fails with ESTALE if the inode number was reused. Call it after the operation, which has taken the lock that this needs.
     pub(super) fn check_generation(&self, tx: &mut Tx<'_>, ino: Ino) -> Step<()> {
         let Some(expected) = self.all.lock().get(&ino).map(|g| g.generation) else { return Ok(self.check_unknown(ino)?) };
@@ -118,7 +136,6 @@ impl KnownInodes {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::op::{self, Cred};
     use crate::testkit::kit;
     use crate::volume::reaper;
 
@@ -141,6 +158,24 @@ mod tests {
         assert!(k.vol.run(|tx| known.check_generation(tx, new.ino)).is_err());
         known.forget(old.ino, 1);
         k.vol.run(|tx| known.check_generation(tx, new.ino)).expect("the kernel has forgotten the number");
+    }
+
+    #[test]
+    fn a_new_directory_can_avoid_a_number_that_the_kernel_knows() {
+        let kit = kit();
+        let known = KnownInodes::default();
+        let root = kit.sb().root_ino;
+        let old = kit.vol.run(|tx| op::mkdir(tx, root, b"old", 0o755, &Cred::default())).expect("mkdir");
+        known.add_lookup(&old);
+        kit.vol.run(|tx| op::rmdir(tx, root, b"old")).expect("rmdir");
+        assert_eq!(reaper::reap(&kit.vol, old.ino).expect("reap"), reaper::Reaped::Freed);
+        kit.vol.checkpoint().expect("checkpoint");
+        for name in (0..1000).map(|number| format!("new{number}").into_bytes()) {
+            let new = kit.vol.run(|tx| known.mkdir_with_new_number(tx, root, &name, 0o755, &Cred::default())).expect("mkdir");
+            assert_ne!(new.ino, old.ino);
+            assert_eq!(kit.vol.run(|tx| op::lookup(tx, root, &name)).expect("lookup").ino, new.ino);
+        }
+        assert_eq!(reaper::reap(&kit.vol, old.ino).expect("reap"), reaper::Reaped::Freed, "the number was skipped, and is not lost");
     }
 
     #[test]

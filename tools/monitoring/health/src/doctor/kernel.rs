@@ -7,10 +7,11 @@ use luna_sys::kernel::{Version, version_of};
 pub(super) const MIN_VERSION_FOR_SHARED_MMAP: Version = [6, 6];
 
 /// What the version of the kernel suggests. Distributions backport some of these features, which cannot be probed without a change.
-const LIMITS_BEFORE: [(Version, &str); 6] = [
+const LIMITS_BEFORE: [(Version, &str); 7] = [
     ([4, 20], "cp copies images instead of cloning them, and requests are limited to 128 KiB"),
     ([5, 1], "native asynchronous I/O on an image has only one request in flight"),
     ([5, 8], "luna attach and the CSI driver are refused"),
+    ([5, 13], "a process in a removed directory can find itself in a new one that another host has created"),
     ([5, 18], "the daemon does not return unused memory"),
     (MIN_VERSION_FOR_SHARED_MMAP, "writable files cannot be mapped shared"),
     ([6, 9], "the mount option resume has no effect"),
@@ -53,7 +54,7 @@ mod tests {
     #[test]
     fn each_kernel_has_its_own_limits() {
         for (release, limits) in
-            [("4.19.0+1", 6), ("5.10.0-32-amd64", 3), ("6.1.0-40-amd64", 2), ("6.8.12-4-pve", 1), ("6.12.0", 0), ("", 0)]
+            [("4.19.0+1", 7), ("5.10.0-32-amd64", 4), ("6.1.0-40-amd64", 2), ("6.8.12-4-pve", 1), ("6.12.0", 0), ("", 0)]
         {
             assert_eq!(listed(release, MissingCalls::default()).len(), limits, "{release}");
         }
