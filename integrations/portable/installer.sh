@@ -8,7 +8,8 @@ prefix=/usr/local
 manifest=$prefix/share/luna/installed-files
 # mount(8), mkfs(8) and fsck(8) search only /sbin.
 helpers="mkfs.luna fsck.luna mount.luna mount.fuse.luna umount.fuse.luna"
-hook=/etc/libvirt/hooks/qemu.d/luna
+# Lines in fstab name this path, however Luna was installed.
+stop_vms=/usr/libexec/luna/stop-vms
 cd "$(dirname "$0")"
 umask 022
 
@@ -41,6 +42,7 @@ install_luna() {
     {
         find "$stage/root" ! -type d -printf '/%P\n'
         for name in $helpers; do echo "/sbin/$name"; done
+        printf '%s\n' $stop_vms "${manifest%/*}/install.sh"
         for name in LICENSE-* licences; do echo "$prefix/share/doc/luna/$name"; done
     } | LC_ALL=C sort >"$stage/new"
     install -d "${manifest%/*}"
@@ -50,6 +52,9 @@ install_luna() {
     integrations/install.sh luna $prefix
     install -m 644 LICENSE-* licences $prefix/share/doc/luna/
     for name in $helpers; do ln -sf $prefix/sbin/luna "/sbin/$name"; done
+    install -d "${stop_vms%/*}"
+    ln -sf $prefix/sbin/luna $stop_vms
+    install install.sh "${manifest%/*}/"
     LC_ALL=C comm -23 $manifest "$stage/new" | remove_files
     cp "$stage/new" $manifest
 
@@ -67,15 +72,18 @@ install_luna() {
 }
 
 uninstall_luna() {
-    [ -e $manifest ] || fail "nothing to remove, because $manifest does not exist"
+    [ -e $manifest ] || fail "this installer has installed nothing here, because $manifest does not exist"
+    if [ -e /usr/sbin/luna ]; then
+        # A package that was installed later has taken over the services, and the files outside the prefix.
+        grep "^$prefix/" $manifest | remove_files
+        echo $manifest | remove_files
+        if systemctl --quiet is-enabled luna-ha.service; then systemctl --quiet reenable luna-ha.service; fi
+        echo "Removed Luna from $prefix. /usr/sbin/luna remains; run 'systemctl reenable' for the units that you have enabled."
+        return
+    fi
     if has_systemd; then systemctl stop luna-ha.service luna-protect.service luna-web.service || true; fi
     if command -v systemctl >/dev/null; then systemctl --quiet disable luna-ha.service || true; fi
-    # A package that was installed later has taken over the files outside the prefix.
-    if [ -e /usr/sbin/luna ]; then
-        grep -v -e '^/sbin/' -e "^$hook\$" $manifest | remove_files
-    else
-        remove_files <$manifest
-    fi
+    remove_files <$manifest
     echo $manifest | remove_files
     rmdir /etc/luna 2>/dev/null || true
     if has_systemd; then systemctl daemon-reload || true; fi
@@ -91,6 +99,7 @@ case $* in
     exit 0
     ;;
 *)
+    echo "install.sh: unknown argument '$*'" >&2
     usage >&2
     exit 2
     ;;
@@ -98,7 +107,7 @@ esac
 if [ $# = 1 ]; then
     uninstall_luna
 elif [ -e /usr/sbin/luna ]; then
-    fail "a package has installed /usr/sbin/luna; upgrade that package, or remove it first"
+    fail "/usr/sbin/luna exists, probably from a package; upgrade that package, or remove it first"
 else
     install_luna
 fi

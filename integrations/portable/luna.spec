@@ -44,6 +44,13 @@ cd "%{buildroot}/usr/share"
 mv zsh/vendor-completions zsh/site-functions
 find man -type f -exec gzip -9n {} +
 
+%pre
+# The program in /usr/local would come first in PATH.
+if [ "$1" = 1 ] && [ -e /usr/local/share/luna/installed-files ]; then
+    echo "luna: the archive is installed; first run '/usr/local/share/luna/install.sh --uninstall', which keeps volumes mounted" >&2
+    exit 1
+fi
+
 %post
 # No mount and no daemon restarts. The service idles until 'luna ha --enable', and stays disabled if an administrator has disabled it.
 if [ "$1" = 1 ]; then systemctl --quiet enable luna-ha.service || :; fi

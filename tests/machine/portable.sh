@@ -22,6 +22,7 @@ same_files_as_debian() {
 # use_and_upgrade COMMAND...
 use_and_upgrade() {
     [ "$(find /etc/systemd -name 'luna*' -printf '%f')" = luna-ha.service ] || fail "luna-ha.service must be enabled, and no other unit"
+    /usr/libexec/luna/stop-vms --version
     truncate -s 4G lun
     luna serve lun --listen 127.0.0.1:10809 --export vms >serve.log 2>&1 &
     local server=$! host daemons
@@ -65,12 +66,13 @@ echo damage >>luna-*/README.md
 if "$installer" || [ -e /usr/local/sbin/luna ]; then fail "a damaged archive was installed"; fi
 tar -xf "$archive"
 "$installer"
-sed '/^\/sbin\//d; s|^/usr/local|/usr|' /usr/local/share/luna/installed-files | same_files_as_debian archive
+sed '/^\/sbin\//d; /^\/usr\/libexec/d; /install\.sh$/d; s|^/usr/local|/usr|' /usr/local/share/luna/installed-files | same_files_as_debian archive
 touch /usr/local/share/doc/luna/obsolete
 echo /usr/local/share/doc/luna/obsolete >>/usr/local/share/luna/installed-files
 use_and_upgrade "$installer"
 [ ! -e /usr/local/share/doc/luna/obsolete ] || fail "the upgrade has left a file of the earlier version"
-"$installer" --uninstall
+if rpm --install --nodeps "$package"; then fail "the RPM was installed over the archive"; fi
+/usr/local/share/luna/install.sh --uninstall
 check_removed
 
 echo "== the RPM"
@@ -84,4 +86,11 @@ if "$installer"; then fail "the archive was installed over the package"; fi
 use_and_upgrade rpm --upgrade --replacepkgs --nodeps "$package"
 rpm --erase luna
 check_removed
+
+echo "== the removal of the archive below a package"
+"$installer"
+dpkg --force-confnew --install /shared/deb/luna_*.deb
+"$installer" --uninstall
+[ -z "$(dpkg --verify luna)" ] || fail "files of the package are missing: $(dpkg --verify luna)"
+[ -e /etc/systemd/system/multi-user.target.wants/luna-ha.service ] || fail "luna-ha.service is no longer enabled"
 echo "== all is well"

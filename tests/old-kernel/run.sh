@@ -44,9 +44,9 @@ cp "$here/../nvme/guest/init" "$out/initramfs/init"
 
 program=$(python3 -c 'import json, sys; print(json.load(sys.stdin)["rust-binaries"]["luna-tests::all"]["binary-path"])' <"$target/nextest/binaries.json")
 [ $# -gt 0 ] || mapfile -t prefixes < <(sed '/^\(#.*\)*$/d' "$here/tests")
+names=$(comm -23 <("$program" --list | sort) <("$program" --list --ignored | sort))
 for prefix in "$@" "${prefixes[@]}"; do
-    comm -23 <("$program" --list | sort) <("$program" --list --ignored | sort) | sed -n "/^$prefix/s/: test\$//p" | grep . ||
-        die "no test is named $prefix"
+    sed -n "/^$prefix/s/: test\$//p" <<<"$names" | grep . || die "no test is named $prefix"
 done >"$out/tests"
 declare -p program PATH >"$out/environment"
 echo "export LUNA_BIN=$(realpath "${LUNA_BIN:-$target/debug/luna}")" >>"$out/environment"
