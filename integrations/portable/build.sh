@@ -13,9 +13,10 @@ glibc=2.17
 target=$(uname -m)-unknown-linux-gnu
 binary=target/portable/$target/release/luna
 
+# The allocator asks for this TLS model only if a test of the compiler succeeds, which prints errors with Zig.
 PATH=$tree/target/zigbuild/bin:$tree/target/zigbuild/ziglang:$PATH PYTHONPATH=$tree/target/zigbuild \
     RUSTFLAGS="--remap-path-prefix=$tree=luna --remap-path-prefix=$cargo_home=cargo" \
-    CFLAGS="-ffile-prefix-map=$cargo_home=cargo" CARGO_PROFILE_RELEASE_DEBUG=false \
+    CFLAGS="-ffile-prefix-map=$cargo_home=cargo -ftls-model=initial-exec" CARGO_PROFILE_RELEASE_DEBUG=false \
     cargo-zigbuild zigbuild --release --locked -p luna --target "$target.$glibc" --target-dir target/portable
 
 needed=$(objdump -p "$binary" | sed -n 's/.* GLIBC_//p' | sort -V | tail -n 1)
