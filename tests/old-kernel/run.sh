@@ -3,7 +3,7 @@
 #
 #   tests/old-kernel/run.sh [--kernel BZIMAGE] [TEST...]
 #
-# The default kernel is Linux 5.10 from Debian 11, which the first run unpacks into target/old-kernel. Another one needs FUSE, loop devices,
+# The default kernel is Linux 5.10 from Debian 11, which the first run unpacks into target/old-kernel. Another one needs FUSE, loop devices, ext4,
 # overlayfs and 9p over virtio-pci built in. TEST is the start of a test's name, and the default is the list in the file `tests`.
 # `make built` provides the tests, and LUNA_BIN names the binary (target/debug/luna). The guest sees the files of this host.
 set -euo pipefail
@@ -21,7 +21,7 @@ unpack_kernel() (
     cd "$work/debian"
     download_kernel
     dpkg -x linux-image-*.deb kernel
-    for name in virtio_pci 9pnet_virtio 9p overlay fuse loop; do module $name initramfs/lib; done
+    for name in virtio_pci 9pnet_virtio 9p overlay fuse loop crc32c_generic ext4; do module $name initramfs/lib; done
     mv kernel/boot/vmlinuz-* vmlinuz
     rm -rf kernel lists ./*.deb
 )
