@@ -109,9 +109,13 @@ fn follow_clock(mount: &MountState, told_offset_ms: &mut Option<i64>) {
     }
 }
 
+fn members(mount: &MountState) -> Vec<(Slot, Incarnation)> {
+    mount.host.inspect(|_, _, view| view.iter().flat_map(|v| &v.members).map(|m| (m.slot, m.incarnation)).collect())
+}
+
 /// The members to which this host has a connection. Reports do not go through the LUN: they would fill the mailboxes.
 fn connected(mount: &MountState) -> Vec<(Slot, Incarnation)> {
-    let mut all: Vec<_> = mount.host.inspect(|_, _, view| view.iter().flat_map(|v| &v.members).map(|m| (m.slot, m.incarnation)).collect());
+    let mut all = members(mount);
     all.retain(|(slot, _)| mount.peers.is_up(*slot));
     all
 }
@@ -125,7 +129,7 @@ fn send(mount: &MountState, news: &(&Report, &str, &Shortage, &str, &Devices, &[
 /// Looks for disks that two hosts write. The first of them writes the event. `is_short`: a LUN is full, so no other
 /// host is asked for a lock.
 fn find_conflicts(mount: &MountState, fs: &Fs, me: Slot, is_short: bool) {
-    let found = mount.activity.shared_files();
+    let found = mount.activity.shared_files(&members(mount));
     mount.activity.conflicts.lock().retain(|c| c.seen.elapsed() < REPEAT);
     for (ino, slots) in found {
         let known = mount.activity.conflicts.lock().iter_mut().find(|c| c.ino == ino && c.slots == slots).map(|c| c.seen = Instant::now());

@@ -320,10 +320,11 @@ impl Activity {
             .map(|(slot, _)| *slot)
     }
 
-    /// The files that more than one host writes, with the slots of these hosts.
-    pub(crate) fn shared_files(&self) -> Vec<(Ino, BTreeSet<Slot>)> {
+    /// The files that more than one of the `members` writes, with their slots. The last reports of a failed host can still be fresh when its VMs
+    /// run on another one.
+    pub(crate) fn shared_files(&self, members: &[(Slot, Incarnation)]) -> Vec<(Ino, BTreeSet<Slot>)> {
         let mut writers = BTreeMap::<Ino, BTreeSet<Slot>>::new();
-        for (slot, host) in self.hosts.lock().iter() {
+        for (slot, host) in self.hosts.lock().iter().filter(|(slot, host)| members.contains(&(**slot, host.incarnation))) {
             host.written_all_the_time().for_each(|ino| _ = writers.entry(ino).or_default().insert(*slot));
         }
         writers.into_iter().filter(|(_, slots)| slots.len() > 1).collect()
@@ -411,7 +412,15 @@ mod tests {
     fn writers(a: &[u64], b: &[u64]) -> usize {
         let activity = Activity::default();
         activity.hosts.lock().extend([(0, host(a)), (1, host(b))]);
-        activity.shared_files().len()
+        activity.shared_files(&[(0, 1), (1, 1)]).len()
+    }
+
+    #[test]
+    fn a_failed_host_writes_no_disk() {
+        let activity = Activity::default();
+        activity.hosts.lock().extend([(0, host(&[1, 2, 3, 4])), (1, host(&[0, 20, 30, 40]))]);
+        assert_eq!(activity.shared_files(&[(1, 1)]), []);
+        assert_eq!(activity.shared_files(&[(0, 2), (1, 1)]), [], "it has mounted again");
     }
 
     #[test]
