@@ -2,6 +2,7 @@
 //!
 //! Invariant: the device uses direct I/O, so this host caches nothing that another host may change.
 
+use crate::kernel;
 use crate::mapper::{property, split_number};
 use linux_raw_sys::loop_device::{LO_FLAGS_AUTOCLEAR, LO_FLAGS_DIRECT_IO, LOOP_CONFIGURE, LOOP_CTL_GET_FREE, loop_config};
 use std::fs::File;
@@ -17,6 +18,8 @@ const MARK: u64 = 0x4c55_4e41_0000_0000;
 const MAX_SECTORS_KB: &str = "256";
 /// Another process may take a free device between `LOOP_CTL_GET_FREE` and `LOOP_CONFIGURE`.
 const MAX_ATTEMPTS: u32 = 1000;
+/// The first version with `LOOP_CONFIGURE`. Earlier ones reject it, like any unknown ioctl, with `EINVAL`.
+pub const MIN_KERNEL: kernel::Version = [5, 8];
 
 /// An open loop device. The kernel frees it on its last close.
 #[derive(Debug)]
@@ -53,8 +56,7 @@ pub fn create(file: &File, sector_bytes: u32) -> io::Result<LoopDevice> {
         if unsafe { libc::ioctl(device.as_raw_fd(), LOOP_CONFIGURE as libc::Ioctl, &raw const config) } < 0 {
             match io::Error::last_os_error() {
                 e if e.raw_os_error() == Some(libc::EBUSY) => continue,
-                // Older kernels reject any unknown ioctl in this way.
-                e if e.raw_os_error() == Some(libc::EINVAL) => {
+                e if e.raw_os_error() == Some(libc::EINVAL) && !kernel::is_at_least(MIN_KERNEL) => {
                     return Err(io::Error::new(e.kind(), format!("LOOP_CONFIGURE, which needs Linux 5.8, has failed: {e}")));
                 }
                 e => return Err(e),

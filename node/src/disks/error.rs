@@ -39,7 +39,7 @@ pub enum AttachError {
     /// The loop device could not be set up. `luna demo` matches this message.
     #[error("cannot make a loop device: {0}")]
     LoopSetup(io::Error),
-    /// The kernel lacks a system call. `luna demo` matches this message too.
+    /// The kernel lacks a system call.
     #[error("cannot make a loop device: this kernel lacks open_tree(2), and attaching needs Linux 5.8; use the image file itself")]
     OldKernel,
     /// The helper process that sets up the loop device could not be started.

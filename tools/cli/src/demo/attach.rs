@@ -2,10 +2,11 @@
 //!
 //! All hosts share one kernel. So a disk that is attached on two hosts has two device names, and only `luna attach` knows them.
 //!
-//! Invariant: only the first attach decides for files, and only if it cannot open a device of the kernel. Any other failure fails the step.
+//! Invariant: only the first attach decides for files, and only if the kernel is too old or lacks a driver. Any other failure fails the step.
 
 use super::world::World;
 use anyhow::{Result, bail};
+use luna_sys::{kernel, loop_device};
 use std::path::{Path, PathBuf};
 
 #[derive(Debug)]
@@ -35,7 +36,7 @@ impl Disks {
             return Ok(out.trim().into());
         }
         let error = said.unwrap_or("no error message");
-        match why_files(error) {
+        match why_files(error, kernel::is_at_least(loop_device::MIN_KERNEL)) {
             Some(why) if matches!(self, Self::Untried) => *self = Self::Files { why },
             _ => bail!("luna attach {shown}: {error}"),
         }
@@ -72,9 +73,9 @@ impl Disks {
 }
 
 /// What this system lacks, if that is why `luna attach` has failed with `error`.
-fn why_files(error: &str) -> Option<String> {
-    let causes = ["/dev/mapper/control: ", "loop device: /dev/loop", "needs Linux 5.8"];
-    causes.iter().any(|cause| error.contains(cause)).then(|| format!("'luna attach' failed: {error}"))
+fn why_files(error: &str, is_kernel_recent: bool) -> Option<String> {
+    let lacks_driver = ["/dev/mapper/control: ", "loop device: /dev/loop"].iter().any(|cause| error.contains(cause));
+    (lacks_driver || !is_kernel_recent).then(|| format!("'luna attach' failed: {error}"))
 }
 
 #[cfg(test)]
@@ -86,14 +87,17 @@ mod tests {
         for error in [
             "/dev/mapper/control: Operation not permitted (os error 1); the kernel needs the module dm_mod",
             "cannot make a loop device: /dev/loop-control: No such file or directory (os error 2)",
-            "cannot make a loop device: LOOP_CONFIGURE, which needs Linux 5.8, has failed: Invalid argument (os error 22)",
         ] {
-            assert_eq!(why_files(error), Some(format!("'luna attach' failed: {error}")));
+            assert_eq!(why_files(error, true), Some(format!("'luna attach' failed: {error}")));
         }
-        for error in
-            ["cannot open disk.raw: No such file or directory (os error 2)", "cannot make a loop device: the loop device has no direct I/O"]
-        {
-            assert_eq!(why_files(error), None, "{error}");
+        let rejected = "cannot make a loop device: Invalid argument (os error 22)";
+        assert!(why_files(rejected, false).is_some());
+        for error in [
+            rejected,
+            "cannot open disk.raw: No such file or directory (os error 2)",
+            "cannot make a loop device: the loop device has no direct I/O",
+        ] {
+            assert_eq!(why_files(error, true), None, "{error}");
         }
     }
 }
