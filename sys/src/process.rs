@@ -31,12 +31,15 @@ pub fn has_pidfds() -> bool {
     !pidfd_open(rustix::process::getpid(), PidfdFlags::empty()).is_err_and(is_unavailable)
 }
 
-/// The inode number of an open file, from its link in `/proc/PID/fd` and the text of its `fdinfo`. Sends no request to its file system.
-pub fn inode_of(descriptor: &Path, fdinfo: &str) -> Option<u64> {
+/// The inode number of an open file, from its link in `/proc/PID/fd` and the text of its `fdinfo`.
+///
+/// Before Linux 5.14, `fdinfo` lacks the number, and the result is `None` unless the file `is_on_luna`. FUSE answers statx(2) from its cache, but
+/// CIFS and others may wait for a server that is down.
+pub fn inode_of(descriptor: &Path, fdinfo: &str, is_on_luna: impl FnOnce() -> bool) -> Option<u64> {
     match fdinfo.lines().find_map(|line| line.strip_prefix("ino:")) {
         Some(number) => number.trim().parse().ok(),
-        // The field is missing before Linux 5.14.
-        None => statx(CWD, descriptor, AtFlags::STATX_DONT_SYNC, StatxFlags::INO).ok().map(|cached| cached.stx_ino),
+        None if is_on_luna() => statx(CWD, descriptor, AtFlags::STATX_DONT_SYNC, StatxFlags::INO).ok().map(|cached| cached.stx_ino),
+        None => None,
     }
 }
 
@@ -207,8 +210,9 @@ mod tests {
     fn an_inode_is_found_with_any_format_of_fdinfo() -> io::Result<()> {
         let file = File::open("/")?;
         let descriptor = format!("/proc/self/fd/{}", file.as_raw_fd());
-        assert_eq!(inode_of(descriptor.as_ref(), "pos:\t0\nmnt_id:\t25\nino:\t77\n"), Some(77));
-        assert_eq!(inode_of(descriptor.as_ref(), "pos:\t0\nmnt_id:\t25\n"), Some(rustix::fs::fstat(&file)?.st_ino));
+        assert_eq!(inode_of(descriptor.as_ref(), "pos:\t0\nmnt_id:\t25\nino:\t77\n", || false), Some(77));
+        assert_eq!(inode_of(descriptor.as_ref(), "pos:\t0\nmnt_id:\t25\n", || true), Some(rustix::fs::fstat(&file)?.st_ino));
+        assert_eq!(inode_of(descriptor.as_ref(), "pos:\t0\nmnt_id:\t25\n", || false), None, "another file system is not asked");
         Ok(())
     }
 

@@ -8,6 +8,7 @@ use luna_format::Ino;
 use luna_format::retained::printable;
 use luna_fs::mount::Fs;
 use luna_sys::process::inode_of;
+use std::cell::LazyCell;
 use std::fs::{read, read_dir, read_link, read_to_string};
 use std::path::{Path, PathBuf};
 
@@ -44,7 +45,9 @@ impl Wanted<'_> {
     fn examine(&self, pid: u32, locked: bool) -> Option<Process> {
         let process = PathBuf::from(format!("/proc/{pid}"));
         let descriptors = read_dir(process.join("fd")).ok()?.flatten();
-        let writable = descriptors.filter_map(|descriptor| self.is_writable(&process, &descriptor.path())).max()?;
+        let own_mounts = LazyCell::new(|| self.own_mounts(&process));
+        let is_own_mount = |mount_id: &str| own_mounts.iter().any(|own| own == mount_id);
+        let writable = descriptors.filter_map(|descriptor| self.is_writable(&process, &descriptor.path(), is_own_mount)).max()?;
         let program = printable(read(process.join("comm")).ok()?.trim_ascii_end());
         let is_qemu = program.starts_with("qemu") || program == "kvm";
         let vm = if is_qemu { vm_name(&read(process.join("cmdline")).unwrap_or_default()) } else { None };
@@ -52,22 +55,23 @@ impl Wanted<'_> {
     }
 
     /// `None` if the descriptor belongs to another file.
-    fn is_writable(&self, process: &Path, descriptor: &Path) -> Option<bool> {
+    fn is_writable(&self, process: &Path, descriptor: &Path, is_own_mount: impl Fn(&str) -> bool) -> Option<bool> {
         let target = read_link(descriptor).ok().filter(|target| target.is_absolute())?;
         let info = read_to_string(process.join("fdinfo").join(descriptor.file_name()?)).ok()?;
         let field = |name: &str| info.lines().find_map(|line| line.strip_prefix(name)).map(str::trim);
         let flags = i32::from_str_radix(field("flags:")?, 8).ok().filter(|flags| flags & libc::O_PATH == 0)?;
         let mount_id = field("mnt_id:")?;
-        let is_image = || inode_of(descriptor, &info) == Some(self.ino) && self.is_own_mount(process, mount_id);
+        let is_image = || inode_of(descriptor, &info, || is_own_mount(mount_id)) == Some(self.ino) && is_own_mount(mount_id);
         let is_wanted = self.device_paths.contains(&target) || is_image();
         is_wanted.then_some(flags & libc::O_ACCMODE != libc::O_RDONLY)
     }
 
-    /// libvirt gives QEMU a mount namespace of its own, and may pass it descriptors from the host's.
-    fn is_own_mount(&self, process: &Path, mount_id: &str) -> bool {
-        let is_match = |line: &str| line.split(' ').next() == Some(mount_id) && line.split(' ').nth(2) == self.file_system;
-        let mut tables = [process, Path::new("/proc/self")].into_iter().filter_map(|owner| read(owner.join("mountinfo")).ok());
-        tables.any(|table| String::from_utf8_lossy(&table).lines().any(is_match))
+    /// The IDs of the volume's mounts. libvirt gives QEMU a mount namespace of its own, and may pass it descriptors from the host's.
+    fn own_mounts(&self, process: &Path) -> Vec<String> {
+        let tables = [process, Path::new("/proc/self")].map(|owner| read(owner.join("mountinfo")).unwrap_or_default()).concat();
+        let tables = String::from_utf8_lossy(&tables);
+        let own = tables.lines().filter(|line| line.split(' ').nth(2) == self.file_system);
+        own.filter_map(|line| line.split(' ').next()).map(str::to_owned).collect()
     }
 }
 

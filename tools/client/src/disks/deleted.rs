@@ -9,6 +9,7 @@ use crate::{mounts, processes};
 use luna_control::disks::OpenDisk;
 use luna_sys::process::inode_of;
 use std::{
+    cell::LazyCell,
     collections::{BTreeMap, BTreeSet},
     fs::{read_dir, read_to_string},
     io::ErrorKind,
@@ -55,15 +56,18 @@ fn openers(device: &str, inodes: &BTreeSet<u64>) -> Vec<(u64, Opener)> {
     for pid in processes::process_ids() {
         let process = PathBuf::from(format!("/proc/{pid}"));
         let mut seen = BTreeSet::new();
+        let table = LazyCell::new(|| mounts::table_of(pid));
         for fd in read_dir(process.join("fdinfo")).into_iter().flatten().flatten() {
             let info = read_to_string(fd.path()).unwrap_or_default();
-            let Some(inode) = inode_of(&process.join("fd").join(fd.file_name()), &info) else { continue };
             let Some(mount) = field(&info, "mnt_id:") else { continue };
+            let is_on_device = || table.iter().any(|other| other.id == mount && other.device == device);
+            let Some(inode) = inode_of(&process.join("fd").join(fd.file_name()), &info, is_on_device) else { continue };
             if !inodes.contains(&inode) || seen.contains(&inode) {
                 continue;
             }
-            let is_on_device = mounts::table_of(pid).iter().any(|other| other.id == mount && other.device == device);
-            if is_on_device && let Some(fd) = fd.file_name().to_str().and_then(|name| name.parse().ok()) {
+            if is_on_device()
+                && let Some(fd) = fd.file_name().to_str().and_then(|name| name.parse().ok())
+            {
                 seen.insert(inode);
                 let program = read_to_string(process.join("comm")).unwrap_or_default().trim().to_owned();
                 found.push((inode, Opener { pid, fd, program }));
