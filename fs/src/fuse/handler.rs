@@ -47,12 +47,9 @@ use std::time::SystemTime;
 const DIR_PAGE: usize = 256;
 /// How many steps of SEEK_DATA or SEEK_HOLE run between checks whether the caller was killed.
 const STEPS_PER_KILL_CHECK: u32 = 64;
-/// Older kernels take two inodes with the same number and type for one, even if their generations differ.
-const MIN_KERNEL_FOR_GENERATIONS: luna_sys::kernel::Version = [5, 13];
 
 impl Filesystem for FuseHandler {
     fn init(&mut self, _req: &Request, config: &mut KernelConfig) -> std::io::Result<()> {
-        self.has_kill_suidgid_flag = config.kernel_abi() >= fuser::Version(7, 31);
         let wanted = [
             InitFlags::FUSE_ASYNC_READ,
             InitFlags::FUSE_BIG_WRITES,
@@ -73,6 +70,7 @@ impl Filesystem for FuseHandler {
         for flag in wanted {
             if let Err(missing) = config.add_capabilities(flag) {
                 tracing::info!(?missing, "the kernel does not support a FUSE feature");
+                self.kernel.lacks_killpriv |= flag == InitFlags::FUSE_HANDLE_KILLPRIV_V2;
             }
         }
         let _ = config.set_max_write(1 << 20);
@@ -186,7 +184,7 @@ impl Filesystem for FuseHandler {
                 let a = if set == SetAttr::default() { op::getattr(tx, ino)? } else { op::setattr(tx, ino, &set, &cred)? };
                 Ok(fs.with_pending_writes(a))
             };
-            return self.fs.io.resize(inode, (size, kill_suid_gid), first, then, done);
+            return self.fs.io.resize(inode, (size, kill_suid_gid || self.kernel.must_clear_set_id(req)), first, then, done);
         }
         let body = move |tx: &mut Tx<'_>| {
             let changed = op::setattr(tx, ino, &set, &cred)?;
@@ -211,7 +209,7 @@ impl Filesystem for FuseHandler {
         let Some((request, reply)) = self.begin_once(req, reply) else { return };
         let parent = to_ino(parent, self.root);
         let name = name.as_bytes().to_vec();
-        let cred = cred(req, umask);
+        let cred = self.kernel.creator(req, mode, umask);
         request.run_new_entry(request.checked([parent], move |tx| op::create(tx, parent, &name, mode, rdev, &cred)), reply);
     }
 
@@ -220,7 +218,7 @@ impl Filesystem for FuseHandler {
         let parent = to_ino(parent, self.root);
         let name = name.as_bytes().to_vec();
         let cred = cred(req, umask);
-        let numbers_to_avoid = (!luna_sys::kernel::is_at_least(MIN_KERNEL_FOR_GENERATIONS)).then(|| Arc::clone(&self.known));
+        let numbers_to_avoid = self.kernel.ignores_generations.then(|| Arc::clone(&self.known));
         let body = move |tx: &mut Tx<'_>| match &numbers_to_avoid {
             Some(known) => known.mkdir_with_new_number(tx, parent, &name, mode, &cred),
             None => op::mkdir(tx, parent, &name, mode, &cred),
@@ -327,7 +325,8 @@ impl Filesystem for FuseHandler {
         let Some((request, reply)) = self.begin_once(req, reply) else { return };
         let parent = to_ino(parent, self.root);
         let name = Hint { parent, name: name.as_bytes().to_vec() };
-        request.create_and_open(Creation { name, mode, flags, kill_priv: kill_suid_gid, cred: cred(req, umask) }, reply);
+        let kill_priv = kill_suid_gid || self.kernel.must_clear_set_id(req);
+        request.create_and_open(Creation { name, mode, flags, kill_priv, cred: self.kernel.creator(req, mode, umask) }, reply);
     }
 
     fn tmpfile(
@@ -382,7 +381,7 @@ impl Filesystem for FuseHandler {
         if is_resent(req) && flags.0 & libc::O_APPEND != 0 {
             return reply.error(Errno::EIO);
         }
-        if !self.has_kill_suidgid_flag && req.uid() != Some(0) {
+        if self.kernel.must_clear_set_id(req) {
             write_flags |= WriteFlags::FUSE_WRITE_KILL_SUIDGID;
         }
         request.write_data(Transfer { tid: req.pid(), fh, offset, flags }, ino, data, write_flags, reply);

@@ -111,17 +111,19 @@ impl KnownInodes {
             .map_or_else(|| self.check_unknown(ino).and_then(|()| fs.file(ino)), |(generation, _)| Ok(File::new(ino, generation)))
     }
 
-    /// Creates a directory with a number that the kernel does not know. Before Linux 5.13, the kernel ignores the generation. If a process still
+    /// Creates a directory with a number that no directory has in a kernel that ignores generations. If a process still
     /// has a removed directory open, a new one with that number would count as removed too, and nothing could be created in it.
     pub(super) fn mkdir_with_new_number(&self, tx: &mut Tx<'_>, parent: Ino, name: &[u8], mode: u32, cred: &Cred) -> Step<Attr> {
         for _ in 0..MAX_SKIPPED_NUMBERS {
             let created = op::mkdir(tx, parent, name, mode, cred)?;
             let is_append_only = protection::require_unprotected(&inode::get(tx, parent)?).is_err();
-            if is_append_only || self.readers(created.ino).is_none() {
+            let is_known_directory = self.all.lock().get(&created.ino).is_some_and(|inode| !inode.is_file);
+            if is_append_only || !is_known_directory {
                 return Ok(created);
             }
             // As an orphan, it occupies the number until after this transaction.
             op::rmdir(tx, parent, name)?;
+            inode::update(tx, created.ino, |skipped| skipped.quota = 0)?;
         }
         op::mkdir(tx, parent, name, mode, cred)
     }
@@ -136,8 +138,10 @@ impl KnownInodes {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::metadata::quota;
     use crate::testkit::kit;
     use crate::volume::reaper;
+    use luna_format::quota::{Amount, NO_LIMIT};
 
     #[test]
     fn a_reused_inode_number_is_stale() {
@@ -176,6 +180,28 @@ mod tests {
             assert_eq!(kit.vol.run(|tx| op::lookup(tx, root, &name)).expect("lookup").ino, new.ino);
         }
         assert_eq!(reaper::reap(&kit.vol, old.ino).expect("reap"), reaper::Reaped::Freed, "the number was skipped, and is not lost");
+    }
+
+    #[test]
+    fn only_the_numbers_of_directories_are_skipped_and_they_cost_no_quota() {
+        for (mode, is_skipped) in [(op::S_IFDIR, true), (op::S_IFREG, false)] {
+            let kit = kit();
+            let known = KnownInodes::default();
+            let root = kit.sb().root_ino;
+            let parent = kit.vol.run(|tx| op::mkdir(tx, root, b"limited", 0o755, &Cred::default())).expect("mkdir").ino;
+            // The directory itself is the first file.
+            kit.vol.run(|tx| quota::set(tx, parent, Amount { blocks: NO_LIMIT, files: 2 })).expect("quota");
+            let mut next = None;
+            let abandoned = kit.vol.run(|tx| -> Step<()> {
+                next = Some(op::mkdir(tx, parent, b"new", 0o755, &Cred::default())?);
+                Err(FsError::Interrupted.into())
+            });
+            assert!(matches!(abandoned, Err(FsError::Interrupted)));
+            let next = next.expect("the attributes of the next inode");
+            known.add_lookup(&Attr { mode, ..next });
+            let new = kit.vol.run(|tx| known.mkdir_with_new_number(tx, parent, b"new", 0o755, &Cred::default())).expect("within the quota");
+            assert_eq!(new.ino != next.ino, is_skipped);
+        }
     }
 
     #[test]

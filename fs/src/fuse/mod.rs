@@ -15,6 +15,7 @@ mod failed_processes;
 mod file_flags;
 mod handler;
 mod handshake;
+mod kernel_gaps;
 mod killable;
 mod known;
 mod locks;

@@ -7,6 +7,7 @@ use super::attr_ttl::{AttributeTtls, NO_TTL, may_cache, read_needs};
 use super::caller;
 use super::convert::{self, attr, errno, reply_empty, reply_xattr};
 use super::failed_processes::FailedProcesses;
+use super::kernel_gaps::KernelGaps;
 use super::killable::{Killable, Reply, Watcher};
 use super::known::KnownInodes;
 use super::locks::{LockOwners, LockWaiters};
@@ -134,8 +135,7 @@ pub(super) struct FuseHandler {
     pub(super) root_attributes: Arc<RootAttributes>,
     pub(super) look_ahead: Arc<LookAhead>,
     pub(super) root: Ino,
-    /// The kernel says which writes must clear set-ID bits. Before Linux 5.2, it does not, and leaves the bits alone for direct I/O.
-    pub(super) has_kill_suidgid_flag: bool,
+    pub(super) kernel: KernelGaps,
 }
 
 /// A request that a FUSE thread handles. When it is dropped, the thread sends what was submitted to the LUN, and receives completions. That may last
@@ -181,7 +181,7 @@ impl FuseHandler {
             root_attributes: Arc::default(),
             look_ahead: Arc::default(),
             root,
-            has_kill_suidgid_flag: true,
+            kernel: KernelGaps::of_running(),
         }
     }
 

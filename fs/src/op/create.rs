@@ -5,7 +5,7 @@
 //! generation is the first version of the block, so it differs from all earlier files with this number.
 
 use super::attr::{Attr, Cred};
-use super::{LINK_MAX, S_IFLNK, S_IFMT, S_IFREG, S_ISGID, is_dir, parent_for_change};
+use super::{LINK_MAX, S_IFLNK, S_IFMT, S_IFREG, S_ISGID, S_IXGRP, is_dir, parent_for_change};
 use crate::error::{FsError, Step};
 use crate::metadata::dir::{self, Target};
 use crate::metadata::transaction::{Effect, Tx};
@@ -66,6 +66,8 @@ fn new_inode(tx: &mut Tx<'_>, parent: Ino, p: &Inode, mode: u32, cred: &Cred, in
     let is_symlink = mode & S_IFMT == S_IFLNK;
     let default_acl = if is_symlink { None } else { acl::get(tx, parent, DEFAULT)? };
     let umask = default_acl.as_ref().map_or(cred.umask, |acl| 0o777 & !acl.permission_bits());
+    let is_foreign_program = !is_dir(mode) && mode & S_IXGRP != 0 && p.mode & S_ISGID != 0 && cred.lacks_group(p.gid);
+    let mode = if is_foreign_program { mode & !S_ISGID } else { mode };
     let mode = if is_symlink { mode } else { mode & !umask };
     tx.obeys_quotas = true;
     let near = if is_dir(mode) { choose_group(tx, parent) } else { parent };

@@ -704,3 +704,17 @@ fn a_released_group_leaves_no_newer_image_in_the_log() {
     }
     assert!(freed > 3, "{freed} freed blocks are in the log: too few for this test");
 }
+
+#[test]
+fn only_a_member_creates_a_set_group_id_program_of_an_inherited_group() {
+    let kit = kit();
+    let root = kit.sb().root_ino;
+    let shared = ok(&kit.vol, |tx| mkdir(tx, root, b"shared", 0o2777, &Cred { gid: 50, ..Cred::default() })).ino;
+    // Without a list of groups, the kernel has decided.
+    let cases = [(Some(vec![]), 0o2755, 0o755), (Some(vec![]), 0o2644, 0o2644), (Some(vec![50]), 0o2755, 0o2755), (None, 0o2755, 0o2755)];
+    for (number, (groups, wanted, expected)) in cases.into_iter().enumerate() {
+        let cred = Cred { uid: 7, gid: 7, groups, umask: 0 };
+        let created = ok(&kit.vol, |tx| create(tx, shared, number.to_string().as_bytes(), wanted, 0, &cred));
+        assert_eq!((created.gid, created.mode & 0o7777), (50, expected), "{cred:?}");
+    }
+}

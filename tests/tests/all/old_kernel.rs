@@ -102,3 +102,20 @@ fn an_unprivileged_write_clears_the_set_id_bits() -> Result {
     }
     cluster.finish()
 }
+
+/// The kernel has not seen the bits. A recent one asks Luna to clear them anyway.
+#[test]
+fn an_unprivileged_truncation_clears_the_set_id_bits_of_another_host() -> Result {
+    let cluster = Cluster::with("set-id-truncation", Setup { hosts: 2, ..Setup::default() })?;
+    let [here, there] = [0, 1].map(|host| cluster.path(host, "program").display().to_string());
+    fs::write(&here, "old")?;
+    let script = "import os, sys\n\
+        file = os.open(sys.argv[1], os.O_RDWR)\n\
+        os.chmod(sys.argv[2], 0o6777)\n\
+        os.setuid(65534)\n\
+        os.ftruncate(file, 1)";
+    tool("python3", &["-c", script, &here, &there])?;
+    let stored = tool("stat", &["--cached=never", "--format=%a", &there])?;
+    ensure!(stored.trim() == "777", "the truncation has left the mode {stored}");
+    cluster.finish()
+}

@@ -10,8 +10,8 @@ pub(super) const MIN_VERSION_FOR_SHARED_MMAP: Version = [6, 6];
 const LIMITS_BEFORE: [(Version, &str); 7] = [
     ([4, 20], "cp copies images instead of cloning them, and requests are limited to 128 KiB"),
     ([5, 1], "native asynchronous I/O on an image has only one request in flight"),
-    ([5, 8], "luna attach and the CSI driver are refused"),
-    ([5, 13], "a process in a removed directory can find itself in a new one that another host has created"),
+    (luna_sys::loop_device::MIN_KERNEL, "luna attach and the CSI driver are refused"),
+    ([5, 14], "a process in a removed directory can find itself in a new one that another host has created"),
     ([5, 18], "the daemon does not return unused memory"),
     (MIN_VERSION_FOR_SHARED_MMAP, "writable files cannot be mapped shared"),
     ([6, 9], "the mount option resume has no effect"),
