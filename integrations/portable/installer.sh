@@ -34,7 +34,9 @@ remove_files() {
 install_luna() {
     sha256sum --check --quiet SHA256SUMS || fail "the archive is damaged; download and unpack it again"
     version=$(./luna --version) || fail "the program does not run here; unpack the archive for $(uname -m) on a file system without noexec"
-    is_upgrade=$([ ! -e $manifest ] || echo yes)
+    # This copy is made last, so the repetition of a failed installation is no upgrade.
+    installed_copy=${manifest%/*}/install.sh
+    is_upgrade=$([ ! -e "$installed_copy" ] || echo yes)
     stage=$(mktemp -d)
     trap 'rm -rf "$stage"' EXIT
     # A trial run finds the names of the files. They are recorded first, so that --uninstall also cleans up after a failure.
@@ -42,7 +44,7 @@ install_luna() {
     {
         find "$stage/root" ! -type d -printf '/%P\n'
         for name in $helpers; do echo "/sbin/$name"; done
-        printf '%s\n' $stop_vms "${manifest%/*}/install.sh"
+        printf '%s\n' $stop_vms "$installed_copy"
         for name in LICENSE-* licences; do echo "$prefix/share/doc/luna/$name"; done
     } | LC_ALL=C sort >"$stage/new"
     install -d "${manifest%/*}"
@@ -54,7 +56,6 @@ install_luna() {
     for name in $helpers; do ln -sf $prefix/sbin/luna "/sbin/$name"; done
     install -d "${stop_vms%/*}"
     ln -sf $prefix/sbin/luna $stop_vms
-    install install.sh "${manifest%/*}/"
     LC_ALL=C comm -23 $manifest "$stage/new" | remove_files
     cp "$stage/new" $manifest
 
@@ -67,6 +68,7 @@ install_luna() {
     fi
     # LUNs that are attached already get their links in /dev/disk/by-label.
     if [ -z "$is_upgrade" ] && [ -S /run/udev/control ]; then udevadm trigger --subsystem-match=block --action=change || true; fi
+    install install.sh "$installed_copy"
     echo "Installed $version in $prefix. The manual is in $prefix/share/doc/luna."
     [ -z "$is_upgrade" ] || echo "Mounted volumes keep their daemons until you run 'luna restart'."
 }
@@ -78,7 +80,7 @@ uninstall_luna() {
         grep "^$prefix/" $manifest | remove_files
         echo $manifest | remove_files
         if systemctl --quiet is-enabled luna-ha.service; then systemctl --quiet reenable luna-ha.service; fi
-        echo "Removed Luna from $prefix. /usr/sbin/luna remains; run 'systemctl reenable' for the units that you have enabled."
+        echo "Removed Luna from $prefix. /usr/sbin/luna remains; run 'systemctl reenable' and 'systemctl restart' for the units that you have enabled."
         return
     fi
     if has_systemd; then systemctl stop luna-ha.service luna-protect.service luna-web.service || true; fi

@@ -65,7 +65,11 @@ installer=$(realpath luna-*/install.sh)
 echo damage >>luna-*/README.md
 if "$installer" || [ -e /usr/local/sbin/luna ]; then fail "a damaged archive was installed"; fi
 tar -xf "$archive"
+touch /usr/libexec/luna
+if "$installer"; then fail "the installer has ignored a file in the place of its directory"; fi
+rm /usr/libexec/luna
 "$installer"
+[ -e /etc/systemd/system/multi-user.target.wants/luna-ha.service ] || fail "luna-ha.service is not enabled after a second attempt"
 sed '/^\/sbin\//d; /^\/usr\/libexec/d; /install\.sh$/d; s|^/usr/local|/usr|' /usr/local/share/luna/installed-files | same_files_as_debian archive
 touch /usr/local/share/doc/luna/obsolete
 echo /usr/local/share/doc/luna/obsolete >>/usr/local/share/luna/installed-files
