@@ -1,5 +1,6 @@
 """Devices, file systems, and who may write to them."""
 
+import json
 import os
 
 import api_server
@@ -209,7 +210,9 @@ class NodeTest(ApiTest):
             self.assertRaisesRegex(AssertionError, "in use", unmount, "running")
             unmount("stopping")
             self.assertEqual(self.first.daemon.wait(), 0)
-            self.assertEqual([member["name"] for member in self.second.status()["members"]], ["node2"])
+            # The other host learns of the departure only when it next reads the LUN.
+            recorded = json.loads(run(LUNA, "status", "--json", self.first.lun))
+            self.assertEqual([member["name"] for member in recorded["members"]], ["node2"])
         self.assertEqual((self.other_driver.publish(volume, "pod", EXT4) / "file").read_text(), "unflushed")
         self.assertEqual(self.second.image(block_volume).read_bytes()[:9], b"unflushed")
         self.first.start_daemon()
