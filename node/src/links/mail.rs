@@ -1,4 +1,4 @@
-//! The thread that passes messages between the peers and the `mailboxes`. While all peers have TCP connections, it does no I/O.
+//! The thread that passes messages between the peers and the `mailboxes`. While all peers have TCP connections, it does not use the LUN.
 
 use crate::links::mailboxes::{Mailboxes, Rings};
 use crate::links::peers::Peers;
@@ -15,6 +15,8 @@ const ROUND: Duration = Duration::from_millis(10);
 const IDLE: Duration = Duration::from_millis(100);
 /// A connection may be missing because this host's addresses have changed.
 const ADDRESS_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// They may also have changed if none is missing, because this host can connect to its peers from any address.
+const IDLE_ADDRESS_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The thread that writes this host's mailbox and reads those of the peers.
 pub struct Mail {
@@ -46,13 +48,14 @@ impl Mail {
             let mut silent = self.peers.silent();
             silent.retain(|(slot, _)| u32::from(*slot) < self.slots);
             self.mailboxes.set_peers(&silent);
+            let check_interval = if silent.is_empty() { IDLE_ADDRESS_CHECK_INTERVAL } else { ADDRESS_CHECK_INTERVAL };
+            if addresses_checked_at.elapsed() >= check_interval {
+                addresses_checked_at = Instant::now();
+                self.peers.refresh_own_addresses();
+            }
             if silent.is_empty() {
                 pause(IDLE);
                 continue;
-            }
-            if addresses_checked_at.elapsed() >= ADDRESS_CHECK_INTERVAL {
-                addresses_checked_at = Instant::now();
-                self.peers.refresh_own_addresses();
             }
             let result = self.round();
             if let Err(e) = &result {

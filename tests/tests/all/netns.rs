@@ -216,12 +216,28 @@ fn hosts_announce_their_new_addresses() -> Result {
     let cluster = hosts_at("renumber", &net, "")?;
     connected(&cluster, 3)?;
     net.only_ipv6()?;
-    let knows_addresses = |host| {
-        let status = cluster.status(host).unwrap_or_default();
-        let is_new = |member: &&serde_json::Value| member["slot"] != status["slot"] && member["addr"].to_string().contains("fd77:");
-        status["members"].as_array().is_some_and(|members| members.iter().filter(is_new).count() == 2)
-    };
-    wait_until("the new addresses are known", Duration::from_secs(60), || (0..3).all(knows_addresses))?;
+    wait_for_addresses(&cluster, 3, "fd77:")?;
     connected(&cluster, 3)?;
     cluster.finish()
+}
+
+#[test]
+fn hosts_announce_new_addresses_while_all_are_connected() -> Result {
+    let net = Net::new(2)?;
+    let cluster = hosts_at("new-net", &net, "")?;
+    connected(&cluster, 2)?;
+    net.add_second_network()?;
+    wait_for_addresses(&cluster, 2, "10.78.0.")?;
+    cluster.finish()
+}
+
+/// Waits until each host knows an address with this prefix of every other host.
+fn wait_for_addresses(cluster: &Cluster, hosts: usize, prefix: &str) -> Result {
+    let knows_addresses = |host| {
+        let status = cluster.status(host).unwrap_or_default();
+        let is_new = |member: &&serde_json::Value| member["slot"] != status["slot"] && member["addr"].to_string().contains(prefix);
+        status["members"].as_array().is_some_and(|members| members.iter().filter(is_new).count() == hosts - 1)
+    };
+    wait_until("the new addresses are known", Duration::from_secs(60), || (0..hosts).all(knows_addresses))?;
+    Ok(())
 }
