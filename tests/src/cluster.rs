@@ -353,10 +353,7 @@ impl Cluster {
 
     /// Updates [`Self::recorded_pid`] after a restart, or after a mount through [`Self::mount_command`].
     pub fn record_serving_pid(&self, n: usize) -> Result {
-        // A successor is the child of the original daemon, which stays as its supervisor.
-        let all = daemons(&self.hosts[n].dir.display().to_string());
-        let is_successor = |pid: &&i32| fs::read_to_string(format!("/proc/{pid}/cmdline")).is_ok_and(|line| line.contains("--successor"));
-        let pid = *all.iter().find(is_successor).or(all.first()).context("no daemon")?;
+        let pid = self.daemon_pid(n)?;
         let _ = self.pids.lock().map(|mut pids| pids.insert(n, pid));
         Ok(())
     }
@@ -434,7 +431,10 @@ impl Cluster {
     /// Process id of the daemon of host `n`, read from the process table.
     pub fn daemon_pid(&self, n: usize) -> Result<i32> {
         let dir = self.hosts[n].dir.display().to_string();
-        daemons(&dir).first().copied().with_context(|| format!("no daemon for {dir}"))
+        // The parent of a successor has the command line of a daemon too, until it has executed the supervisor. That is after `luna mount` returns.
+        let all = daemons(&dir);
+        let is_successor = |pid: &&i32| fs::read_to_string(format!("/proc/{pid}/cmdline")).is_ok_and(|line| line.contains("--successor"));
+        all.iter().find(is_successor).or(all.first()).copied().with_context(|| format!("no daemon for {dir}"))
     }
 
     /// Unmounts all hosts, checks the volume, and removes everything. Every successful test calls it at the end.

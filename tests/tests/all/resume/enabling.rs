@@ -76,7 +76,9 @@ fn auto_follows_the_kernel_silently_and_the_doctor_says_why() -> Result {
 
     mount_again(&cluster, "resume=auto", &[])?;
     let is_fixed = luna_control::resume::has_resend_fixes(&tool("uname", &["-r"])?);
-    ensure!(has_mirror(&cluster)? == is_fixed && output_of(&cluster, "doctor").contains("resume=auto is on") == is_fixed);
+    ensure!(has_mirror(&cluster)? == is_fixed);
+    let findings = output_of(&cluster, "doctor");
+    ensure!(findings.contains("resume=auto is on") == is_fixed, "{findings}");
     let Some(previous) = crate::upgrade::previous_release() else { return cluster.finish() };
     for program in [previous, luna_bin()] {
         restart_with(&cluster, &program)?.ok("restart")?;
