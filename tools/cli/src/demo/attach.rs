@@ -6,7 +6,6 @@
 
 use super::world::World;
 use anyhow::{Result, bail};
-use luna_sys::{kernel, loop_device};
 use std::path::{Path, PathBuf};
 
 #[derive(Debug)]
@@ -36,7 +35,7 @@ impl Disks {
             return Ok(out.trim().into());
         }
         let error = said.unwrap_or("no error message");
-        match why_files(error, kernel::is_at_least(loop_device::MIN_KERNEL)) {
+        match why_files(error) {
             Some(why) if matches!(self, Self::Untried) => *self = Self::Files { why },
             _ => bail!("luna attach {shown}: {error}"),
         }
@@ -73,9 +72,9 @@ impl Disks {
 }
 
 /// What this system lacks, if that is why `luna attach` has failed with `error`.
-fn why_files(error: &str, is_kernel_recent: bool) -> Option<String> {
-    let lacks_driver = ["/dev/mapper/control: ", "loop device: /dev/loop"].iter().any(|cause| error.contains(cause));
-    (lacks_driver || !is_kernel_recent).then(|| format!("'luna attach' failed: {error}"))
+fn why_files(error: &str) -> Option<String> {
+    let causes = ["/dev/mapper/control: ", "loop device: /dev/loop", "needs Linux 5.8"];
+    causes.iter().any(|cause| error.contains(cause)).then(|| format!("'luna attach' failed: {error}"))
 }
 
 #[cfg(test)]
@@ -87,17 +86,17 @@ mod tests {
         for error in [
             "/dev/mapper/control: Operation not permitted (os error 1); the kernel needs the module dm_mod",
             "cannot make a loop device: /dev/loop-control: No such file or directory (os error 2)",
+            "cannot make a loop device: LOOP_CONFIGURE, which needs Linux 5.8, has failed: Invalid argument (os error 22)",
+            "cannot make a loop device: this kernel lacks open_tree(2), and attaching needs Linux 5.8; use the image file itself",
         ] {
-            assert_eq!(why_files(error, true), Some(format!("'luna attach' failed: {error}")));
+            assert_eq!(why_files(error), Some(format!("'luna attach' failed: {error}")));
         }
-        let rejected = "cannot make a loop device: Invalid argument (os error 22)";
-        assert!(why_files(rejected, false).is_some());
         for error in [
-            rejected,
+            "cannot make a loop device: Invalid argument (os error 22)",
             "cannot open disk.raw: No such file or directory (os error 2)",
             "cannot make a loop device: the loop device has no direct I/O",
         ] {
-            assert_eq!(why_files(error, true), None, "{error}");
+            assert_eq!(why_files(error), None, "{error}");
         }
     }
 }
