@@ -8,7 +8,8 @@ use luna_format::Ino;
 use luna_format::retained::printable;
 use luna_fs::mount::Fs;
 use luna_sys::process::inode_of;
-use std::cell::LazyCell;
+use std::cell::{LazyCell, RefCell};
+use std::collections::BTreeMap;
 use std::fs::{read, read_dir, read_link, read_to_string};
 use std::path::{Path, PathBuf};
 
@@ -21,6 +22,8 @@ struct Wanted<'a> {
     /// The device number of the mount, as `MAJOR:MINOR`.
     file_system: Option<&'a str>,
     device_paths: Vec<PathBuf>,
+    /// The results of [`Self::mounts_of`], by mount namespace and root directory. Thousands of processes may share one long table.
+    known_mounts: RefCell<BTreeMap<[PathBuf; 2], Vec<String>>>,
 }
 
 /// How this host uses a file; `None` if it does not have it open.
@@ -35,7 +38,8 @@ pub(super) fn use_of(mount: &MountState, fs: &Fs, ino: Ino) -> Option<HostUse> {
     let device = attachment.map(|disk| disk.device);
     let mut device_paths = Vec::from_iter(device.as_ref().map(PathBuf::from));
     device_paths.extend(device.as_ref().and_then(|path| std::fs::canonicalize(path).ok()));
-    let wanted = Wanted { ino, file_system: mount.disks.file_system.get().map(String::as_str), device_paths };
+    let wanted =
+        Wanted { ino, file_system: mount.disks.file_system.get().map(String::as_str), device_paths, known_mounts: RefCell::default() };
     let pids = read_dir("/proc").into_iter().flatten().flatten().filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok());
     let found = pids.filter(|pid| *pid != std::process::id()).filter_map(|pid| wanted.examine(pid, holders.contains(&pid)));
     Some(HostUse { host: mount.options.name.clone(), device, locked, holder, processes: found.take(MAX_PROCESSES).collect() })
@@ -68,10 +72,21 @@ impl Wanted<'_> {
 
     /// The IDs of the volume's mounts. libvirt gives QEMU a mount namespace of its own, and may pass it descriptors from the host's.
     fn own_mounts(&self, process: &Path) -> Vec<String> {
-        let tables = [process, Path::new("/proc/self")].map(|owner| read(owner.join("mountinfo")).unwrap_or_default()).concat();
-        let tables = String::from_utf8_lossy(&tables);
-        let own = tables.lines().filter(|line| line.split(' ').nth(2) == self.file_system);
-        own.filter_map(|line| line.split(' ').next()).map(str::to_owned).collect()
+        [process, Path::new("/proc/self")].into_iter().filter_map(|owner| self.mounts_of(owner)).flatten().collect()
+    }
+
+    /// The IDs of the volume's mounts that a process sees. `None` if it has exited.
+    fn mounts_of(&self, process: &Path) -> Option<Vec<String>> {
+        let view = [read_link(process.join("ns/mnt")).ok()?, read_link(process.join("root")).ok()?];
+        if let Some(known) = self.known_mounts.borrow().get(&view) {
+            return Some(known.clone());
+        }
+        let table = read(process.join("mountinfo")).ok()?;
+        let table = String::from_utf8_lossy(&table);
+        let own = table.lines().filter(|line| line.split(' ').nth(2) == self.file_system);
+        let ids: Vec<String> = own.filter_map(|line| line.split(' ').next()).map(str::to_owned).collect();
+        self.known_mounts.borrow_mut().insert(view, ids.clone());
+        Some(ids)
     }
 }
 
