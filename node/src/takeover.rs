@@ -243,7 +243,7 @@ impl Takeovers {
 
     /// Runs `work` on a new thread. If there is none, the core gets `failed` with the error.
     fn start(&self, name: &str, work: impl FnOnce() + Send + 'static, failed: impl FnOnce(std::io::Error) -> Input) {
-        if let Err(e) = std::thread::Builder::new().name(name.into()).spawn(work) {
+        if let Err(e) = luna_sys::threads::spawn(name, work) {
             self.fencer.host.queue(RouterInput::Cluster(failed(e)));
             self.fencer.host.wake();
         }

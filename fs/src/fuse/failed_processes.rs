@@ -231,10 +231,10 @@ impl Tracker {
         let device = self.device.clone();
         let (sender, listed) = mpsc::channel();
         let list = move || {
-            let links = std::fs::read_dir(directory).ok()?.flatten();
-            sender.send(links.filter_map(|link| open_file_behind(&link.path(), &device)).collect()).ok()
+            let Ok(links) = std::fs::read_dir(directory) else { return };
+            let _ = sender.send(links.flatten().filter_map(|link| open_file_behind(&link.path(), &device)).collect());
         };
-        std::thread::Builder::new().name("luna-processes".into()).spawn(list).ok()?;
+        luna_sys::threads::spawn("luna-processes", list).ok()?;
         listed.recv_timeout(MAX_LISTING_TIME).ok()
     }
 }

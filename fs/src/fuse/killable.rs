@@ -137,7 +137,7 @@ impl Watcher {
     pub(super) fn start() -> Self {
         let shared = Arc::<Shared>::default();
         let theirs = Arc::clone(&shared);
-        let spawn = || std::thread::Builder::new().name("luna-killable".to_owned()).spawn(move || theirs.run());
+        let spawn = || luna_sys::threads::spawn("luna-killable", move || theirs.run());
         let is_running = can_identify_senders() && spawn().is_ok();
         if !is_running {
             tracing::warn!("cannot watch processes through /proc; those that wait for the LUN or for another host cannot be killed");

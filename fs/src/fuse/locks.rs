@@ -251,7 +251,7 @@ fn start_watcher(fs: &Fs, waiters: &Arc<LockWaiters>) {
             }
         }
     };
-    if std::thread::Builder::new().name("luna-locks".to_owned()).spawn(watcher).is_err() {
+    if luna_sys::threads::spawn("luna-locks", watcher).is_err() {
         waiters.has_watcher.store(false, Ordering::Release);
         tracing::warn!("cannot start the thread that checks for signals; processes waiting for a file lock cannot be interrupted");
     }

@@ -95,7 +95,7 @@ impl FuseMount {
         let dir = self.dir.clone();
         // An idle reader stops only after a request. The last of these stays unread, so the kernel withdraws it when this process exits.
         let wake_readers = move || while state.readers.is_paused() && rustix::fs::statfs(&dir).is_ok() {};
-        std::thread::Builder::new().name("luna-restart".into()).spawn(wake_readers)?;
+        luna_sys::threads::spawn("luna-restart", wake_readers)?;
         Ok(paused)
     }
 }

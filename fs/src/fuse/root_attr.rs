@@ -112,7 +112,7 @@ impl RootAttributes {
         }
         let fs = Arc::clone(fs);
         let theirs = Arc::clone(self);
-        if std::thread::Builder::new().name("luna-root".into()).spawn(move || theirs.serve_late(&fs)).is_err() {
+        if luna_sys::threads::spawn("luna-root", move || theirs.serve_late(&fs)).is_err() {
             self.late.lock().has_thread = false;
         }
     }

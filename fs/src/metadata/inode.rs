@@ -34,17 +34,29 @@ pub fn create(tx: &mut Tx<'_>, near: BlockNo, set: impl FnOnce(&mut Inode)) -> S
 
 /// Changes the fields of an inode in use. Needs EX.
 pub fn update<R>(tx: &mut Tx<'_>, ino: Ino, f: impl FnOnce(&mut Inode) -> R) -> Step<R> {
+    let (fields, kept_times) = begin_update(tx, ino)?;
+    let result = f(fields);
+    if let Some(times) = kept_times {
+        fields.mtime_ns = times.mtime_ns;
+        fields.ctime_ns = times.ctime_ns;
+    }
+    Ok(result)
+}
+
+/// The times of an inode that an update must not change.
+struct KeptTimes {
+    mtime_ns: i64,
+    ctime_ns: i64,
+}
+
+/// The part of [`update`] that is not generic, so that it is not compiled again for each caller.
+fn begin_update<'a>(tx: &'a mut Tx<'_>, ino: Ino) -> Step<(&'a mut Inode, Option<KeptTimes>)> {
     tx.need(lock_names::inode(ino), luna_dlm::Mode::Ex)?;
     let old = get(tx, ino)?;
     let keeps_times = tx.meta.inodes_keeping_times.contains(&ino);
     let block = tx.change(fetch_of(ino))?;
     let Some(fields) = block.view_mut::<Inode>(HEADER_BYTES) else { return Err(damaged(ino)) };
-    let result = f(fields);
-    if keeps_times {
-        fields.mtime_ns = old.mtime_ns;
-        fields.ctime_ns = old.ctime_ns;
-    }
-    Ok(result)
+    Ok((fields, keeps_times.then_some(KeptTimes { mtime_ns: old.mtime_ns, ctime_ns: old.ctime_ns })))
 }
 
 /// Records that the file is used by a writer in the current epoch. Needs EX only if the inode does not say so yet.

@@ -12,11 +12,16 @@ use luna_dlm::Mode;
 use luna_format::Ino;
 use luna_journal::Sequence;
 
+fn needs_to_read(files: &[Ino]) -> Needs {
+    let mut needs = Needs::new();
+    needs.extend(files.iter().map(|ino| (lock_names::inode(*ino), Mode::Cr)));
+    needs
+}
+
 impl Fs {
     /// Runs an operation that only reads these files. Takes no lock from a host that writes them.
     pub(crate) fn run_reading<T, const N: usize>(&self, files: [Ino; N], body: impl FnMut(&mut Tx<'_>) -> Step<T>) -> Result<T, FsError> {
-        let mut needs = Needs::from(files.map(|ino| (lock_names::inode(ino), Mode::Cr)));
-        match self.volume.run_with(&mut needs, Wait::Yes, body)? {
+        match self.volume.run_with(&mut needs_to_read(&files), Wait::Yes, body)? {
             RunResult::Done(value, _) => Ok(value),
             RunResult::WouldWait => Err(FsError::WouldBlock),
         }

@@ -98,7 +98,7 @@ pub(super) fn start(volume: &Arc<Volume>, signal: Arc<WakeSignal>, mut round: im
 }
 
 fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> Option<JoinHandle<()>> {
-    let thread = std::thread::Builder::new().name(name.to_owned()).spawn(work);
+    let thread = luna_sys::threads::spawn(name, work);
     let log = |e: &std::io::Error| {
         tracing::error!(name, error = %e, "cannot start a background thread; changes may stay in memory until fsync or a full journal");
     };

@@ -195,7 +195,7 @@ impl Reaper {
             removed: Arc::clone(&vol.removed),
         });
         let own = Arc::clone(&reaper);
-        let thread = std::thread::Builder::new().name("luna-reaper".into()).spawn(move || luna_dlm::in_background(|| own.work(&vol)))?;
+        let thread = luna_sys::threads::spawn("luna-reaper", move || luna_dlm::in_background(|| own.work(&vol)))?;
         *reaper.thread.lock() = Some(thread);
         Ok(reaper)
     }

@@ -127,6 +127,18 @@ impl Volume {
         wait: Wait,
         mut body: impl FnMut(&mut Tx<'_>) -> Step<T>,
     ) -> Result<RunResult<T>, FsError> {
+        self.run_to_value(ticket, given, needs, wait, &mut body)
+    }
+
+    /// Takes a trait object, so that it is compiled once for each type of value, and not for each of the hundreds of operations.
+    fn run_to_value<T>(
+        &self,
+        ticket: &Ticket,
+        given: &LockModes,
+        needs: &mut Needs,
+        wait: Wait,
+        body: &mut dyn FnMut(&mut Tx<'_>) -> Step<T>,
+    ) -> Result<RunResult<T>, FsError> {
         let mut value = None;
         let mut body = |tx: &mut Tx<'_>| body(tx).map(|v| value = Some(v));
         let ended = self.run_until_done(ticket, given, needs, wait, &mut body).inspect_err(|e| self.note_damage(e))?;

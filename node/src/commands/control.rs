@@ -75,13 +75,13 @@ impl Control {
         let stop = Arc::new(AtomicBool::new(false));
         let stopped = Arc::clone(&stop);
         let listening = Arc::clone(&socket);
-        std::thread::Builder::new().name("luna-control".into()).spawn(move || {
+        luna_sys::threads::spawn("luna-control", move || {
             for (stream, in_progress) in std::iter::repeat_with(|| listening.accept()).flatten() {
                 if stopped.load(Ordering::Acquire) {
                     return;
                 }
                 let answer = Arc::clone(&answer);
-                let _ = std::thread::Builder::new().name("luna-control-1".into()).spawn(move || {
+                let _ = luna_sys::threads::spawn("luna-control-1", move || {
                     serve_request(stream, &*answer);
                     drop(in_progress);
                 });

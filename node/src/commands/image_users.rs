@@ -148,7 +148,7 @@ fn answer(mount: &Arc<MountState>, to: Slot, number: u64, ino: Ino) {
     send(mount, to, &Message::Answer { number, image_use: ImageUse::Checking });
     let mount = Arc::clone(mount);
     let work = move || send(&mount, to, &Message::Answer { number, image_use: release(&mount, &fs, ino) });
-    if let Err(error) = std::thread::Builder::new().name("luna-release".into()).spawn(work) {
+    if let Err(error) = luna_sys::threads::spawn("luna-release", work) {
         tracing::warn!(%error, "cannot start a thread to tell another host whether an image is in use");
     }
 }

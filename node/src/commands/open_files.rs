@@ -100,7 +100,7 @@ fn answer(mount: &Arc<MountState>, to: Slot, number: u64, topic: Topic) {
         mount.peers.send(to, Exchange::OpenFiles.encode(&Message::Answer { number, json: json.unwrap_or_default() }));
         drop(running);
     };
-    if let Err(error) = std::thread::Builder::new().name("luna-open-files".into()).spawn(|| luna_dlm::in_background(work)) {
+    if let Err(error) = luna_sys::threads::spawn("luna-open-files", || luna_dlm::in_background(work)) {
         tracing::warn!(%error, "cannot start a thread to tell another host about open files");
     }
 }

@@ -70,7 +70,7 @@ fn answer(mount: &Arc<MountState>, to: Slot, number: u64, file: Ino, name: Vec<u
     };
     // Without the lease, these threads would pile up.
     let can_count = has_room && mount.host.gate().is_open() && !mount.is_leaving();
-    if !can_count || std::thread::Builder::new().name("luna-count".into()).spawn(count).is_err() {
+    if !can_count || luna_sys::threads::spawn("luna-count", count).is_err() {
         send(mount, to, &Message::Answer { number, value: None });
     }
 }

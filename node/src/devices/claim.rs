@@ -241,7 +241,7 @@ impl Attachment {
 
     /// Starts the threads that check the registration and feed the watchdog until the host stops. `disk` reads the membership log.
     pub(crate) fn start_watchers(&self, host: &Arc<Host>, disk: &Arc<ClusterDisk>, at: ClusterContext) -> std::io::Result<()> {
-        let spawn = |name: &str, work: Box<dyn FnOnce() + Send>| std::thread::Builder::new().name(name.into()).spawn(work).map(drop);
+        let spawn = |name: &str, work: Box<dyn FnOnce() + Send>| luna_sys::threads::spawn(name, work).map(drop);
         if let Some(reservation) = &self.reservation {
             let h = Arc::clone(host);
             let disk = Arc::clone(disk);

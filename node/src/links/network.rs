@@ -30,7 +30,7 @@ pub fn start(peers: &Arc<Peers>, listener: TcpListener) -> io::Result<()> {
         tokio::net::TcpListener::from_std(listener)?
     };
     let peers = Arc::clone(peers);
-    std::thread::Builder::new().name("luna-net".into()).spawn(move || runtime.block_on(run(peers, listener)))?;
+    luna_sys::threads::spawn("luna-net", move || runtime.block_on(run(peers, listener)))?;
     Ok(())
 }
 

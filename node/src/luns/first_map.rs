@@ -102,7 +102,7 @@ pub(crate) fn receive(mount: &Arc<MountState>, from: Slot, message: &[u8]) {
             let mount = Arc::clone(mount);
             // Scanning the devices is slow. If no thread can be started, the asking host times out.
             let work = move || send(&mount, from, &Message::Answer(number, search(&mount, &luns)));
-            let _ = std::thread::Builder::new().name("luna-search".into()).spawn(work);
+            let _ = luna_sys::threads::spawn("luna-search", work);
         }
         Ok(Message::Answer(number, answer)) => mount.migration.record_answer(number, from, answer),
         Err(_) => {}

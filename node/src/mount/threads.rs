@@ -11,7 +11,7 @@ const POLL_INTERVAL: Duration = Duration::from_micros(500);
 pub(super) const TICK: Duration = Duration::from_millis(20);
 
 pub(super) fn spawn(name: &str, f: impl FnOnce() + Send + 'static) -> Result<(), NodeError> {
-    std::thread::Builder::new().name(name.into()).spawn(f).map_err(NodeError::system("cannot start a thread"))?;
+    luna_sys::threads::spawn(name, f).map_err(NodeError::system("cannot start a thread"))?;
     Ok(())
 }
 
@@ -35,6 +35,6 @@ pub(super) fn poll_within<T>(limit: Duration, mut result: impl FnMut() -> Option
 /// `work` continues after the time limit, so it must be harmless while the mount runs.
 pub(super) fn finish_within<T: Send + 'static>(limit: Duration, work: impl FnOnce() -> T + Send + 'static) -> std::io::Result<Option<T>> {
     let (sender, result) = std::sync::mpsc::channel();
-    std::thread::Builder::new().name("luna-pause".into()).spawn(move || sender.send(work()))?;
+    luna_sys::threads::spawn("luna-pause", move || drop(sender.send(work())))?;
     Ok(result.recv_timeout(limit).ok())
 }

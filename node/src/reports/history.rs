@@ -45,11 +45,11 @@ fn tail(text: &str) -> &str {
 pub(crate) fn flush_rollbacks(mount: &Arc<MountState>) {
     let mount = Arc::clone(mount);
     let (sender, finished) = crossbeam_channel::bounded(1);
-    let reporter = std::thread::Builder::new().name("luna-rollbacks".into()).spawn(move || {
+    let reporter = luna_sys::threads::spawn("luna-rollbacks", move || {
         if let Some(fs) = mount.fs() {
             Watch::default().report_rollbacks(&mount, fs);
         }
-        sender.send(())
+        let _ = sender.send(());
     });
     if reporter.is_err() || finished.recv_timeout(MAX_PATH_LOOKUP).is_err() {
         tracing::warn!("the latest rollback may be missing from 'luna events'");

@@ -68,10 +68,15 @@ impl Snapshots<'_> {
     ///
     /// # Errors
     /// `Busy`: an application has `closed` open.
-    pub(super) fn change_at_rest(
+    pub(super) fn change_at_rest(&self, files: AtRest<'_>, mut change: impl FnMut(&mut Tx<'_>) -> Step<()>) -> Result<Sequence, FsError> {
+        self.repeat_change_at_rest(files, &mut change)
+    }
+
+    /// Takes a trait object, so that it is not compiled again for each command.
+    fn repeat_change_at_rest(
         &self,
         AtRest { images, new, closed }: AtRest<'_>,
-        mut change: impl FnMut(&mut Tx<'_>) -> Step<()>,
+        change: &mut dyn FnMut(&mut Tx<'_>) -> Step<()>,
     ) -> Result<Sequence, FsError> {
         // Lock in inode order, or two commands could deadlock.
         let all: BTreeSet<Ino> = images.iter().chain(new).copied().collect();

@@ -7,7 +7,7 @@ const MAX_THREADS: usize = 16;
 
 /// Returns `false` if the thread cannot be started.
 pub(super) fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> bool {
-    let thread = std::thread::Builder::new().name(name.into()).spawn(work);
+    let thread = luna_sys::threads::spawn(name, work);
     thread.inspect_err(|error| tracing::error!(%error, "cannot start a thread for attached images")).is_ok()
 }
 

@@ -90,7 +90,7 @@ pub(crate) fn wait_before_unmount(mount: &MountState) {
 }
 
 fn spawn(mount: &MountState, work: impl FnOnce() + Send + 'static) -> Result<(), FreezeError> {
-    let thread = std::thread::Builder::new().name("luna-freeze".into()).spawn(work);
+    let thread = luna_sys::threads::spawn("luna-freeze", work);
     thread.map(drop).map_err(|source| FreezeError::Thread { host: mount.options.name.clone(), source })
 }
 
