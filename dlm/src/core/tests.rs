@@ -405,24 +405,17 @@ fn run(seed: u64, steps: usize, mutant: Option<Mutant>) -> u64 {
     world.grants
 }
 
-/// `LUNA_DLM_SEED=n` runs one seed. `LUNA_DLM_TRACE` prints all inputs and outputs.
+/// `LUNA_DLM_TRACE` prints all inputs and outputs.
 #[test]
 fn no_incompatible_locks_and_every_request_gets_a_reply() {
-    let number = |key: &str| std::env::var(key).ok().and_then(|text| text.parse::<u64>().ok());
-    if let Some(seed) = number("LUNA_DLM_SEED") {
-        run(seed, 1500, None);
-        return;
-    }
+    luna_seeds::explore(400, |seed| run(seed, 1500, None)).expect_average("grants", 20.0, |grants| *grants);
+}
+
+#[test]
+fn seeds_that_have_found_faults_pass() {
     for seed in FOUND {
         run(seed, 1500, None);
     }
-    let seeds = number("LUNA_DLM_SEEDS").unwrap_or(1500);
-    let mut grants = 0;
-    for seed in 0..seeds {
-        let result = std::panic::catch_unwind(|| run(seed, 1500, None));
-        grants += result.unwrap_or_else(|_| panic!("seed {seed}"));
-    }
-    assert!(grants > seeds * 20, "only {grants} grants: the test tests nothing");
 }
 
 /// No view was ever complete, and a host fails before its records arrive. Its masters are alive, but no host knows its

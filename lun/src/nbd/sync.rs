@@ -534,7 +534,7 @@ mod tests {
     /// A server without a token restarts while a request waits for a reply of the old one. A flush must not go over a new connection, where
     /// it would succeed.
     #[test]
-    #[ignore = "needs nbdkit: make test"]
+    #[ignore = "needs nbdkit: make test-unit"]
     fn a_flush_needs_a_connection_that_is_older_than_the_writes() {
         let scratch = tempfile::tempdir().expect("a temporary directory");
         let dir = scratch.path();

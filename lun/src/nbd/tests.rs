@@ -217,7 +217,7 @@ fn a_server_without_forced_writes_may_restart_between_a_write_and_its_flush() {
 
 /// As after `kill -9`, hosts only wait, unless they have unflushed writes.
 #[test]
-#[ignore = "needs nbdkit: make test"]
+#[ignore = "needs nbdkit: make test-unit"]
 fn an_orderly_restart_of_nbdkit_fails_no_forced_write() {
     let scratch = tempfile::tempdir().expect("a temporary directory");
     let dir = scratch.path();

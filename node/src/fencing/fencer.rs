@@ -221,7 +221,7 @@ impl Fencer {
                 }
             }
         };
-        let _ = std::thread::Builder::new().name("luna-fence-test".into()).spawn(work);
+        let _ = luna_sys::threads::spawn("luna-fence-test", work);
     }
 
     /// Fences an incarnation, and notes the result for [`Self::last_result`]. May wait for minutes. `at_target`: the heartbeat of the host

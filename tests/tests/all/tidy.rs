@@ -76,6 +76,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     ),
     ("tests/sim", &["node", "cluster", "fsck", "fs", "dlm", "journal", "lun", "sys", "format"]),
     ("tests", &["node", "control", "vmfs", "fs", "journal", "lun", "sys", "format", "prerequisite", "wait"]),
+    ("tests/seeds", &[]),
     ("tests/wait", &[]),
     ("tests/prerequisite", &[]),
     ("tests/bench", &["tests", "node", "control", "fsck", "label", "fs", "dlm", "journal", "serve", "lun", "sys", "format"]),

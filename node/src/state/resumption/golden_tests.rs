@@ -49,7 +49,7 @@ fn recover(release: &Path) -> (Arc<Fs>, Sequence) {
 }
 
 #[test]
-#[ignore = "needs xz: make test"]
+#[ignore = "needs xz: make test-unit"]
 fn golden_notes_lose_no_value() {
     for release in releases() {
         let mirror = open_mirror(&release);
@@ -65,7 +65,7 @@ fn golden_notes_lose_no_value() {
 }
 
 #[test]
-#[ignore = "needs xz: make test"]
+#[ignore = "needs xz: make test-unit"]
 fn golden_mirrors_keep_their_handles_locks_and_writes() {
     for release in releases() {
         let (fs, journal_end) = recover(&release);

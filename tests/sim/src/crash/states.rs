@@ -34,7 +34,7 @@ pub struct Effort {
 }
 
 impl Effort {
-    /// For `make test`.
+    /// For `make test-unit`.
     pub const SHORT: Self = Self { choices: 8, alone: 2, chance: 2, cuts: 1, deaths: 8 };
     /// For long runs from the command line.
     pub const FULL: Self = Self { choices: 256, alone: 24, chance: 16, cuts: 7, deaths: 4 };

@@ -421,12 +421,7 @@ fn a_repair_can_be_interrupted_after_any_write() {
     }
 }
 
-/// The seeds of a random test: 60, or those that the environment names.
-fn seeds() -> std::ops::Range<u64> {
-    let number = |name: &str, otherwise| std::env::var(name).ok().and_then(|s| s.parse().ok()).unwrap_or(otherwise);
-    let first = number("LUNA_FIRST", 0);
-    first..first + number("LUNA_SEEDS", 60)
-}
+const SEEDS_PER_COMMIT: u64 = 15;
 
 /// The snapshots and clones, and the disks that they came from.
 fn versions_of(w: &Injector) -> Vec<(Ino, luna_format::inode::Inode, String)> {
@@ -478,7 +473,7 @@ fn a_wrong_bit_in_one_version_does_not_affect_the_others() {
     let before = snapshot_content(&clean);
     let w = Injector::new(clean.clone(), 0).unwrap();
     let versions = versions_of(&w);
-    for seed in seeds() {
+    luna_seeds::explore(SEEDS_PER_COMMIT, |seed| {
         let mut rng = fastrand::Rng::with_seed(seed);
         let (ino, i, path) = &versions[rng.usize(..versions.len())];
         let fields = BODY_AT - HEADER_BYTES;
@@ -503,7 +498,7 @@ fn a_wrong_bit_in_one_version_does_not_affect_the_others() {
         let others = before.inodes.iter().filter(|(n, hash)| *n != ino && after.inodes.get(n) != Some(hash));
         let others: Vec<_> = others.map(|(n, _)| versions.iter().find(|v| v.0 == *n).map(|v| &v.2)).collect();
         assert!(others.is_empty(), "{what}: {others:?} changed too: {done:#?}");
-    }
+    });
 }
 
 fn disk_block(disk: &MemoryDisk, block: BlockNo) -> Block {
@@ -559,7 +554,7 @@ fn a_repair_of_random_damage_ends_clean_or_refused() {
     corrupt::run(clean.clone(), Code::J05, 0).map(drop).unwrap();
     repair(&*clean, Level::All);
     let codes = damage_codes();
-    for seed in seeds() {
+    luna_seeds::explore(SEEDS_PER_COMMIT, |seed| {
         let disk = Arc::new(clean.snapshot());
         let mut rng = fastrand::Rng::with_seed(seed);
         if rng.bool() {
@@ -586,7 +581,7 @@ fn a_repair_of_random_damage_ends_clean_or_refused() {
             Err(RepairError::Check(FsckError::Super(_))) => {}
             Err(e) => panic!("seed {seed}: {e}"),
         }
-    }
+    });
 }
 
 /// Regression: the blocks that `luna grow` had not added yet were reported as blocks in use without an owner.

@@ -187,14 +187,12 @@ fn run(seed: u64, times: Times, slow: u32) -> (Option<String>, u32) {
 
 #[test]
 fn only_one_repair_at_a_time_writes() {
-    let mut handed_on = 0;
-    let seeds = std::env::var("LUNA_SEEDS").ok().and_then(|s| s.parse().ok()).unwrap_or(300);
-    for seed in 0..seeds {
-        let (violation, n) = run(seed, Times::USUAL, [0, 2, 10, 30][seed as usize % 4]);
+    let mut runs = luna_seeds::explore(80, |seed| {
+        let (violation, repairs) = run(seed, Times::USUAL, [0, 2, 10, 30][seed as usize % 4]);
         assert_eq!(violation, None);
-        handed_on += n;
-    }
-    assert!(handed_on > seeds as u32, "the lock changed its holder only {handed_on} times");
+        repairs
+    });
+    runs.expect_average("changes of the lock's holder", 1.0, |repairs| u64::from(*repairs));
 }
 
 #[test]

@@ -7,18 +7,20 @@ mod world;
 use crate::rules::{ALL, OMITTED};
 use std::panic::catch_unwind;
 
-fn first_failing_seed() -> Option<u64> {
-    let count = std::env::var("LUNA_SEEDS").map_or(400, |count| count.parse().unwrap());
-    (0..count).find(|seed| catch_unwind(|| events::simulate(*seed, false)).is_err())
+const MAX_MUTANT_SEEDS: u64 = 400;
+
+fn passes(seed: u64) -> bool {
+    catch_unwind(|| events::simulate(seed, false)).is_ok()
 }
 
 #[test]
 fn random_starts_stops_migrations_and_failures_keep_the_invariants() {
-    if let Some(seed) = first_failing_seed() {
-        println!("seed {seed}:");
-        events::simulate(seed, true);
-        panic!("the simulation is not deterministic");
-    }
+    luna_seeds::explore(100, |seed| {
+        if !passes(seed) {
+            events::simulate(seed, true);
+            panic!("the simulation is not deterministic");
+        }
+    });
 }
 
 #[test]
@@ -33,7 +35,7 @@ fn every_mutant_is_found() {
         OMITTED.set(Some(*rule));
         println!("without {rule:?}:");
         let passes_cases = cases::ALL.iter().all(|case| catch_unwind(case).is_ok());
-        if passes_cases && first_failing_seed().is_none() {
+        if passes_cases && (0..MAX_MUTANT_SEEDS).all(passes) {
             survivors.push(rule);
         }
     }

@@ -119,7 +119,7 @@ fn a_proxmox_node_needs_the_plugin_its_mounts_and_a_recent_kernel() {
 
 /// With the real lvmconfig, which reads `lvm.conf` from the scene.
 #[test]
-#[ignore = "needs LVM: make test"]
+#[ignore = "needs LVM: make test-unit"]
 fn the_lvm_filter_must_reject_every_name_of_an_attached_image() {
     if !Path::new("/sbin/lvmconfig").exists() {
         luna_prerequisite::missing("lvmconfig", luna_prerequisite::RUN_SETUP);

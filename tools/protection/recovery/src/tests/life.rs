@@ -187,16 +187,16 @@ fn live(seed: u64, mutant: Option<Mutant>, seen: &mut BTreeSet<String>) -> Resul
     Life { site: Site::default(), rng: Rng::with_seed(seed), mutant, seen }.live()
 }
 
-/// `LUNA_SEEDS` runs more.
 #[test]
 fn every_recovery_returns_the_right_vm_and_changes_no_other() {
-    let mut seen = BTreeSet::new();
-    for seed in 0..std::env::var("LUNA_SEEDS").map_or(SEEDS, |count| count.parse().unwrap()) {
-        assert_eq!(live(seed, None, &mut seen), Ok(()), "seed {seed}");
-    }
+    let mut runs = luna_seeds::explore(SEEDS / 4, |seed| {
+        let mut seen = BTreeSet::new();
+        assert_eq!(live(seed, None, &mut seen), Ok(()));
+        seen
+    });
     for case in "Restore Rollback Registration NewVm DiskTaken NameTaken OtherDisks Overlay SavedMemory UnknownOverlay WrongHost".split(' ')
     {
-        assert!(seen.contains(case), "{case} has never occurred");
+        runs.expect_any(case, |seen| seen.contains(case));
     }
 }
 

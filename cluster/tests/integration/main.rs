@@ -1,0 +1,9 @@
+//! The integration tests of this crate, in one program, so that they are compiled and linked once.
+
+mod bad_log_blocks;
+mod cut_off;
+mod footprints;
+mod outages;
+mod registers;
+mod sim;
+mod world;

@@ -1,0 +1,7 @@
+//! The integration tests of this crate, in one program, so that they are compiled and linked once.
+
+mod bad_blocks;
+mod common;
+mod overlay;
+mod replay;
+mod write;
