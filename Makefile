@@ -5,8 +5,9 @@
 #   make deb           builds the Debian packages luna and luna-proxmox in target/packages; make repo makes a signed apt repository of them
 #   make dist          builds a binary for glibc 2.17 and later, as an archive with an installer and as RPMs, in target/dist
 #   make csi-image     builds the container image of the Kubernetes CSI driver in target/packages
-#   make test          all tests without a real mount, and one or two with real mounts for each promise in tests/promises
-#   make test-all      also the other real mounts, the SAN guests, the CSI calls, the previous release, packages, linters and the manual
+#   make test          proves each feature of the README once, on real mounts (tests/promises)
+#   make test-unit     all tests without a real mount: unit tests, models and simulations
+#   make test-all      both, and the other real mounts, the SAN guests, the CSI calls, the previous release, packages, linters and the manual
 #   make test-release  everything: also the slow tests, test-kubernetes, test-xen, test-dist, test-old-kernel, model-large and san. Takes about five hours on two cores
 #   make bench         measures Luna, and for comparison the bare LUN and ext4 on it
 #   make book          builds the searchable manual in target/book, and checks its links
@@ -15,14 +16,17 @@
 # Open-ended tests: soak, busy, linear, rounds, fuzz. make fstests FSTESTS=DIR runs a built fstests tree. make deny checks the dependencies.
 SHELL := /bin/bash
 export PATH := $(HOME)/.cargo/bin:$(PATH)
-.PHONY: demo test test-all test-release test-esxi test-proxmox test-csi test-kubernetes test-old-kernel test-xen built packages tests safety clippy rest doc book bench bench-csi bench-micro bench-san soak busy linear san rounds model-large fuzz fstests lint fix build deny setup-% install deb dist test-dist repo csi-image
+.PHONY: demo test test-unit test-all test-release test-esxi test-proxmox test-csi test-kubernetes test-old-kernel test-xen built packages tests safety clippy rest doc book bench bench-csi bench-micro bench-san soak busy linear san rounds model-large fuzz fstests lint fix build deny setup-% install deb dist test-dist repo csi-image
 
 setup-%:
 	@tests/setup.sh $*
 
 # A first build is a quarter faster with these settings. Plain Cargo commands are faster after an edit.
 export CARGO_INCREMENTAL ?= 0
-export CARGO_PROFILE_DEV_CODEGEN_UNITS ?= 1
+# One code generation unit takes the least CPU time, but keeps only one core busy for each crate.
+export CARGO_PROFILE_DEV_CODEGEN_UNITS ?= $(shell [ "$$(nproc)" -le 2 ] && echo 1 || echo 16)
+# Optimizing takes half of the compile time, and only the longer suites win that back. Cargo keeps both builds.
+demo test: export CARGO_PROFILE_DEV_OPT_LEVEL ?= 0
 # With --workspace, the dependencies get the same features as for the tests, which then reuse this build.
 BUILD_LUNA := cargo build --workspace --bin luna
 
@@ -48,10 +52,12 @@ SUMMARY := tests/summary.sh
 
 test:
 	$(TIMED) "packages for the quick tests" tests/setup.sh test
-	+$(SUBMAKE) built
-	$(SUMMARY) bash -c '$(TIMED) "quick tests" tests/nextest.sh quick; quick=$$?; \
-		$(TIMED) "unit tests that need root or programs" tests/nextest.sh ignored test || quick=$$?; \
-		$(TIMED) "one test of the CSI driver" tests/csi/run.sh -k test_the_replacement_of_a_pod_is_refused_on_every_node && exit $$quick'
+	$(TIMED) "build of the tests with real mounts" tests/nextest.sh build-mounts
+	$(SUMMARY) $(TIMED) "features of the README" tests/nextest.sh promises
+
+test-unit: setup-test built
+	$(SUMMARY) bash -c '$(TIMED) "unit tests" tests/nextest.sh unit; unit=$$?; \
+		$(TIMED) "unit tests that need root or programs" tests/nextest.sh ignored test-unit && exit $$unit'
 
 built:
 	$(TIMED) "build" tests/nextest.sh build
@@ -61,7 +67,7 @@ test-all:
 	$(TIMED) "packages for the quick tests" tests/setup.sh test
 	+$(SUBMAKE) -j2 built packages
 	$(TIMED) "previous release" tests/earlier.sh
-	+$(SUMMARY) bash -c '$(SUBMAKE) test-csi && $(SUBMAKE) -j2 tests book lint'
+	+$(SUMMARY) $(SUBMAKE) -j2 tests book lint
 
 test-release:
 	+$(SUMMARY) tests/release.sh
@@ -76,8 +82,7 @@ test-proxmox: setup-test built
 
 # Tests the calls of the CSI driver on real mounts, without Kubernetes.
 test-csi: setup-test-all built
-	$(TIMED) "CSI calls" tests/csi/run.sh
-	$(TIMED) "CSI calls on the SAN" tests/csi/run.sh --san
+	$(SUMMARY) $(TIMED) "CSI calls" tests/nextest.sh run -E 'package(luna-tests) and test(/^csi::|^san::the_csi_driver/)'
 
 # Runs real Xen guests on two mounts, in an emulated host (tests/xen/README.md). LUNA_BIN names another binary.
 test-xen: setup-test
@@ -99,17 +104,17 @@ packages:
 	$(TIMED) "other packages" nice tests/setup.sh test-all
 
 tests:
-	$(TIMED) "quick tests" tests/nextest.sh quick; quick=$$?; $(TIMED) "unit tests that need root or programs" tests/nextest.sh ignored test || quick=$$?; \
-		$(TIMED) "all other tests" tests/nextest.sh rest && exit $$quick
+	+$(SUBMAKE) --assume-old=built test-unit; unit=$$?; $(TIMED) "tests with real mounts" tests/nextest.sh mounts && exit $$unit
 
 # CI runs these two side by side (.ci/steps).
 safety:
-	$(TIMED) "safety tests" tests/nextest.sh listed tests/safety
+	$(TIMED) "unit tests and safety tests" tests/nextest.sh gate
+	$(TIMED) "unit tests that need root or programs" tests/nextest.sh ignored test-unit
 
 clippy:
 	$(TIMED) "clippy" tests/idle.sh tests/lint.sh clippy
 
-# All tests that `make test` leaves out and `make test-all` runs.
+# The tests with real mounts that `make test` leaves out.
 rest: built
 	$(SUMMARY) $(TIMED) "all other tests" tests/nextest.sh rest
 
@@ -121,7 +126,7 @@ book: setup-book
 doc: lint book
 	$(TIMED) "documentation" env RUSTDOCFLAGS="-D warnings" tests/idle.sh cargo doc --workspace --no-deps --locked -q
 
-# Checks the dependencies, with the newest security advisories from the network. Building the tool takes minutes, so `make test` does not do this;
+# Checks the dependencies, with the newest security advisories from the network. Building the tool takes minutes, so `make test-unit` does not do this;
 # tests/tests/all/supply.rs checks bans, licences and sources there.
 deny: setup-build
 	cargo deny --version >/dev/null 2>&1 || cargo install cargo-deny --locked
@@ -185,7 +190,7 @@ san: setup-test-all setup-older-libvirt built
 	cargo build --release --locked -p luna -p luna-tests
 	$(SUMMARY) bash -c 'tests/san/long.sh $(SAN_TIMES); san=$$?; tests/nvme/long.sh && exit $$san'
 
-# The models of the protocol at larger sizes; `make test` runs the small sizes. Needs a minute and a few gigabytes of memory.
+# The models of the protocol at larger sizes; `make test-unit` runs the small sizes. Needs a minute and a few gigabytes of memory.
 model-large: setup-build
 	cargo run --release --locked -q -p luna-model -- --large
 
@@ -202,7 +207,7 @@ install: setup-build
 	integrations/install.sh target/release/luna $(PREFIX) $(DESTDIR)
 	if [ -z "$(DESTDIR)" ]; then for name in mkfs.luna fsck.luna mount.luna mount.fuse.luna umount.fuse.luna; do ln -sf $(PREFIX)/sbin/luna /sbin/$$name; done; fi
 
-# Packages of the present commit; VERSION sets another Debian version, for example VERSION=0.5.0-2.
+# Packages of the present commit; VERSION sets another Debian version, for example VERSION=0.6.0-2.
 PACKAGES := target/packages
 deb: setup-deb
 	integrations/debian/build.sh $(PACKAGES) $(VERSION)

@@ -1,8 +1,8 @@
 #!/bin/bash
-# Runs a step of the tests, prints how long it took, and notes that in target/times.
+# Runs a step of the tests, prints how long it took and the CPU time of its processes, and notes the former in target/times.
 #
 #   tests/timed.sh NAME COMMAND [ARGS...]
-#   tests/timed.sh                          prints the steps, the load of the machine since the first one, and the 20 slowest tests
+#   tests/timed.sh                          prints the steps, slowest first, and the load of the machine since the first one
 set -euo pipefail
 cd "$(dirname "$0")/.."
 times=target/times
@@ -17,20 +17,17 @@ if [ $# -gt 0 ]; then
     result=0
     "$@" || result=$?
     seconds=$(($(date +%s) - begun))
+    # The fields cutime and cstime of proc(5).
+    cpu_seconds=$(awk '{ printf "%d", ($16 + $17) / 100 }' /proc/$$/stat)
     echo "$seconds $name" >>$times
-    echo "== $name: $seconds s, exit status $result"
+    echo "== $name: $seconds s, $cpu_seconds s of CPU time, exit status $result"
     exit $result
 fi
 
 [ -e $times ] || exit 0
 echo "== steps, in seconds"
-tail -n +2 $times | awk '{ printf "%6d  %s\n", $1, substr($0, length($1) + 2) }'
+tail -n +2 $times | sort -rn | awk '{ printf "%6d  %s\n", $1, substr($0, length($1) + 2) }'
 { head -n 1 $times; load; } | awk '
     NR == 1 { split($0, was) }
     NR == 2 { all = $1 + $2 + $3 - was[1] - was[2] - was[3]; if (!all) all = 1
         printf "== processors: %d %% busy, %d %% taken by other machines\n", 100 * ($1 - was[1]) / all, 100 * ($3 - was[3]) / all }'
-echo "== slowest tests, in seconds"
-# one line for each test: <testcase name="..." classname="..." ... time="...">
-sed -n 's/.*<testcase name="\([^"]*\)" classname="\([^"]*\)".* time="\([0-9.]*\)".*/\3 \2 \1/p' target/nextest/*/*.xml 2>/dev/null |
-    sort -rn | awk 'NR <= 20 { printf "%6.0f  %s %s\n", $1, $2, $3 }'
-rm $times

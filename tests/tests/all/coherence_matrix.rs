@@ -1,7 +1,7 @@
 //! Cache coherence: every change on one host, combined with every observation on another (`luna_tests::matrix`), and on one host,
 //! compared with a local file system.
 //!
-//! `make test` runs each pair across hosts in one direction, and a quarter of the pairs on one host. `LUNA_MATRIX=all` runs everything
+//! `make test-all` runs each pair across hosts in one direction, and a quarter of the pairs on one host. `LUNA_MATRIX=all` runs everything
 //! in both directions. `LUNA_MATRIX=WORDS` runs the pairs whose name contains the words, a hundred times.
 
 use anyhow::{Context, ensure};

@@ -16,6 +16,7 @@ mod conformance;
 mod containment;
 mod control_sockets;
 mod cp;
+mod csi;
 mod cycles;
 mod defrag;
 mod deleted_in_use;

@@ -35,7 +35,7 @@ fn controller_timeouts_and_lost_keys_are_noticed() -> Result {
     case(2, "settings", &[("SAN_size", "1G")])
 }
 
-/// Cases that the iSCSI guest runs too. Each CI run takes two of them (`.ci/shards`).
+/// Cases that the iSCSI guest runs too.
 mod repeated {
     use super::{Result, shared_case};
 

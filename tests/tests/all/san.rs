@@ -328,3 +328,8 @@ fn a_guest_survives_crashes_and_evictions_with_failed_paths() -> Result {
 fn vms_come_back_when_their_host_has_lost_all_paths() -> Result {
     case(2, "ha", &[])
 }
+
+#[test]
+fn the_csi_driver_bypasses_fuse_and_hides_the_reservations() -> Result {
+    super::csi::run_script(&["--san"])
+}

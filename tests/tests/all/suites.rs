@@ -159,53 +159,41 @@ fn promises_and_safety_properties_have_their_tests() -> Result {
         let names: Vec<&str> = list.lines().filter(|line| !line.is_empty() && !line.starts_with('#')).collect();
         ensure!(names.len() >= 12, "{path} has only {} names", names.len());
         for name in names {
-            let is_module = name.ends_with("::") && active.iter().any(|test| test.starts_with(name));
-            ensure!(is_module || active.contains(name), "{path} names {name}, which does not exist or is ignored");
+            ensure!(active.contains(name), "{path} names {name}, which does not exist or is ignored");
         }
     }
     Ok(())
 }
 
-/// Stands in for `tests/nextest.sh`, with 36 tests. Each shard advances the clock by one second, and exits with `$STATUS`.
-const NEXTEST: &str = r#"#!/bin/bash
-case $1 in
-outside-gate) printf '%s\n' mounts::{1..24} nvme::repeated::{1..12} ;;
-listed) sed 's/^/ran /' "$2"; echo >>clock; exit $STATUS ;;
-esac
-"#;
-
-/// Returns the tests that have run, after checking that exactly the others are named.
-fn run_shards(deadline: u32, sample: u32, shard_status: i32) -> Result<BTreeSet<String>> {
-    let scratch = tempfile::tempdir()?;
-    let dir = scratch.path();
-    let shards = read(".ci/shards")?;
-    let timed = read("tests/timed.sh")?;
-    let date = "#!/bin/sh\ntouch clock; wc -l <clock\n";
-    for (name, text) in [(".ci/shards", &*shards), ("tests/timed.sh", &timed), ("tests/nextest.sh", NEXTEST), ("bin/date", date)] {
-        fs::create_dir_all(dir.join(name).with_file_name(""))?;
-        fs::write(dir.join(name), text)?;
-        fs::set_permissions(dir.join(name), fs::Permissions::from_mode(0o755))?;
+/// A directory or module that is renamed would otherwise lose its place in CI's queue unnoticed.
+#[test]
+fn the_table_of_near_tests_names_what_exists() -> Result {
+    let tests = tests_of_this_program(&["--list"])?;
+    for line in read("tests/near")?.lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
+        let (path, prefixes) = line.split_once(' ').with_context(|| format!("tests/near: '{line}' names no tests"))?;
+        ensure!(tree().join(path).exists(), "tests/near names {path}, which does not exist");
+        for prefix in prefixes.split_whitespace() {
+            ensure!(tests.iter().any(|test| test.starts_with(prefix)), "tests/near names {prefix}, but no test begins with that");
+        }
     }
-    let command = format!("PATH=$0/bin:$PATH STATUS={shard_status} \"$0/.ci/shards\" {deadline} {sample}");
-    let output = run("sh", &["-c", &command, &dir.to_string_lossy()])?;
-    ensure!(output.code == shard_status, "{output:?}");
-    let (log, report) = output.out.split_once("== NOT RUN").with_context(|| format!("{output:?}"))?;
-    let ran: Vec<&str> = log.lines().filter_map(|line| line.strip_prefix("ran ")).collect();
-    let all: Vec<&str> = report.lines().filter(|line| line.contains("::")).chain(ran.iter().copied()).collect();
-    ensure!(all.len() == 36 && BTreeSet::from_iter(&all).len() == 36, "a test is missing or repeated: {output:?}");
-    Ok(ran.into_iter().map(str::to_owned).collect())
+    Ok(())
 }
 
 #[test]
-fn shards_end_at_the_deadline_or_a_failure_and_name_what_has_not_run() -> Result {
-    for (deadline, shard_status, expected) in [(0, 0, 0), (2, 0, 10), (99, 0, 26), (99, 100, 6)] {
-        let ran = run_shards(deadline, 4, shard_status)?;
-        ensure!(ran.len() == expected, "deadline {deadline}, status {shard_status}: {ran:?}");
+fn every_file_of_csi_tests_is_run() -> Result {
+    let tests = read("tests/tests/all/csi.rs")?;
+    for entry in fs::read_dir(tree().join("tests/csi"))? {
+        let file_name = entry?.file_name().display().to_string();
+        let is_run = tests.contains(&format!("run_file(\"{file_name}\")"));
+        ensure!(is_run || !file_name.starts_with("test_"), "csi.rs does not run tests/csi/{file_name}");
     }
-    let mut in_first_shards = BTreeSet::new();
-    for sample in 100..106 {
-        in_first_shards.extend(run_shards(1, sample, 0)?);
-    }
-    ensure!(in_first_shards.len() == 36, "some tests never come first: {in_first_shards:?}");
+    Ok(())
+}
+
+#[test]
+fn the_queue_of_ci_keeps_its_order_and_its_deadlines() -> Result {
+    let directory = tree().join(".ci").display().to_string();
+    let output = run("python3", &["-B", "-m", "unittest", "discover", "--start-directory", &directory])?;
+    ensure!(output.code == 0 && !output.err.contains("Ran 0 tests"), "{}{}", output.out, output.err);
     Ok(())
 }
