@@ -29,6 +29,7 @@ USES = [
     (READ_WRITE_ONCE, "many", False, "exclusive"),
     (READ_WRITE_ONCE_POD, "many", False, "exclusive"),
 ]
+VM_LABELS = {"kubevirt.io/created-by": "vm"}
 
 
 class Maker(ClusterTest):
@@ -39,8 +40,8 @@ class Maker(ClusterTest):
         self.addCleanup(api_server.start().shutdown)
         super().setUp()
 
-    def record_holder(self, volume, mode, writers, read_only, lock):
-        context = {**api_server.new_pod("web-0", labels={"kubevirt.io/created-by": "vm"}), "writers": writers}
+    def record_holder(self, volume, mode, writers, read_only, lock, labels=VM_LABELS):
+        context = {**api_server.new_pod("web-0", labels=labels), "writers": writers}
         self.driver.publish(volume, "pod", block(mode), read_only, **context)
         [disk] = self.first.status()["disks"]
         self.driver.unpublish(volume, "pod")
@@ -61,7 +62,10 @@ class Maker(ClusterTest):
         (self.driver.publish(files, "pod", EXT4) / "file").write_text("on ext4")
         self.driver.unpublish(files, "pod")
         holders = [self.record_holder(disk, *use) for use in USES]
-        claims = {"disk": disk, "snapshot": snapshot, "clone": clone, "files": files, "holders": holders}
+        holders.append(self.record_holder(disk, *USES[0], labels={}))
+        # CDI makes a clone under such a claim.
+        in_transit = self.driver.create("pvc-in-transit", source=snapshot, **of_claim("tmp-pvc-1", "templates"))
+        claims = {"disk": disk, "snapshot": snapshot, "clone": clone, "files": files, "in_transit": in_transit, "holders": holders}
         (OUTPUT / "claims.json").write_text(json.dumps(claims, indent=2) + "\n")
         for host in (self.first, self.second):
             host.unmount()

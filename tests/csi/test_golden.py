@@ -28,12 +28,28 @@ class GoldenClaims:
         self.assertEqual(get(self.other_driver.publish(volume, "pod")), text)
         self.other_driver.unpublish(volume, "pod")
 
+    def follow_pod(self, volume, snapshot):
+        """A clone that no pod has used yet moves to the namespace of its first one, and must not escape the quota there."""
+        self.assertEqual(self.driver.create("pvc-in-transit", source=snapshot, **of_claim("tmp-pvc-1", "templates")), volume)
+        pod = api_server.new_pod("web-1")
+        run(LUNA, "quota", self.first.store / "shop", "--files", "1")
+        with self.refused("RESOURCE_EXHAUSTED", "to the namespace shop"):
+            self.driver.publish(volume, "pod", **pod)
+        run(LUNA, "quota", self.first.store / "shop", "--remove")
+        self.assertEqual(get(self.driver.publish(volume, "pod", **pod)), "before the snapshot")
+        self.assertTrue(self.first.image(volume, "shop").exists())
+        self.driver.unpublish(volume, "pod")
+        self.driver.delete(volume)
+
     def test_claims_are_found_and_can_be_used_and_deleted(self):
         disk, snapshot, clone, files = (self.claims[key] for key in ("disk", "snapshot", "clone", "files"))
         self.assertEqual(self.driver.create("pvc-disk", iops="500", **of_claim("disk")), disk)
         self.assertEqual(self.driver.create("pvc-clone", source=snapshot, **of_claim("clone", "test")), clone)
         self.assertEqual(self.driver.create("pvc-files", capability=EXT4, **of_claim("files")), files)
         self.assertEqual(self.driver.list_snapshots(source=disk), ({snapshot: 16 * MIB}, ""))
+        # Release 0.4.0 has no such clone.
+        if "in_transit" in self.claims:
+            self.follow_pod(self.claims["in_transit"], snapshot)
         listed = json.loads(run(LUNA, "disks", "--json", self.first.mount))["disks"]
         self.assertEqual(sorted(image["claim"] for image in listed), ["shop/disk", "shop/files", "test/clone"])
         restored = self.driver.create("pvc-restored", source=snapshot)

@@ -8,8 +8,10 @@
 #   primary.lun      a volume with the VMs, their policies and job records, and the bases of the next backups
 #   secondary.lun    a volume with their replicas
 #   share/           the repository, with backups from noon on June 1, 2 and 3, 2026; the first one of win is held
-#   expected/DATE/   the files of each day
-#   list.json        the output of `luna backup list`; report.json is that of `luna protect`
+#   vault/           a repository with the weekly, monthly and yearly backups of ledger/
+#   expected/DATE/   the files of each day, and in host/ the definition and the firmware state of the guest mail
+#   list.json        the output of `luna backup list`; vault.json is that for vault/
+#   report.json      the output of `luna protect`; history.json is that of `luna vm list` for the guest mail
 #
 # The .jsonl files repeat the stored JSON documents for the unit tests. When a release stores a new field, give it a value here.
 set -euo pipefail
@@ -31,7 +33,7 @@ export TZ=UTC NO_FAKE_STAT=1 DONT_FAKE_MONOTONIC=1
 umask 022
 
 begin_day() {
-    today=2026060$1
+    today=$1
     clock=$(printf %+d $(($(date -d "$today 12:00" +%s) - $(date +%s))))
 }
 
@@ -59,9 +61,10 @@ create_sites() {
     mkdir -p $work
     mount -t tmpfs -o mode=755 none $work
     cd $work
-    mkdir -p primary secondary share etc/{upper/{pve,libvirt/qemu},work} output host
+    mkdir -p primary secondary share vault etc/{upper/{pve,libvirt/qemu},work} output host
     ln -s "$binary" luna
     mount -t tmpfs -o mode=755,size=64M none share
+    mount -t tmpfs -o mode=755,size=64M none vault
     mount -t overlay -o lowerdir=/etc,upperdir=etc/upper,workdir=etc/work none /etc
     mount -t tmpfs none /etc/pve
     for site in primary secondary; do
@@ -93,7 +96,7 @@ create_vms() {
 }
 
 libvirt_disk() {
-    echo "<disk type='file' device='disk'><driver type='raw'/><source file='$work/$2'/><target dev='$1'/></disk>"
+    echo "<disk type='file' device='disk'><driver type='${2##*.}'/><source file='$work/$2'/><target dev='$1'/></disk>"
 }
 
 # The libvirt guests win and dos share the directory pool/. win has UEFI variables on its host, and a disk behind a symbolic link. The TPM
@@ -127,19 +130,84 @@ END
 <tpm><backend type='emulator'><source type='file' path='$work/host'/></backend></tpm></devices></domain>
 END
     # None of them runs.
-    printf '%s\n' '#!/bin/sh' 'case "$*" in list*--all*) echo dos; echo linux; echo win ;; esac' >host/virsh
+    printf '%s\n' '#!/bin/sh' 'case "$*" in list*--all*) ls /etc/libvirt/qemu | sed "s/.xml$//" ;; esac' >host/virsh
     chmod +x host/virsh
     PATH=$work/host:$PATH
     luna protect secondary/pool --backup share
     luna protect primary/pool --backup share --backup-at 02:30 --backup-keep 30 --backup-chain 14 --backup-verify 1h --freeze-backups
 }
 
+# define NAME NUMBER DEVICES [ELEMENTS]
+define() {
+    printf '<domain><name>%s</name><uuid>6f3c2a1e-0000-4000-8000-%012d</uuid>%s<devices>%s</devices></domain>\n' "$1" "$2" "${4:-}" "$3" \
+        >"/etc/libvirt/qemu/$1.xml"
+}
+
+# The guest mail gets another disk content, definition and firmware state each day.
+change_mail() {
+    local cdrom="<disk type='file' device='cdrom'><source file='$work/primary/office/mail/seed.iso'/><target dev='sda'/></disk>"
+    local tpm="<tpm><backend type='emulator'><source type='dir' path='$work/host/mail-tpm'/></backend></tpm>"
+    write_blocks office/mail/disk.raw 0 2
+    mkdir -p host/mail-tpm "expected/$today/host"
+    echo "variables of $today" >host/mail_VARS.fd
+    echo "keys of $today" >host/mail-tpm/tpm2-00.permall
+    define mail 4 "$(libvirt_disk vda primary/office/mail/disk.raw)$cdrom$tpm" "<title>$today</title><os><nvram>$work/host/mail_VARS.fd</nvram></os>"
+    cp -r /etc/libvirt/qemu/mail.xml host/mail{_VARS.fd,-tpm} "expected/$today/host"
+}
+
+# mail has a CD-ROM image, build runs from an overlay, scratch is excluded, and one image belongs to a Kubernetes claim.
+create_office() {
+    local image
+    for image in office/{mail/seed.iso,{build,scratch,pvc-1}/disk.raw}; do
+        write_blocks "$image" 0 2
+    done
+    setfattr -n user.luna.csi -v '{"claim":"shop/web"}' primary/office/pvc-1/disk.raw
+    qemu-img create -q -f qcow2 -o cluster_size=4096 -F raw -b disk.raw primary/office/build/overlay.qcow2
+    change_mail
+    define build 5 "$(libvirt_disk vda primary/office/build/overlay.qcow2)"
+    define scratch 6 "$(libvirt_disk vda primary/office/scratch/disk.raw)"
+    luna protect primary/office --snapshots daily=9 --backup share --backup-at 02:30
+    luna protect primary/office/scratch --exclude
+}
+
+commit_overlay() {
+    define build 5 "$(libvirt_disk vda primary/office/build/disk.raw)"
+    rm primary/office/build/overlay.qcow2
+}
+
+# The new guest rescue borrows the disk of build.
+borrow_disk() {
+    write_blocks office/rescue/disk.raw 0 2
+    define rescue 7 "$(libvirt_disk vda primary/office/rescue/disk.raw)$(libvirt_disk vdb primary/office/build/disk.raw)"
+}
+
+back_up_ledger() {
+    write_blocks ledger/disk.raw 0 2
+    luna protect primary/ledger --run
+    mkdir -p "expected/$today"
+    cp -a primary/ledger "expected/$today"
+}
+
+# Each period has another count, and keeps a backup that the others do not.
+create_ledger() {
+    local day
+    begin_day 20240110
+    write_blocks ledger/disk.raw 0 2
+    luna protect primary/ledger --backup vault --backup-at 02:30 --backup-keep 2 --backup-chain 1 --backup-keep-weekly 3 \
+        --backup-keep-monthly 4 --backup-keep-yearly 2 --after-backup "echo \$LUNA_VM >>$work/after.log" --after-backup-timeout 1h
+    for day in 20240110 20250110 20260110 20260310 20260410 20260504 20260511 20260518 20260525; do
+        begin_day $day
+        back_up_ledger
+    done
+}
+
 run_jobs() {
+    back_up_ledger
+    luna protect primary/office --run
     exits_with 1 luna protect primary/images --run
     exits_with 1 luna protect primary/pool --run
     luna backup run primary/manual/rotated --to share --keep 2 --chain 2 --expect-every 2d
-    mkdir -p "expected/$today"
-    cp -a primary/{images,manual,pool,templates} "expected/$today"
+    cp -a primary/{images,manual,office,pool,templates} "expected/$today"
 }
 
 # Leaves the record of a lost backup, the mark of a damaged export on the share, one that is pending on the volume, and the note that the
@@ -164,25 +232,29 @@ store_documents() {
     local file
     awk 1 primary/.luna-protect/policies.json >output/policies.jsonl
     awk 1 primary/.luna-protect/*.job >output/records.jsonl
-    for file in share/*/*.json; do
+    for file in share/*/[0-9]*.json; do
         sed 's/^ *//' "$file" | paste -sd '\0'
     done >output/manifests.jsonl
-    find primary/{images,pool} -name '*.luna-vm' -exec jq --compact-output . {} + >output/descriptions.jsonl
+    find primary/{images,office,pool} -name '*.luna-vm' -exec jq --compact-output . {} + >output/descriptions.jsonl
     for file in primary/images/100/disk.raw@protect.*; do
         getfattr --only-values -n user.luna.schedule-terms "$file" | awk 1
     done >output/terms.jsonl
     exits_with 1 luna backup list share --json >list.json
+    luna backup list vault --json >vault.json
+    luna vm list primary ./office/mail --json >history.json
     exits_with 1 luna protect primary --json >report.json
 }
 
 create_sites
-begin_day 1
+create_ledger
+begin_day 20260601
 create_vms
 create_guests
+create_office
 run_jobs
 luna backup hold share win
 
-begin_day 2
+begin_day 20260602
 write_blocks images/100/disk.raw 17 3
 write_blocks manual/rotated/disk.raw 5 1
 fallocate --punch-hole --offset 0 --length 64K primary/images/100/disk.raw
@@ -191,11 +263,17 @@ rm primary/images/101/departed.raw
 snapshots=(primary/images/104/disk.raw@protect.*)
 chattr +i "${snapshots[0]}"
 qemu-img create -q -f qcow2 -F raw -b "../104/${snapshots[0]##*/}" primary/images/101/overlay.qcow2
+change_mail
+commit_overlay
 run_jobs
 
-begin_day 3
+begin_day 20260603
 write_blocks images/100/disk.raw 100 8
 echo 'cores: 4' >>/etc/pve/qemu-server/100.conf
+# The firmware state of mail is created anew, as on a host that lacks it.
+rm -r host/mail{_VARS.fd,-tpm}
+change_mail
+borrow_disk
 truncate -s 16M primary/images/102/new.raw
 exec {writer}<>primary/images/102/new.raw
 # The daemon reports its open disks every two seconds.
@@ -203,6 +281,7 @@ sleep 5
 run_jobs
 luna protect primary/images/100 --now
 cause_trouble
+luna backup restore share mail --into primary/office/trial
 # The service leaves a note that it runs on this host.
 exits_with 124 faketime -m -f "$clock" timeout 5 ./luna protect primary --serve
 store_documents
@@ -210,6 +289,6 @@ exec {writer}<&-
 
 ./luna umount primary
 ./luna umount secondary
-tar --create --xz --sparse --numeric-owner --file output/sites.tar.xz {primary,secondary}.lun share expected {list,report}.json
+tar --create --xz --sparse --numeric-owner --file output/sites.tar.xz {primary,secondary}.lun share vault expected {list,vault,report,history}.json
 cp -r output "$output"
 ls -l "$output"

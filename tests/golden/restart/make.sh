@@ -52,6 +52,15 @@ until grep -q '"Lost' trace; do sleep 1; done
 "$1" umount a
 END
 
+# The feature level of this volume is too low for the option resume, and the daemon tells its supervisor so.
+truncate -s 64M compatible
+"$luna" mkfs --yes --compatible --slots 4 compatible
+strace --follow-forks --seccomp-bpf --trace=sendmsg --string-limit=9999 --output=trace --output-append-mode bash -eu -s "$luna" <<'END'
+"$1" mount compatible a --name a --listen 127.76.85.1:0 -o resume
+timeout 30 sh -c 'until grep -q NotResumable trace; do sleep 1; done'
+"$1" umount a
+END
+
 # After a crash, it finds an empty state.
 cat >saving <<END
 #!/bin/sh
@@ -63,6 +72,7 @@ truncate -s 64M small
 "$luna" mkfs --yes --slots 4 small
 strace --follow-forks --seccomp-bpf --trace=sendmsg --string-limit=9999 --output=trace --output-append-mode bash -eu -s "$luna" "$here" <<'END'
 # Without device-mapper, images get a plain loop device.
+mkdir -p /dev/mapper
 mount -t tmpfs none /dev/mapper
 mount -t tmpfs none /sys/class/misc
 "$1" mount small a --name a --listen 127.76.85.1:0 -o resume

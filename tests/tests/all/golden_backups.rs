@@ -115,7 +115,7 @@ fn replicas_and_exports_of_earlier_releases_are_restored_and_continued() -> Resu
 #[test]
 fn the_previous_release_has_golden_volumes_and_backups() -> Result {
     let commit = fs::read_to_string(tree().join("tests/previous-release"))?;
-    for dir in ["tests/golden/releases", "tests/golden/backups", "tests/golden/protection"] {
+    for dir in ["tests/golden/releases", "tests/golden/backups", "tests/golden/protection", "tests/golden/ha"] {
         let mut names = fs::read_dir(tree().join(dir))?.flatten().map(|entry| entry.file_name().display().to_string());
         ensure!(names.any(|name| commit.starts_with(name.trim_end_matches(".tar.xz"))), "run {dir}/make.sh for {commit}");
     }

@@ -2,6 +2,7 @@
 //! `tests/golden/protection/make.sh` created them, and describes their content.
 
 use crate::protect::lab::{scribble, text};
+use crate::protect::platform::{create_host, on_host};
 use anyhow::{Context, ensure};
 use luna_tests::{Cluster, Result, Setup, copied_machine::tree, luna_bin, run_in, tool};
 use serde_json::{Value, json};
@@ -16,17 +17,19 @@ const WORK: &str = "/tmp/luna-golden/protection";
 /// 2026-06-03 12:02 UTC, just after the last golden backups.
 const LAST_DAY_SECONDS: i64 = 1_780_488_120;
 const DAY_SECONDS: i64 = 86_400;
+/// Monday, 2027-01-04, at the same time of day.
+const NEXT_YEAR_SECONDS: i64 = LAST_DAY_SECONDS + 215 * DAY_SECONDS;
 
 fn path(below: impl AsRef<Path>) -> PathBuf {
     Path::new(WORK).join(below)
 }
 
-fn items(array: &Value) -> impl Iterator<Item = &Value> {
+pub(crate) fn items(array: &Value) -> impl Iterator<Item = &Value> {
     array.as_array().into_iter().flatten()
 }
 
 /// These keys of each object, so that a later release may print more.
-fn columns(array: &Value, keys: &[&str]) -> Value {
+pub(crate) fn columns(array: &Value, keys: &[&str]) -> Value {
     items(array).map(|object| keys.iter().map(|key| object[*key].clone()).collect::<Value>()).collect()
 }
 
@@ -34,10 +37,38 @@ fn stored(name: &str) -> Result<Value> {
     Ok(serde_json::from_slice(&fs::read(path(name))?)?)
 }
 
-fn mount(site: &str) -> Result<Cluster> {
-    let cluster = Cluster::with(site, Setup { hosts: 1, devices: vec![text(path(format!("{site}.lun")))], ..Setup::default() })?;
-    symlink(&cluster.hosts[0].dir, path(site))?;
+/// Mounts a golden volume where its release had it, and with the same host name.
+pub(crate) fn mount_as(host: &str, lun: &Path, mount_point: PathBuf) -> Result<Cluster> {
+    let mut cluster = Cluster::with(host, Setup { hosts: 0, devices: vec![text(lun)], ..Setup::default() })?;
+    fs::create_dir(&mount_point)?;
+    cluster.add_host()?;
+    host.clone_into(&mut cluster.hosts[0].name);
+    cluster.hosts[0].dir = mount_point;
+    cluster.mount(0)?;
     Ok(cluster)
+}
+
+fn mount(site: &str) -> Result<Cluster> {
+    mount_as(site, &path(format!("{site}.lun")), path(site))
+}
+
+/// Checks that a document that this release has written anew still has all values of the stored one. Lists may have grown at their end.
+pub(crate) fn expect_values(field: &str, stored: &Value, rewritten: &Value) -> Result {
+    match stored {
+        Value::Object(fields) => {
+            fields.iter().try_for_each(|(key, value)| expect_values(&format!("{field}.{key}"), value, &rewritten[key]))
+        }
+        Value::Array(values) => values.iter().enumerate().try_for_each(|(index, value)| expect_values(field, value, &rewritten[index])),
+        _ => {
+            ensure!(stored == rewritten, "{field} has changed from {stored} to {rewritten}");
+            Ok(())
+        }
+    }
+}
+
+/// The day of a backup, as in `20260601`.
+fn date_of(backup: &Value) -> Result<&str> {
+    backup["backup"].as_str().and_then(|name| name.split(['-', 'T']).nth(1)).context("no date")
 }
 
 /// Compares a file with its original, and the owners and permissions of it and its directories.
@@ -50,6 +81,16 @@ fn compare(expected: &str, restored: &str, file: &str) -> Result {
     Ok(())
 }
 
+/// Compares the guest `mail` on the stand-in for its host with what it was on a day.
+fn expect_guest(date: &str) -> Result {
+    let expected = format!("expected/{date}");
+    compare(&expected, "primary", "office/mail/disk.raw")?;
+    for file in ["host/mail_VARS.fd", "host/mail-tpm/tpm2-00.permall"] {
+        tool("cmp", &[path(&expected).join(file), path(file)])?;
+    }
+    tool("cmp", &[path(&expected).join("host/mail.xml"), path("host/etc/libvirt/qemu/mail.xml")]).map(drop)
+}
+
 /// Runs commands at a fixed time.
 struct Day<'a> {
     cluster: &'a Cluster,
@@ -58,9 +99,13 @@ struct Day<'a> {
 
 impl Day<'_> {
     fn json(&self, line: &str, exit_code: i32) -> Result<Value> {
+        self.json_by(Command::new("env"), line, exit_code)
+    }
+
+    /// `command` runs its further arguments.
+    fn json_by(&self, mut command: Command, line: &str, exit_code: i32) -> Result<Value> {
         let offset_seconds = self.time_seconds - UNIX_EPOCH.elapsed()?.as_secs().cast_signed();
-        let mut command = Command::new("faketime");
-        command.args(["-m", "-f", &format!("{offset_seconds:+}"), "./luna"]).args(line.split(' ')).arg("--json");
+        command.args(["faketime", "-m", "-f", &format!("{offset_seconds:+}"), "./luna"]).args(line.split(' ')).arg("--json");
         command.current_dir(WORK).env("NO_FAKE_STAT", "1").env("DONT_FAKE_MONOTONIC", "1").env("TZ", "UTC");
         let output = self.cluster.command(&mut command)?;
         ensure!(output.code == exit_code, "{line}: {output:?}");
@@ -100,7 +145,7 @@ impl Day<'_> {
             let into = format!("restored/{index}");
             let is_incomplete = items(&backup["missing"]).next().is_some();
             self.json(&format!("backup restore share {vm} --at {name} --into {into}"), is_incomplete.into())?;
-            let date = name.split(['-', 'T']).nth(1).context("no date")?;
+            let date = date_of(backup)?;
             for file in items(&backup["files"]) {
                 compare(&format!("expected/{date}"), &into, file["path"].as_str().context("no path")?)?;
             }
@@ -170,11 +215,99 @@ impl Day<'_> {
         self.json("backup run primary/pool --to share --full", 1)?;
         self.json("backup prune share pool/win --keep 1", 0)?;
         let backups = self.json("backup list share pool/win", 0)?;
-        let days: Vec<_> = items(&backups).filter_map(|backup| backup["backup"].as_str()?.split(['-', 'T']).nth(1)).collect();
+        let days = items(&backups).map(date_of).collect::<Result<Vec<_>>>()?;
         ensure!(days == ["20260601", "20260701"], "only the held backup and the new one should be left: {backups}");
         self.json("backup restore share pool/win --into restored/win", 0)?;
         compare("expected/20260603", "restored/win", "pool/win.xml.nvram")?;
         ensure!(!path("restored/win/pool/dos.raw").exists(), "the disk of another guest was restored");
+        Ok(())
+    }
+
+    /// Each snapshot brings back the disk, the definition and the firmware state of its day, even on a host that has none of them.
+    /// This comes before any job, which would note that this host no longer defines the guest.
+    fn roll_back_guest(&self) -> Result {
+        let expected = stored("history.json")?;
+        let listed = self.json("vm list primary ./office/mail", 0)?;
+        expect_values("snapshots", &expected["snapshots"], &listed["snapshots"])?;
+        expect_values("defined_on", &expected["vms"][0]["defined_on"], &listed["vms"][0]["defined_on"])?;
+        ensure!(items(&listed["snapshots"]).count() == 3, "{listed}");
+        let history = format!("primary/.luna-protect/guests/{}", expected["vms"][0]["uuid"].as_str().context("no UUID")?);
+        let instants = stored(&format!("{history}/instants.json"))?;
+        let mut index = stored(&format!("{history}/index.json"))?;
+
+        create_host(&path("host"))?;
+        self.json_by(on_host(&path("host")), "vm register primary ./office/mail", 0)?;
+        expect_guest("20260603")?;
+        self.json_by(on_host(&path("host")), "vm rollback primary ./office/mail --at 2026-06-01", 0)?;
+        expect_guest("20260601")?;
+
+        expect_values("instants", &instants, &stored(&format!("{history}/instants.json"))?)?;
+        let rewritten = stored(&format!("{history}/index.json"))?;
+        for (suffix, versions) in index.as_object_mut().context("no index")? {
+            // The rollback has changed only the first version and the last one.
+            let second = versions[1].take();
+            ensure!(
+                second.is_object() && items(&rewritten[suffix]).any(|version| expect_values(suffix, &second, version).is_ok()),
+                "{second} is not in {rewritten}"
+            );
+        }
+        Ok(())
+    }
+
+    /// Compares the backups in the vault with lines such as `20260601 weekly monthly`.
+    fn expect_vault(&self, expected: &[&str]) -> Result {
+        let describe = |backup: &Value| {
+            let periods = items(&backup["retained_as"]).filter_map(Value::as_str);
+            Ok([date_of(backup)?].into_iter().chain(periods).collect::<Vec<_>>().join(" "))
+        };
+        let found = items(&self.json("backup list vault", 0)?).map(describe).collect::<Result<Vec<_>>>()?;
+        ensure!(found == expected, "the vault has {found:?} instead of {expected:?}");
+        Ok(())
+    }
+
+    fn restore_long_term_backups(&self) -> Result {
+        let expected = stored("vault.json")?;
+        let keys = ["backup", "time_ms", "full", "held", "retained_as", "error"];
+        let expect_unchanged = || {
+            let listed = self.json("backup list vault", 0)?;
+            ensure!(columns(&listed, &keys) == columns(&expected, &keys), "the vault has changed: {listed}");
+            Ok(())
+        };
+        expect_unchanged()?;
+        self.json("backup verify vault", 0)?;
+        self.json("backup prune vault", 0)?;
+        expect_unchanged()?;
+        for backup in items(&expected).filter(|backup| backup["retained_as"][0].is_string()) {
+            let date = date_of(backup)?;
+            let name = backup["backup"].as_str().context("no name")?;
+            self.json(&format!("backup restore vault ledger --at {name} --into restored/{date}"), 0)?;
+            compare(&format!("expected/{date}"), &format!("restored/{date}"), "ledger/disk.raw")?;
+        }
+        self.json("protect primary/ledger --run", 0)?;
+        ensure!(!path("after.log").exists(), "the command has run again for the same backup");
+        Ok(())
+    }
+
+    /// The vault keeps two days, three weeks, four months and two years. Each period ends with a backup of the new year.
+    fn continue_long_term_backups(&self) -> Result {
+        let later = |days: i64| Day { time_seconds: self.time_seconds + days * DAY_SECONDS, ..*self };
+        let expected = [
+            "20260110 yearly",
+            "20260410 monthly",
+            "20260504 monthly",
+            "20260525 weekly",
+            "20260601 weekly monthly",
+            "20270104 weekly monthly yearly",
+            "20270105",
+            "20270106",
+        ];
+        // Without the policy, only the repository has the counts.
+        (0..3).try_for_each(|days| later(days).json("backup run primary/ledger --to vault --full", 0).map(drop))?;
+        self.expect_vault(&expected)?;
+        later(2).json("backup prune vault", 0)?;
+        self.expect_vault(&expected)?;
+        later(2).json("protect primary/ledger --run", 0)?;
+        ensure!(fs::read_to_string(path("after.log"))? == "ledger\n", "the command should have run once");
         Ok(())
     }
 
@@ -197,6 +330,12 @@ fn check_release(release: &Path) -> Result {
     let last_day = Day { cluster: &sites[0], time_seconds: LAST_DAY_SECONDS };
     last_day.check_report()?;
     last_day.list_and_restore()?;
+    // Releases before 0.5.0 have neither a history of guests nor long-term backups.
+    if path("vault").exists() {
+        last_day.roll_back_guest()?;
+        last_day.restore_long_term_backups()?;
+        Day { time_seconds: NEXT_YEAR_SECONDS, ..last_day }.continue_long_term_backups()?;
+    }
     last_day.check_that_nothing_is_due()?;
     let next_day = Day { time_seconds: LAST_DAY_SECONDS + DAY_SECONDS, ..last_day };
     next_day.continue_policy()?;

@@ -38,6 +38,7 @@ mod full_volume;
 mod git;
 mod golden;
 mod golden_backups;
+mod golden_ha;
 mod golden_protection;
 mod golden_releases;
 mod grow;

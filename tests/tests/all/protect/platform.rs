@@ -18,6 +18,8 @@ case "$*" in
 list*--all*) { ls etc/libvirt/qemu; ls live; } | sort -u | sed 's/.xml$//' ;;
 list*) ls live | sed 's/.xml$//' ;;
 define*) cp "$2" "etc/libvirt/qemu/$(sed -n 's|.*<name>\(.*\)</name>.*|\1|p' "$2").xml" ;;
+capabilities) ;;
+start*) echo "$name" >>started ;;
 dumpxml*) cat "live/$name.xml" ;;
 *) echo "$1" >>agent.log; head -c 3M /dev/zero | tr '\0' x >&2; exit 1 ;;
 esac
@@ -67,15 +69,27 @@ pub(crate) fn expect_backup(lab: &Lab, vm: &str, expected: &str) -> Result {
     Ok(())
 }
 
+/// Gives the directory `root` the files of a host without guests.
+pub(crate) fn create_host(root: &Path) -> Result {
+    for directory in ["etc/libvirt/qemu", "etc/pve", "var/lib/libvirt", "live", "hanging"] {
+        fs::create_dir_all(root.join(directory))?;
+    }
+    fs::write(root.join("virsh"), VIRSH)?;
+    Ok(fs::set_permissions(root.join("virsh"), Permissions::from_mode(0o755))?)
+}
+
+/// A command that runs its further arguments on the host with these files.
+pub(crate) fn on_host(root: &Path) -> Command {
+    let mut command = Command::new("unshare");
+    command.args(["--mount", "--propagation", "private", SCRIPT]).arg(root);
+    command
+}
+
 impl<'a> Platform<'a> {
     pub(crate) fn new(lab: &'a Lab, name: &str) -> Result<Self> {
         let platform = Self { lab, root: lab.cluster.dir.join(name) };
-        for directory in ["etc/libvirt/qemu", "var/lib/libvirt", "live", "hanging"] {
-            fs::create_dir_all(platform.root.join(directory))?;
-        }
+        create_host(&platform.root)?;
         platform.write("etc/pve/storage.cfg", "luna: vms\n\tpath VOLUME\n\nluna: slow\n\tpath REMOTE\n\nlvm: lvm\n\tvgname a\n")?;
-        platform.write("virsh", VIRSH)?;
-        fs::set_permissions(platform.root.join("virsh"), Permissions::from_mode(0o755))?;
         Ok(platform)
     }
 
@@ -114,9 +128,7 @@ impl<'a> Platform<'a> {
 
     /// `luna` is another binary, or a command line that ends with one.
     pub(crate) fn run_by(&self, luna: &[&str], line: &str) -> Result<Output> {
-        let mut command = Command::new("unshare");
-        command.args(["--mount", "--propagation", "private", SCRIPT]).arg(&self.root).args(luna);
-        self.lab.cluster.command(command.args(line.split(' ').map(|word| self.expand(word))))
+        self.lab.cluster.command(on_host(&self.root).args(luna).args(line.split(' ').map(|word| self.expand(word))))
     }
 
     /// Runs `luna protect`, and checks its report with [`expect_vms`].
