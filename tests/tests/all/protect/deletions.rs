@@ -26,6 +26,10 @@ const CASES: &[(Effect, &str)] = &[
     (Keeps, "backup prune SHARE"),
     (Keeps, "backup prune SHARE 100 --keep 1"),
     (Keeps, "backup prune SHARE --keep 1 --dry-run"),
+    (Deletes, "protect VOLUME/ledger --backup-keep-weekly 1 --backup-keep-monthly 1 --backup-keep-yearly 1 --now"),
+    (Deletes, "backup prune SHARE ledger --keep-weekly 1"),
+    (Deletes, "backup prune SHARE ledger --keep-monthly 1"),
+    (Deletes, "backup prune SHARE ledger --keep-yearly 1"),
     (Deletes, "backup prune SHARE images/100 --keep 3"),
     (Deletes, "backup prune SHARE --keep 2"),
     (Deletes, "backup run VOLUME/images/103 --to SHARE --full --keep 1"),
@@ -34,9 +38,11 @@ const CASES: &[(Effect, &str)] = &[
     (Keeps, "replica prune REMOTE/replica --before DAY-0 --dry-run"),
     (Deletes, "replica prune REMOTE/replica 104 --before 2999-01-01"),
     (Deletes, "restore REMOTE/replica/103 --prune POINT"),
-    (Deletes, "replica prune REMOTE/replica --before DAY-3"),
+    (Keeps, "replica prune REMOTE/replica --before DAY-3"),
+    (Deletes, "replica prune REMOTE/replica --before DAY-2"),
     (Deletes, "replica prune REMOTE/replica 101 --before DAY-2T12:30"),
-    (Deletes, "restore REMOTE/replica/100 --prune DAY-2"),
+    (Keeps, "restore REMOTE/replica/100 --prune DAY-2"),
+    (Deletes, "restore REMOTE/replica/100 --prune DAY-1"),
     (Deletes, "send VOLUME/images/100 --dir VOLUME/replica/100 --to REMOTE/replica/100 --via RECEIVER_KEEPING_A_DAY --acknowledge"),
     (Deletes, "send VOLUME/images/103 --dir VOLUME/replica/103 --to REMOTE/replica/103 --via RECEIVER --keep 1"),
     (Deletes, "restore REMOTE/replica --all --prune yesterday"),
@@ -72,8 +78,6 @@ const WITHOUT_CASE: &[(&str, &str)] = &[
     ("vm register --keep-shared", "it leaves a disk as it is"),
     ("vm rollback --keep-shared", "it leaves a disk as it is"),
     ("demo --keep", "it keeps the demo running"),
-    ("backup prune --keep-weekly --keep-monthly --keep-yearly", "the previous release lacks them; see long_term.rs"),
-    ("protect --backup-keep-weekly --backup-keep-monthly --backup-keep-yearly", "they only lengthen the retention"),
     ("quota --remove", "it removes a limit"),
     ("status --forget", "it clears a note"),
     ("receive --keep", "it runs as RECEIVER_KEEPING_A_DAY"),
@@ -120,6 +124,20 @@ impl History {
             fs::remove_file(image)?;
         }
         Ok(history)
+    }
+
+    /// Adds the VM `ledger`, with a backup that only its year keeps, one for its month, and one for its week.
+    fn with_long_term_backups(self) -> Result<Self> {
+        /// Monday, 2021-03-15, in days since 1970. The dates are fixed, so that their periods do not depend on today.
+        const LAST_MONDAY: i64 = 18_701;
+        fs::create_dir(self.lab.path("ledger"))?;
+        scribble(&self.lab.path("ledger/disk.raw"), 0, 4096, 1)?;
+        let policy = "protect VOLUME/ledger --backup SHARE --backup-keep 1 --backup-chain 1 \
+                      --backup-keep-weekly 2 --backup-keep-monthly 2 --backup-keep-yearly 2 --now";
+        for offset_days in [-365, -70, -42, -14, -7, 0, 1] {
+            self.run_at(self.today - (LAST_MONDAY + offset_days), 12, policy)?.ok("a long-term backup")?;
+        }
+        Ok(self)
     }
 
     fn date(&self, days_ago: i64) -> Result<String> {
@@ -186,8 +204,8 @@ fn today() -> Result<i64> {
 fn no_command_deletes_what_the_previous_release_keeps() -> Result {
     let Some(previous) = previous_release() else { return Ok(()) };
     let today = today()?;
-    let reference = History::made_by("deletions-previous", previous.clone(), today)?;
-    let mut subject = History::made_by("deletions-current", previous, today)?;
+    let reference = History::made_by("deletions-previous", previous.clone(), today)?.with_long_term_backups()?;
+    let mut subject = History::made_by("deletions-current", previous, today)?.with_long_term_backups()?;
     subject.luna = luna_bin();
     // The daemon decides what a purge frees.
     reference.lab.cluster.umount(0)?;

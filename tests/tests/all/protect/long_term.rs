@@ -2,10 +2,12 @@
 
 use super::lab::{Lab, scribble};
 use super::platform::Platform;
+use crate::upgrade::{previous_release, release_0_4};
 use anyhow::{Context, ensure};
 use luna_tests::{Result, wait_until};
 use std::fs::{self, File, Permissions};
 use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
 use std::time::Duration;
 
 fn expect_backups(lab: &Lab, expected: &[u32]) -> Result {
@@ -15,9 +17,7 @@ fn expect_backups(lab: &Lab, expected: &[u32]) -> Result {
     Ok(())
 }
 
-#[test]
-fn monthly_backups_stay_until_prune_lowers_their_count() -> Result {
-    let Some(previous) = crate::upgrade::previous_release() else { return Ok(()) };
+fn keep_monthly_backups_beside(earlier: &Path) -> Result {
     let lab = Lab::new("long-term-monthly", 1)?;
     let disk = lab.new_vm(100)?;
     lab.ok("protect VOLUME/images --backup SHARE --backup-keep 1 --backup-chain 1")?;
@@ -31,7 +31,7 @@ fn monthly_backups_stay_until_prune_lowers_their_count() -> Result {
         lab.ok("protect VOLUME --run")?;
     }
     lab.ok("backup release SHARE --restores")?;
-    Platform::new(&lab, "earlier")?.run_by(&[&previous.to_string_lossy()], "backup prune SHARE")?.ok("the previous release")?;
+    Platform::new(&lab, "earlier")?.run_by(&[&earlier.to_string_lossy()], "backup prune SHARE")?.ok("the earlier release")?;
     lab.ok("backup prune SHARE --keep-monthly 0 --dry-run")?;
     expect_backups(&lab, &[2, 3, 4, 5])?;
     lab.ok("backup restore SHARE 100 --at 2 --into VOLUME/test")?;
@@ -55,6 +55,18 @@ fn monthly_backups_stay_until_prune_lowers_their_count() -> Result {
     expect_backups(&lab, &[4, 5, 6])?;
     ensure!(lab.json("backup prune SHARE --removed-vms --keep-monthly 0")?[0]["deleted"][2].is_string());
     lab.finish()
+}
+
+#[test]
+fn monthly_backups_stay_until_prune_lowers_their_count() -> Result {
+    previous_release().map_or(Ok(()), |previous| keep_monthly_backups_beside(&previous))
+}
+
+/// Release 0.4.0 knows no monthly backups, and must take their marks for holds.
+#[test]
+#[ignore = "needs a build of release 0.4.0: make test-release"]
+fn monthly_backups_outlast_a_prune_by_0_4() -> Result {
+    release_0_4().map_or(Ok(()), |earlier| keep_monthly_backups_beside(&earlier))
 }
 
 #[test]

@@ -2,12 +2,13 @@
 
 use super::kit::{Application, crash, expect_end, mount_again, output_of, parent_of, resuming, state, wait_for_decision};
 use crate::restart::kit::{Image, LIMIT, restart_with, two_hosts};
+use crate::upgrade::{previous_release, release_0_4};
 use anyhow::ensure;
 use luna_client::processes::{is_alive, open_files};
 use luna_tests::{Cluster, Result, Setup, luna_bin, tool, wait_until};
 use rustix::process::Signal;
 use std::fs;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 fn has_mirror(cluster: &Cluster) -> Result<bool> {
@@ -79,11 +80,28 @@ fn auto_follows_the_kernel_silently_and_the_doctor_says_why() -> Result {
     ensure!(has_mirror(&cluster)? == is_fixed);
     let findings = output_of(&cluster, "doctor");
     ensure!(findings.contains("resume=auto is on") == is_fixed, "{findings}");
-    let Some(previous) = crate::upgrade::previous_release() else { return cluster.finish() };
-    for program in [previous, luna_bin()] {
-        restart_with(&cluster, &program)?.ok("restart")?;
+    let Some(previous) = previous_release() else { return cluster.finish() };
+    auto_outlasts_a_downgrade(&cluster, &previous)?;
+    cluster.finish()
+}
+
+fn auto_outlasts_a_downgrade(cluster: &Cluster, earlier: &Path) -> Result {
+    for program in [earlier, &luna_bin()] {
+        restart_with(cluster, program)?.ok("restart")?;
     }
-    ensure!(state(&cluster)?.is_automatic && state(&cluster)?.obstacle.is_none() == is_fixed);
+    let is_fixed = luna_control::resume::has_resend_fixes(&tool("uname", &["-r"])?);
+    ensure!(state(cluster)?.is_automatic && state(cluster)?.obstacle.is_none() == is_fixed);
+    Ok(())
+}
+
+/// Release 0.4.0 does not know `resume=auto`.
+#[test]
+#[ignore = "needs a build of release 0.4.0: make test-release"]
+fn auto_outlasts_a_downgrade_to_0_4() -> Result {
+    let Some(earlier) = release_0_4() else { return Ok(()) };
+    let cluster = Cluster::with("re-auto-old", two_hosts())?;
+    mount_again(&cluster, "resume=auto", &[])?;
+    auto_outlasts_a_downgrade(&cluster, &earlier)?;
     cluster.finish()
 }
 
@@ -105,10 +123,10 @@ fn a_restart_turns_it_on_and_replaces_the_supervisor() -> Result {
     cluster.finish()
 }
 
-/// Returns the process that the previous release has left above the new supervisor.
-fn supersede_previous_release(cluster: &Cluster, previous: &PathBuf, options: &str) -> Result<u32> {
+/// Mounts with an earlier release, and upgrades. Returns the parent of the new supervisor.
+fn supersede(cluster: &Cluster, earlier: &Path, options: &str) -> Result<u32> {
     let mount = cluster.mount_command(0, &cluster.hosts[0].name);
-    cluster.command(Command::new(previous).args(mount.get_args()).args(["-o", options]))?.ok("mount")?;
+    cluster.command(Command::new(earlier).args(mount.get_args()).args(["-o", options]))?.ok("mount")?;
     earlier_files_survive(cluster, || turn_on(cluster))?;
     ensure!(supervisor_program(cluster)? == luna_bin().canonicalize()?);
     Ok(parent_of(parent_of(cluster.daemon_pid(0)?)?)?.cast_unsigned())
@@ -116,14 +134,36 @@ fn supersede_previous_release(cluster: &Cluster, previous: &PathBuf, options: &s
 
 #[test]
 fn a_mount_of_the_previous_release_gets_a_new_supervisor() -> Result {
-    let Some(previous) = crate::upgrade::previous_release() else { return Ok(()) };
+    let Some(previous) = previous_release() else { return Ok(()) };
+    let cluster = Cluster::with("re-upgrade", two_hosts())?;
+    cluster.umount(0)?;
+    let upgrade_in_place = |options: &str| {
+        let parent = supersede(&cluster, &previous, options)?;
+        ensure!(fs::read_link(format!("/proc/{parent}/exe"))? != previous.canonicalize()?, "the earlier supervisor is still running");
+        Ok(())
+    };
+    upgrade_in_place("defaults")?;
+    cluster.umount(0)?;
+
+    upgrade_in_place("resume")?;
+    cluster.signal(0, Signal::KILL)?;
+    expect_end(&cluster, "2 times within ten minutes")?;
+    cluster.mount(0)?;
+    cluster.finish()
+}
+
+/// A supervisor of release 0.4.0 cannot replace itself, so it stays above the new one.
+#[test]
+#[ignore = "needs a build of release 0.4.0: make test-release"]
+fn a_mount_of_0_4_gets_a_second_supervisor() -> Result {
+    let Some(program) = release_0_4() else { return Ok(()) };
     let cluster = Cluster::with("re-nested", two_hosts())?;
     cluster.umount(0)?;
-    let earlier = supersede_previous_release(&cluster, &previous, "defaults")?;
+    let earlier = supersede(&cluster, &program, "defaults")?;
     cluster.umount(0)?;
     wait_until("the earlier supervisor exits with the unmount", LIMIT, || !is_alive(earlier))?;
 
-    let earlier = supersede_previous_release(&cluster, &previous, "resume")?;
+    let earlier = supersede(&cluster, &program, "resume")?;
     cluster.signal(0, Signal::KILL)?;
     wait_until("the earlier supervisor does not overrule the new one", LIMIT, || !is_alive(earlier))?;
     expect_end(&cluster, "2 times within ten minutes")?;

@@ -2,11 +2,12 @@
 
 use super::kit::{Application, UNLIMITED, crash, hold_gap, output_of, resuming, survive, wait_for_recovery};
 use crate::restart::kit::{LIMIT, expect_failure, restart, restart_with, two_hosts};
+use crate::upgrade::{previous_release, release_0_4};
 use anyhow::ensure;
 use libc::EIO;
 use luna_client::held_locks::{self, HeldLock};
 use luna_control::resume::Resume;
-use luna_tests::{Cluster, Result, tool, wait_until};
+use luna_tests::{Cluster, Result, luna_bin, tool, wait_until};
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt;
@@ -52,13 +53,31 @@ fn a_process_fails_with_its_lock_until_it_closes_that_file() -> Result {
         next_holder.expect(WORK, 0)?;
     }
     bystander.expect("own = mmap.mmap(os.open('only-read', os.O_RDWR), 0); own[0] = 2; own.flush()", 0)?;
-    if let Some(previous) = crate::upgrade::previous_release() {
-        expect_failure(&restart_with(&cluster, &previous)?, "keeps running")?;
+    if let Some(previous) = previous_release() {
+        for program in [previous, luna_bin()] {
+            restart_with(&cluster, &program)?.ok("restart")?;
+            changes.iter().try_for_each(|change| holder.expect(change, EIO))?;
+            bystander.expect(WORK, 0)?;
+        }
     }
     holder.ask("pages[0] = 3; lock.close()")?;
     wait_until("the process can work again", LIMIT, || holder.expect(WORK, 0).is_ok())?;
     drop((holder, bystander, next_holder));
     ensure!(fs::read(cluster.path(1, "data"))? == [1; 4096], "dirty pages have outlasted the lock");
+    cluster.finish()
+}
+
+/// Release 0.4.0 would let the process go on.
+#[test]
+#[ignore = "needs a build of release 0.4.0: make test-release"]
+fn a_downgrade_to_0_4_is_refused_while_a_process_has_lost_its_lock() -> Result {
+    let Some(earlier) = release_0_4() else { return Ok(()) };
+    let cluster = resuming("re-lock-old", two_hosts(), &[])?;
+    let mut holder = Application::python(&cluster, 0, LOCK)?;
+    drop(rival_in_gap(&cluster, LOCK)?);
+    expect_failure(&restart_with(&cluster, &earlier)?, "keeps running")?;
+    holder.expect(WORK, EIO)?;
+    drop(holder);
     cluster.finish()
 }
 

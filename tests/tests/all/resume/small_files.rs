@@ -2,6 +2,7 @@
 
 use super::kit::{UNLIMITED, crash, hold_gap, mount_again, resuming, survive, wait_for_recovery};
 use crate::restart::kit::{restart_with, two_hosts};
+use crate::upgrade::{previous_release, release_0_4};
 use anyhow::{Context, ensure};
 use luna_tests::{Cluster, Result, run_in};
 use rustix::fs::{XattrFlags, fsetxattr, getxattr};
@@ -136,15 +137,25 @@ fn with_the_option_sync_each_change_still_waits_for_the_journal() -> Result {
     cluster.finish()
 }
 
-#[test]
-fn a_downgrade_works_right_after_appends_and_changes_of_attributes() -> Result {
-    let Some(previous) = crate::upgrade::previous_release() else { return Ok(()) };
+fn downgrade_after_buffered_changes(earlier: &Path) -> Result {
     let cluster = resuming("re-down", two_hosts(), &[])?;
     let file = File::create(cluster.path(0, "file"))?;
     fill(&file, 30_000)?;
-    restart_with(&cluster, &previous)?.ok("restart")?;
+    restart_with(&cluster, earlier)?.ok("restart")?;
     cluster.record_serving_pid(0)?;
     drop(file);
     check(&cluster.path(1, "file"), 30_000)?;
     cluster.finish()
+}
+
+#[test]
+fn a_downgrade_works_right_after_appends_and_changes_of_attributes() -> Result {
+    previous_release().map_or(Ok(()), |previous| downgrade_after_buffered_changes(&previous))
+}
+
+/// Release 0.4.0 cannot read a ring that has such changes.
+#[test]
+#[ignore = "needs a build of release 0.4.0: make test-release"]
+fn a_downgrade_to_0_4_works_right_after_appends_and_changes_of_attributes() -> Result {
+    release_0_4().map_or(Ok(()), |earlier| downgrade_after_buffered_changes(&earlier))
 }

@@ -2,6 +2,7 @@
 
 use super::kit::{UNLIMITED, crash, hold_gap, output_of, resuming, survive, wait_for_recovery};
 use crate::restart::kit::{HeldRestart, Image, LIMIT, expect_failure, restart, restart_with, two_hosts};
+use crate::upgrade::{previous_release, release_0_4};
 use anyhow::ensure;
 use luna_tests::io::direct;
 use luna_tests::posix::{Mode, file_lock};
@@ -12,6 +13,7 @@ use std::fs::{self, File, Permissions};
 use std::io::Write;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
+use std::path::Path;
 use std::time::Duration;
 
 #[test]
@@ -88,14 +90,12 @@ fn restarts_and_crashes_follow_each_other_and_an_evicted_restart_resumes() -> Re
 }
 
 /// Each daemon resumes from a mirror that the other release has filled, and each release recovers the other one.
-#[test]
-fn open_files_survive_crashes_between_upgrades_and_downgrades() -> Result {
-    let Some(previous) = crate::upgrade::previous_release() else { return Ok(()) };
+fn crash_between_restarts(earlier: &Path) -> Result {
     let cluster = resuming("re-releases", two_hosts(), &[UNLIMITED])?;
     cluster.umount(1)?;
-    cluster.mount_by(1, &previous)?;
+    cluster.mount_by(1, earlier)?;
     let mut image = Image::create(&cluster)?;
-    for program in [&previous, &luna_bin(), &previous, &luna_bin()] {
+    for program in [earlier, &luna_bin(), earlier, &luna_bin()] {
         restart_with(&cluster, program)?.ok("restart")?;
         cluster.record_serving_pid(0)?;
         image.check(&cluster)?;
@@ -104,6 +104,18 @@ fn open_files_survive_crashes_between_upgrades_and_downgrades() -> Result {
     }
     drop(image);
     cluster.finish()
+}
+
+#[test]
+fn open_files_survive_crashes_between_upgrades_and_downgrades() -> Result {
+    previous_release().map_or(Ok(()), |previous| crash_between_restarts(&previous))
+}
+
+/// Release 0.4.0 does not know all kinds of entries in the mirror.
+#[test]
+#[ignore = "needs a build of release 0.4.0: make test-release"]
+fn open_files_survive_crashes_between_this_release_and_0_4() -> Result {
+    release_0_4().map_or(Ok(()), |earlier| crash_between_restarts(&earlier))
 }
 
 #[test]
