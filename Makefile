@@ -106,7 +106,7 @@ packages:
 tests:
 	+$(SUBMAKE) --assume-old=built test-unit; unit=$$?; $(TIMED) "tests with real mounts" tests/nextest.sh mounts && exit $$unit
 
-# CI runs these two side by side (.ci/steps).
+# CI runs these two side by side (.ci/gate).
 safety:
 	$(TIMED) "unit tests and safety tests" tests/nextest.sh gate
 	$(TIMED) "unit tests that need root or programs" tests/nextest.sh ignored test-unit

@@ -22,7 +22,10 @@ SLOWEST_TESTS = 20
 
 @dataclass
 class Record:
-    """The latest results of one test. Runs are numbered from 1, so a `passed_in_run` of 0 means never."""
+    """The latest results of one test. Runs are numbered from 1, so a `passed_in_run` of 0 means never.
+
+    Only a pass sets `seconds`. With the time of a hang, the test would never fit into the queue again.
+    """
 
     seconds: float = 0
     passed_at: float = 0
@@ -77,14 +80,8 @@ class History:
     def note_pass(self, test: str, seconds: float) -> None:
         self.tests[test] = Record(round(seconds, 2), round(time.time()), self.runs[-1].number)
 
-    def note_failure(self, test: str, seconds: float) -> None:
-        self.note_unfinished(test, seconds)
+    def note_failure(self, test: str) -> None:
         self.record_of(test).failed_in_run = self.runs[-1].number
-
-    def note_unfinished(self, test: str, seconds: float) -> None:
-        """A test that has not reached its end needs at least this long."""
-        record = self.record_of(test)
-        record.seconds = max(record.seconds, round(seconds, 2))
 
     def keep_only(self, tests: list[str]) -> None:
         """Forgets the tests that were renamed or removed, and adds new ones as never passed."""
@@ -96,7 +93,7 @@ class History:
             seconds = float(case.get("time", 0))
             outcomes = {child.tag for child in case}
             if outcomes & {"failure", "error"}:
-                self.note_failure(test, seconds)
+                self.note_failure(test)
             elif "skipped" not in outcomes:
                 self.note_pass(test, seconds)
 
@@ -110,12 +107,13 @@ class History:
         run = self.runs[-1]
         passed = [test for test, record in self.tests.items() if record.passed_in_run == run.number]
         failed = [test for test, record in self.tests.items() if record.failed_in_run == run.number]
-        slowest = sorted(passed + failed, key=lambda test: -self.tests[test].seconds)[:SLOWEST_TESTS]
+        failing = {test: record.failed_in_run for test, record in self.tests.items() if record.is_failing()}
+        slowest = sorted(passed, key=lambda test: -self.tests[test].seconds)[:SLOWEST_TESTS]
         return [
             "== slowest tests, in seconds",
             *(f"{self.tests[test].seconds:6.0f}  {test}" for test in slowest),
             *self.describe_oldest_pass(),
-            *(f"FAILED  {test}" for test in failed),
+            *(f"FAILED in run {number}: {test}" for test, number in failing.items()),
             f"== the times of all tests and of the last {MAX_RUNS} runs are in {self.path}",
             f"ci: {len(passed)} passed, {len(failed)} failed",
         ]

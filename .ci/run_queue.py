@@ -34,12 +34,15 @@ class Capacity:
     threads_of_group: dict[str, int]
 
 
-def load_tests() -> tuple[list[Test], Capacity]:
+def load_tests(end: float) -> tuple[list[Test], Capacity]:
     """As in nextest, the first override that sets a value counts."""
     config = tomllib.loads(Path(".config/nextest.toml").read_text())
     threads = int(output_of(NEXTEST, "threads")[0])
     settings: dict[str, dict[str, str]] = {test: {} for test in output_of(NEXTEST, "outside-gate")}
     for override in config["profile"]["default"]["overrides"]:
+        # Each listing takes a moment, and the settings no longer matter once no test can start.
+        if time.monotonic() >= end:
+            break
         for test in output_of(NEXTEST, "outside-gate", override["filter"]):
             settings[test] = override | settings[test]
     tests = []
@@ -110,7 +113,7 @@ class Queue:
                 self.history.note_pass(job.test.id, job.seconds())
             else:
                 print(f"FAIL [{job.seconds():7.1f}s] {job.test.id}\n{job.log.read_text(errors='replace')}", flush=True)
-                self.history.note_failure(job.test.id, job.seconds())
+                self.history.note_failure(job.test.id)
                 self.has_failure = True
             self.history.save()
 
@@ -125,8 +128,6 @@ class Queue:
             self.collect_results()
         for job in self.running:
             job.process.kill()
-            self.history.note_unfinished(job.test.id, job.seconds())
-        self.history.save()
 
     def name_tests_not_run(self) -> None:
         names = [job.test.name for job in self.running] + sorted(test.name for test in self.waiting)
@@ -146,7 +147,7 @@ def main() -> None:
         sys.exit("usage: .ci/run_queue.py HISTORY END STOP")
     end, stop = (float(moment) - time.time() + time.monotonic() for moment in sys.argv[2:])
     history = History.load(Path(sys.argv[1]))
-    tests, capacity = load_tests()
+    tests, capacity = load_tests(end)
     if not tests:
         sys.exit(f"ci: '{NEXTEST} outside-gate' lists no tests")
     near = near_prefixes(changed_files(history), Path("tests/near").read_text())

@@ -84,7 +84,7 @@ class RealNextest(unittest.TestCase):
             shutil.copy(TREE / name, name)
         for name, text in FILES.items():
             Path(name).write_text(text)
-        subprocess.run("cargo generate-lockfile --offline && tests/nextest.sh build-mounts", shell=True, check=True)
+        subprocess.run("cargo generate-lockfile --offline && tests/nextest.sh build", shell=True, check=True)
         run_queue.LOGS.mkdir()
 
     def setUp(self):
@@ -104,7 +104,7 @@ class RealNextest(unittest.TestCase):
         self.assertEqual(results, {"guest_a": (2, 0), "guest_b": (2, 0), "fails": (0, 2), "hangs": (0, 0)})
 
     def test_a_test_that_is_cut_off_dies_and_neither_passes_nor_fails(self):
-        tests, capacity = run_queue.load_tests()
+        tests, capacity = run_queue.load_tests(math.inf)
         self.assertEqual({test.name: test.threads for test in tests}, {"guest_a": 3, "guest_b": 3, "hangs": 10, "fails": 2})
         queue = run_queue.Queue(sorted(tests, key=lambda test: test.name != "hangs"), capacity, self.history)
         with mock.patch("time.monotonic", lambda: 500 if Path("has-started").exists() else 0):
@@ -113,7 +113,7 @@ class RealNextest(unittest.TestCase):
                 queue.name_tests_not_run()
         self.assertIn("hangs (cut off after 500 s)\nfails\nguest_a\nguest_b\n", output.getvalue())
         self.assertFalse(queue.has_failure)
-        self.assertEqual(History.load(self.history.path).tests[id_of("hangs")], Record(seconds=500))
+        self.assertEqual(self.history.record_of(id_of("hangs")), Record())
         queue.running[0].process.wait()
         with open("hanging") as lock:
             # This blocks for as long as the test's process lives.

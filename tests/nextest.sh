@@ -18,6 +18,11 @@
 set -euo pipefail
 cd "$(dirname "$0")/.."
 lists=target/nextest
+# The partial build of `make test` has its own list. In the full one, it would make the unit tests disappear unnoticed.
+case ${1:-} in
+build-mounts | promises) programs=$lists/binaries-of-mounts.json ;;
+*) programs=$lists/binaries.json ;;
+esac
 # .config/nextest.toml explains this number.
 export NEXTEST_TEST_THREADS=${NEXTEST_TEST_THREADS:-$((5 * $(nproc)))}
 
@@ -25,7 +30,7 @@ export NEXTEST_TEST_THREADS=${NEXTEST_TEST_THREADS:-$((5 * $(nproc)))}
 build() {
     cargo build --workspace --features luna-tests/mounts "$@" --bin luna --bin luna-csi --locked
     mkdir -p $lists
-    cargo nextest list --workspace --features luna-tests/mounts "$@" --locked --list-type binaries-only --message-format json >$lists/binaries.json
+    cargo nextest list --workspace --features luna-tests/mounts "$@" --locked --list-type binaries-only --message-format json >$programs
     cargo metadata --format-version 1 --locked --filter-platform "$(rustc -vV | sed -n 's/^host: //p')" >$lists/cargo.json
 }
 
@@ -34,7 +39,7 @@ nextest() {
     export LUNA_BIN=$PWD/target/debug/luna
     # Each commit gets other seeds and samples, and a second run of the same commit gets the same ones.
     export LUNA_SAMPLE=${LUNA_SAMPLE:-$((16#$(git rev-parse HEAD 2>/dev/null | cut -c 1-7 || echo 1)))}
-    exec cargo nextest "$1" --binaries-metadata $lists/binaries.json --cargo-metadata $lists/cargo.json "${@:2}"
+    exec cargo nextest "$1" --binaries-metadata $programs --cargo-metadata $lists/cargo.json "${@:2}"
 }
 
 # Prints the filter for a list of tests.

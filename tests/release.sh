@@ -18,6 +18,8 @@ step() {
     "$@" || failures+=("$*")
 }
 
+# This alone tries the unoptimized build, which a first `make demo` runs.
+step make --no-print-directory test
 step make --no-print-directory test-all
 step make --no-print-directory --assume-old=lint --assume-old=book doc
 step tests/timed.sh "oldest release" tests/earlier.sh oldest
