@@ -76,7 +76,9 @@ fn observe_tune(observer: &mut Observer) -> Result {
     }
     observer.record_keys("tune", &[settings]);
     for setting in SETTINGS {
-        if observer.run(&format!("luna tune DIR {setting}"))?.code == 0 {
+        // Luna refuses a label that a block device of this host has, and the loop devices of other tests have `vms`.
+        let argument = setting.replace("=vms", "=if-status");
+        if observer.run(&format!("luna tune DIR {argument}"))?.code == 0 {
             observer.record(format!("tune {setting}"));
         }
     }

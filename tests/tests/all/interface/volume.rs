@@ -48,7 +48,7 @@ fn volume_commands_and_events_are_as_listed() -> Result {
         servers.push(server);
     }
     observe_freeze(&mut observer, &cluster.path(0, "file"))?;
-    observer.output("luna tune DIR lease=30s label=vms")?;
+    observer.output("luna tune DIR lease=30s label=if-volume")?;
     for (source, line) in [
         ("grow", "luna grow DIR"),
         ("trim", "luna trim DIR"),
