@@ -25,6 +25,7 @@ FILES = {
     "tests/promises": "promised\n",
     "tests/safety": "# a property\nsafe\nunsafe_now\n",
     "tests/near": "",
+    "tests/slow-units": "",
     "tests/all.rs": """
         use std::{fs::File, thread::sleep, time::Duration};
         fn alone_in_its_group() {

@@ -8,7 +8,7 @@
 #   tests/nextest.sh mounts                  all others that are not marked as ignored
 #   tests/nextest.sh promises                those of them that tests/promises names
 #   tests/nextest.sh rest                    those that it does not name
-#   tests/nextest.sh gate                    the unit tests, and what tests/safety adds to tests/promises
+#   tests/nextest.sh gate                    the unit tests without tests/slow-units, and what tests/safety adds to tests/promises
 #   tests/nextest.sh outside-gate [FILTER]   only prints the tests that are left for CI's queue
 #   tests/nextest.sh listed FILE             the tests that FILE names, one in each line
 #   tests/nextest.sh ignored TARGET          the tests that are marked as #[ignore = "REASON: make TARGET"]; options for nextest may follow
@@ -46,7 +46,7 @@ nextest() {
 filter_of() {
     local names
     names=$(sed '/^\(#.*\)*$/d' "$1" | paste -sd '|') || return
-    echo "(package(luna-tests) and test(/^($names)\$/))"
+    echo "test(/^($names)\$/)"
 }
 
 ignored_names() {
@@ -54,8 +54,8 @@ ignored_names() {
 }
 
 unit="(not package(luna-tests) or test(/^(cycles|docs|setup|suites|supply|tidy)::/) or test(/^interface::/) - test(/full_lun/))"
-promises=$(filter_of tests/promises)
-safety=$(filter_of tests/safety)
+promises="(package(luna-tests) and $(filter_of tests/promises))"
+gate="(($unit - $(filter_of tests/slow-units)) or package(luna-tests) and $(filter_of tests/safety))"
 
 case ${1:-} in
 build) build --tests ;;
@@ -66,8 +66,8 @@ unit) nextest run -E "$unit" ;;
 mounts) nextest run -E "not $unit" ;;
 promises) nextest run --profile promises -E "$promises" ;;
 rest) nextest run -E "not ($unit or $promises)" ;;
-gate) nextest run --profile gate -E "($unit or $safety) - $promises" ;;
-outside-gate) nextest list --color never --message-format oneline -E "(${2:-all()}) - ($unit or $promises or $safety)" ;;
+gate) nextest run --profile gate -E "$gate - $promises" ;;
+outside-gate) nextest list --color never --message-format oneline -E "(${2:-all()}) - ($gate or $promises)" ;;
 listed) nextest run -E "$(filter_of "$2")" ;;
 ignored) nextest run --profile slow --run-ignored only -E "test(/(^|::)($(ignored_names "$2" | paste -sd '|'))\$/)" "${@:3}" ;;
 names) ignored_names "$2" ;;

@@ -1,6 +1,7 @@
 #!/bin/bash
 # `luna certify` names each lie of a SCSI target, and each mistake in the way to it.
 #   SAN_vendor=ARRAY san.sh run -n 2 -s 256M cases/certify-lies.sh
+# With SAN_short=1, it tries only the first three lies.
 # shellcheck source=tests/san/guest/check
 . check
 # shellcheck source=tests/san/guest/certify
@@ -19,6 +20,7 @@ says "Verdict: warn.*exit 0"
 lying idle-preempt
 found stays-out unsafe "accepts a write from a fenced host"
 says "lose data: late-writes, stays-out\..*exit 3"
+[ -z "${SAN_short:-}" ] || exit "$failed"
 for lie in late-preempt brief-delay ignored-abort; do
     lying $lie
     found late-writes unsafe "a write from the fenced host arrived after .* overwrote newer data"

@@ -194,6 +194,12 @@ fn the_target_of_linux_is_certified() -> Result {
     case(2, "certify", &[("SAN_size", "128M")])
 }
 
+/// The beginning of the next test, for the gate of CI.
+#[test]
+fn certify_refuses_an_array_that_does_not_fence() -> Result {
+    case(2, "certify-lies", &[("SAN_size", "128M"), ("SAN_vendor", "ARRAY"), ("SAN_short", "1")])
+}
+
 #[test]
 fn certify_names_each_lie_about_reservations() -> Result {
     case(2, "certify-lies", &[("SAN_size", "128M"), ("SAN_vendor", "ARRAY")])

@@ -168,7 +168,8 @@ fn promises_and_safety_properties_have_their_tests() -> Result {
 /// A directory or module that is renamed would otherwise lose its place in CI's queue unnoticed.
 #[test]
 fn the_table_of_near_tests_names_what_exists() -> Result {
-    let tests = tests_of_this_program(&["--list"])?;
+    let mut tests = tests_of_this_program(&["--list"])?;
+    tests.extend(read("tests/slow-units")?.lines().map(str::to_owned));
     for line in read("tests/near")?.lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
         let (path, prefixes) = line.split_once(' ').with_context(|| format!("tests/near: '{line}' names no tests"))?;
         ensure!(tree().join(path).exists(), "tests/near names {path}, which does not exist");
