@@ -25,6 +25,8 @@ setup-%:
 export CARGO_INCREMENTAL ?= 0
 # One code generation unit takes the least CPU time, but keeps only one core busy for each crate.
 export CARGO_PROFILE_DEV_CODEGEN_UNITS ?= $(shell [ "$$(nproc)" -le 2 ] && echo 1 || echo 16)
+# The compiler's allocator, jemalloc, is faster with transparent huge pages.
+export MALLOC_CONF ?= thp:always,metadata_thp:always
 # Optimizing takes half of the compile time, and only the longer suites win that back. Cargo keeps both builds.
 demo test: export CARGO_PROFILE_DEV_OPT_LEVEL ?= 0
 # With --workspace, the dependencies get the same features as for the tests, which then reuse this build.

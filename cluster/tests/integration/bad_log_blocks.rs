@@ -1,5 +1,4 @@
 //! Unreadable blocks at the end of the membership log, in a simulated cluster.
-#![allow(clippy::unwrap_used)] // a test may
 
 use crate::world::*;
 use luna_cluster::*;

@@ -1,5 +1,4 @@
 //! Hosts that ask to be evicted when they are cut off from the LUN, in a simulated cluster in which no host waits for a lock.
-#![allow(clippy::unwrap_used)] // a test may
 
 use crate::world::*;
 use luna_cluster::*;

@@ -1,5 +1,4 @@
 //! A footprint shows whether the LUN was reverted after its host has failed, in a simulated cluster.
-#![allow(clippy::unwrap_used)] // a test may
 
 use crate::world::*;
 use luna_cluster::*;

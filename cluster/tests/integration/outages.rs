@@ -1,5 +1,4 @@
 //! When a host that the storage can fence is evicted after it has lost all its links.
-#![allow(clippy::unwrap_used)] // a test may
 
 use crate::world::*;
 use luna_cluster::*;

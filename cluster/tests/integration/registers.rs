@@ -1,5 +1,4 @@
 //! Damaged Paxos registers and withheld writes to them, in a simulated cluster. More seeds: `LUNA_SEEDS=3000`.
-#![allow(clippy::unwrap_used)] // a test may
 
 use crate::world::*;
 use luna_cluster::*;

@@ -1,5 +1,4 @@
 //! Tests of the cluster core in a simulated cluster: single scenarios with their times, then random schedules.
-#![allow(clippy::unwrap_used)] // a test may
 
 use crate::world::*;
 use luna_cluster::*;

@@ -1,5 +1,4 @@
 //! Replay skips an unreadable block only if no change is lost with it.
-#![allow(clippy::unwrap_used)] // a test may
 
 use crate::common::*;
 use luna_format::BLOCK_U64;

@@ -1,4 +1,5 @@
 //! The integration tests of this crate, in one program, so that they are compiled and linked once.
+#![allow(clippy::unwrap_used)] // a test may
 
 mod bad_blocks;
 mod common;

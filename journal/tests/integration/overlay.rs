@@ -1,6 +1,5 @@
 //! Replay in memory gives the same blocks as replay on the LUN, and a read-only journal never writes.
 
-#![allow(clippy::unwrap_used)] // a test may
 
 use crate::common::{DISK_BYTES, HOME, VOLUME, block, image, read, write};
 use luna_format::superblock::Superblock;

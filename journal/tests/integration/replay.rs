@@ -1,6 +1,5 @@
 //! Tests of replay: power cuts at every write, torn records, wrap-around, several parts, repetition, versions, damage,
 //! proofs.
-#![allow(clippy::unwrap_used)] // a test may
 
 use crate::common::*;
 use luna_format::journal::{Descriptor, JournalHeader, MAX_IMAGES};

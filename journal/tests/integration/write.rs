@@ -1,5 +1,4 @@
 //! Tests of the writer: batches, group commit, space, the ring, failed writes, open and close.
-#![allow(clippy::unwrap_used)] // a test may
 
 use crate::common::*;
 use luna_journal::{Fenced, Image, InFlightWrites, Journal, JournalError, ReplayProof, clear_damage, inspect, plan, provide_space};
