@@ -1,6 +1,5 @@
 //! Replay in memory gives the same blocks as replay on the LUN, and a read-only journal never writes.
 
-
 use crate::common::{DISK_BYTES, HOME, VOLUME, block, image, read, write};
 use luna_format::superblock::Superblock;
 use luna_format::{BLOCK_BYTES, BLOCK_U64, Slot};
