@@ -90,20 +90,29 @@ fn restarts_and_crashes_follow_each_other_and_an_evicted_restart_resumes() -> Re
 }
 
 /// Each daemon resumes from a mirror that the other release has filled, and each release recovers the other one.
+///
+/// A restart also replaces the supervisor, and that of a release resumes only the first crash in ten minutes. So each round has a new mount.
 fn crash_between_restarts(earlier: &Path) -> Result {
-    let cluster = resuming("re-releases", two_hosts(), &[UNLIMITED])?;
-    cluster.umount(1)?;
-    cluster.mount_by(1, earlier)?;
-    let mut image = Image::create(&cluster)?;
-    for program in [earlier, &luna_bin(), earlier, &luna_bin()] {
-        restart_with(&cluster, program)?.ok("restart")?;
-        cluster.record_serving_pid(0)?;
-        image.check(&cluster)?;
-        ensure!(crash(&cluster)?.lost_files.is_empty());
-        image.check(&cluster)?;
+    let current = luna_bin();
+    let programs = [earlier, &current, earlier, &current];
+    for first_crash in [0, 2] {
+        let cluster = resuming("re-releases", two_hosts(), &[UNLIMITED])?;
+        cluster.umount(1)?;
+        cluster.mount_by(1, earlier)?;
+        let mut image = Image::create(&cluster)?;
+        for (step, program) in programs.iter().enumerate().take(first_crash + 2) {
+            restart_with(&cluster, program)?.ok("restart")?;
+            cluster.record_serving_pid(0)?;
+            image.check(&cluster)?;
+            if step >= first_crash {
+                ensure!(crash(&cluster)?.lost_files.is_empty());
+                image.check(&cluster)?;
+            }
+        }
+        drop(image);
+        cluster.finish()?;
     }
-    drop(image);
-    cluster.finish()
+    Ok(())
 }
 
 #[test]
