@@ -7,10 +7,12 @@
 //! Invariant: a missing record, a gap or other data is an error that names the record.
 
 use anyhow::{Context, Result, ensure};
+use std::io::{BufReader, ErrorKind, Read};
 use std::{fs::File, os::unix::fs::FileExt, path::Path};
 
 /// Bytes of a record.
 pub const BLOCK: usize = 4096;
+const READ_BYTES: usize = 1 << 20;
 /// Maximum number of records on a disk.
 pub const MAX: u64 = 65_535;
 /// First word of each record and each announcement.
@@ -18,8 +20,9 @@ pub const TAG: &str = "LUNA";
 
 /// The bytes of record `n`.
 pub fn record(n: u64) -> Vec<u8> {
-    let mut block = format!("{TAG} {n}").into_bytes();
-    block.resize(BLOCK, b' ');
+    let text = format!("{TAG} {n}");
+    let mut block = vec![b' '; BLOCK];
+    block[..text.len()].copy_from_slice(text.as_bytes());
     block
 }
 
@@ -52,9 +55,15 @@ pub fn check_running(disk: &Path, announced: u64) -> Result<()> {
 fn check_up_to(disk: &Path, announced: u64, last: u64) -> Result<u64> {
     let file = File::open(disk).with_context(|| format!("cannot open {}", disk.display()))?;
     let mut block = vec![0; BLOCK];
+    // Each read takes the lock of the image from the host of a running VM.
+    let mut reader = BufReader::with_capacity(READ_BYTES, &file);
+    reader.seek_relative(BLOCK as i64)?;
     for n in 1..=last {
-        let got = file.read_at(&mut block, n * BLOCK as u64).with_context(|| format!("cannot read {}", disk.display()))?;
-        let good = got == BLOCK && block == record(n);
+        let is_whole = match reader.read_exact(&mut block) {
+            Err(error) if error.kind() == ErrorKind::UnexpectedEof => false,
+            result => result.map(|()| true).with_context(|| format!("cannot read {}", disk.display()))?,
+        };
+        let good = is_whole && block == record(n);
         if !good {
             let seen = String::from_utf8_lossy(&block[..32]).trim().replace('\0', "");
             ensure!(
