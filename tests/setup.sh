@@ -72,6 +72,7 @@ esac
 case $what in
 test-all)
     want sshd openssh-server
+    want rsync rsync
     want chromium chromium
     want chromedriver chromium-driver
     ;;

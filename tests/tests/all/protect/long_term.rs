@@ -4,7 +4,7 @@ use super::lab::{Lab, scribble};
 use super::platform::Platform;
 use crate::upgrade::{previous_release, release_0_4};
 use anyhow::{Context, ensure};
-use luna_tests::{Result, wait_until};
+use luna_tests::{Result, luna_bin, tool, wait_until};
 use std::fs::{self, File, Permissions};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
@@ -94,5 +94,72 @@ fn a_command_that_fails_or_hangs_is_reported_and_repeated_without_a_new_backup()
         ensure!(fs::read_to_string(&log)? == "images/100\n".repeat(runs), "{option}");
     }
     expect_backups(&lab, &[1, 2, 3])?;
+    lab.finish()
+}
+
+/// The first shell script below a heading of the manual, with a local directory as the other site.
+fn recipe(lab: &Lab, heading: &str, mirror: &Path) -> Result<String> {
+    let manual = fs::read_to_string(luna_tests::copied_machine::tree().join("docs/backup.md"))?;
+    let script = manual.split_once(heading).and_then(|(_, section)| section.split_once("```sh\n")?.1.split_once("```"));
+    let script = script.with_context(|| format!("the manual has no script below '{heading}'"))?.0;
+    let script = script.replace("vault:/srv/luna", &mirror.to_string_lossy()).replace("/mnt/backup", &lab.expand("SHARE"));
+    Ok(script.replace("luna protect /srv/vms", &format!("{} protect {}", luna_bin().display(), lab.expand("VOLUME"))))
+}
+
+#[test]
+fn the_offsite_copy_outlasts_the_loss_of_the_share_and_replaces_it() -> Result {
+    let lab = Lab::new("long-term-offsite", 1)?;
+    let disk = lab.new_vm(100)?;
+    lab.new_vm(101)?;
+    let first_content = fs::read(&disk)?;
+    let mirror = lab.cluster.dir.join("mirror");
+    let script = lab.cluster.dir.join("copy-offsite");
+    fs::write(&script, recipe(&lab, "### Keep an offsite copy", &mirror)?)?;
+    fs::set_permissions(&script, Permissions::from_mode(0o755))?;
+    let mirrored = || Result::Ok(lab.json(&format!("backup list {}", mirror.display()))?.as_array().map_or(0, Vec::len));
+    let empty_share = || tool("find", &[&lab.expand("SHARE"), "-mindepth", "1", "-delete"]);
+    lab.ok(&format!("protect VOLUME/images --backup SHARE --after-backup {} --run", script.display()))?;
+    scribble(&disk, 0, 4096, 1)?;
+    lab.ok("protect VOLUME --now")?;
+    ensure!(mirrored()? == 4);
+
+    empty_share()?;
+    tool("sh", &["-ec", &recipe(&lab, "### Replace a lost share", &mirror)?])?;
+    lab.ok("protect VOLUME --now")?;
+    expect_backups(&lab, &[1, 2, 3, 1, 2, 3])?;
+    ensure!(mirrored()? == 6);
+
+    empty_share()?;
+    lab.ok("backup init SHARE")?;
+    // A VM that has lost nothing may have a command that mirrors the whole repository.
+    lab.new_vm(102)?;
+    lab.fails("protect VOLUME/images/102 --run", "lost backups of images/10")?;
+    lab.fails("protect VOLUME --run", "it was not started, because the repository has lost backups")?;
+    ensure!(mirrored()? == 6);
+    lab.ok(&format!("backup restore {} 100 --at 1 --into VOLUME/test", mirror.display()))?;
+    ensure!(fs::read(lab.path("test/images/100/disk.raw"))? == first_content);
+
+    lab.ok("protect VOLUME/images --forget --run")?;
+    ensure!(mirrored()? == 3);
+    lab.finish()
+}
+
+#[test]
+fn a_missing_export_and_a_new_directory_hold_the_command_back_too() -> Result {
+    let lab = Lab::new("long-term-held", 1)?;
+    lab.new_vm(100)?;
+    let marker = lab.cluster.dir.join("has-run");
+    let has_run = || fs::remove_file(&marker).is_ok();
+    lab.ok(&format!("protect VOLUME/images --backup SHARE --after-backup >{} --run", marker.display()))?;
+    ensure!(has_run());
+    let other_share = lab.cluster.dir.join("other-share");
+    fs::create_dir(&other_share)?;
+    fs::remove_file(lab.json("backup list SHARE")?[0]["files"][0]["export"].as_str().context("no export")?)?;
+    for change in ["--run".to_owned(), format!("--backup {} --run", other_share.display())] {
+        lab.fails(&format!("protect VOLUME/images {change}"), "it was not started")?;
+        ensure!(!has_run(), "{change}");
+        lab.run("protect VOLUME/images --forget --run")?;
+        ensure!(has_run(), "{change}");
+    }
     lab.finish()
 }

@@ -123,6 +123,20 @@ pub struct History {
     pub lost_ms: BTreeSet<i64>,
     /// How many lack a file, or have failed a verification.
     pub damaged: usize,
+    /// For how many of those the administrator has confirmed the loss.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub confirmed_damaged: usize,
+}
+
+fn is_zero(count: &usize) -> bool {
+    *count == 0
+}
+
+impl History {
+    /// Whether a mirror of the repository may have the only good copy of a backup.
+    pub fn has_unconfirmed_loss(&self) -> bool {
+        !self.lost_ms.is_empty() || self.damaged > self.confirmed_damaged
+    }
 }
 
 /// The state of a job.

@@ -50,4 +50,5 @@ pub(crate) fn remember(record: &mut Record, set: &BackupSet) {
         .iter()
         .filter(|backup| backup.exports().any(|export| set.damaged.contains(&export.file) || !set.names.contains(&export.file)))
         .count();
+    record.history.confirmed_damaged = record.history.confirmed_damaged.min(record.history.damaged);
 }

@@ -4,12 +4,14 @@
 //!
 //! Invariant: a volume changes to another ID only by `luna backup init`, or if that repository has one of its newest backups.
 
+use super::history;
 use super::repository::{MARKER, NotMounted, Repository};
 use super::set::BackupSet;
 use super::share_files;
 use anyhow::{Context, Result, ensure};
 use luna_client::escape::escaped;
 use luna_client::failure::one_line;
+use luna_client::jobs::Job;
 use luna_client::jobs::{JobStore, Record};
 use luna_client::lun_check::require_lun;
 use luna_client::snapshots::attribute::volume_of;
@@ -67,6 +69,31 @@ impl Repository {
         Ok(())
     }
 
+    /// The record with the present state of its set.
+    fn inspect(&self, store: &JobStore, mut record: Record) -> Result<Record> {
+        let directory = self.set_directory(&volume_of(&store.root)?, &record.job.source);
+        let set = if directory.try_exists()? { BackupSet::read(&directory)? } else { BackupSet::default() };
+        history::compare(&mut record, &set);
+        Ok(record)
+    }
+
+    /// A VM of this volume that has an unconfirmed loss of backups here. The set of `inspected` is read, and the others count as last seen.
+    pub fn find_loss(&self, store: &JobStore, inspected: &Record) -> Result<Option<Job>> {
+        let others = self.records(store)?.into_iter().filter(|record| record.job != inspected.job);
+        let mut records = std::iter::once(self.inspect(store, inspected.clone())?).chain(others);
+        Ok(records.find(|record| record.history.has_unconfirmed_loss()).map(|record| record.job))
+    }
+
+    /// Notes what a replacement lacks, before any job runs with it. A job that is running does that itself.
+    fn note_losses(&self, store: &JobStore) -> Result<()> {
+        for Record { job, .. } in self.records(store)? {
+            if let Some(_lock) = store.try_lock(&job.key())? {
+                store.save(&self.inspect(store, store.record(&job))?)?;
+            }
+        }
+        Ok(())
+    }
+
     /// Lets the volumes of this host use the directory in place of the repository that they have had at its path.
     pub fn accept_as_replacement(&self) -> Result<()> {
         self.init()?;
@@ -74,7 +101,10 @@ impl Repository {
             let store = JobStore { root: mount.dir.clone() };
             let rebind = || -> Result<()> {
                 let _lun = require_lun(&mount, None)?;
-                if store.path(&self.binding()).exists() || !self.records(&store)?.is_empty() { self.bind(&store) } else { Ok(()) }
+                if !store.path(&self.binding()).exists() && self.records(&store)?.is_empty() {
+                    return Ok(());
+                }
+                self.note_losses(&store).and(self.bind(&store))
             };
             if let Err(error) = rebind() {
                 progress::warn(format!("cannot tell the volume on {} of this repository: {}", escaped(&mount.dir), one_line(&error)));

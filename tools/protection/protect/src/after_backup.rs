@@ -3,12 +3,13 @@
 //! Invariants:
 //! - It holds no lock that a backup needs, so a command that hangs delays only the other commands.
 //! - It does not start while the share is unmounted, because it might mirror the empty mount point.
+//! - Nor does it start while the repository has an unconfirmed loss, because a mirror may then have the only copy of those backups.
 
 use super::due::BACKUP_RETRY_MS;
 use super::policy::Policies;
 use super::supervised;
 use super::survey::Survey;
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, bail};
 use luna_backup::repository::Repository;
 use luna_client::failure::one_line;
 use luna_client::held_locks;
@@ -93,13 +94,26 @@ impl<'a> Task<'a> {
         let mut command = Command::new("/bin/sh");
         command.args(["-c", self.command]).env("LUNA_VM", shown_source(source)).env("LUNA_REPOSITORY", &repository.path);
         command.env("LUNA_BACKUP_DIR", repository.set_directory(&volume_of(&store.root)?, source));
-        let error = supervised::run(command, self.timeout).err().as_ref().map(one_line);
+        let result = require_no_loss(store, repository, self.record).and_then(|()| supervised::run(command, self.timeout));
+        let error = result.err().as_ref().map(one_line);
         if let Some(error) = &error {
             progress::warn(format!("the command after the backup of {} has failed: {error}", shown_source(source)));
         }
         let outcome = Outcome { command_hash: short_hash(&[self.command]), backup_ms: self.backup_ms, end_ms: now_ms(), error };
         store.write(&file_of(self.record), &outcome)
     }
+}
+
+/// A command may copy the whole repository, so the loss of any VM counts.
+fn require_no_loss(store: &JobStore, repository: &Repository, record: &Record) -> Result<()> {
+    let Some(job) = repository.find_loss(store, record).context("it was not started, because the backups cannot be read")? else {
+        return Ok(());
+    };
+    bail!(
+        "it was not started, because the repository has lost backups of {} in whole or in part; copy them back, or confirm the loss with 'luna protect --forget', \
+         after which the command may delete their offsite copies",
+        shown_source(&job.source)
+    )
 }
 
 fn tasks<'a>(survey: &'a Survey<'_>, repository: &'a str) -> impl Iterator<Item = Task<'a>> {

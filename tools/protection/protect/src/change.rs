@@ -227,6 +227,9 @@ fn update(store: &JobStore, directory: &Path, change: impl FnOnce(&mut Policies,
     for record in store.records()?.iter().filter(|record| after.owner_of(&record.job).is_none()) {
         let job = &record.job;
         let Some(policy) = before.owner_of(job) else { continue };
+        if let Scope::Covered(new) = after.scope(&job.source) {
+            pass_on_history(store, record, new)?;
+        }
         // A worker that is still running forgets its job itself.
         if let Some(_lock) = store.try_lock(&job.key())? {
             store.forget(job)?;
@@ -237,6 +240,16 @@ fn update(store: &JobStore, directory: &Path, change: impl FnOnce(&mut Policies,
         }
     }
     Ok(())
+}
+
+/// A command would mirror a new, empty repository over the copy of the old one. So the new one must have the same backups, or has lost them.
+fn pass_on_history(store: &JobStore, old: &Record, policy: &Policy) -> Result<()> {
+    let Some(backup) = &policy.backup else { return Ok(()) };
+    if old.job.kind != JobKind::Backup || backup.after_command.is_none() || backup.repository == old.job.target {
+        return Ok(());
+    }
+    let job = luna_client::jobs::Job { target: backup.repository.clone(), ..old.job.clone() };
+    store.save(&Record { history: old.history.clone(), ..store.record(&job) })
 }
 
 fn advise_on_replica(store: &JobStore, policy: &Policy, record: &Record) {
@@ -371,7 +384,9 @@ pub fn forget(store: &JobStore, directory: &Path, now_ms: i64) -> Result<usize> 
         let has_departed =
             |replica: &PathBuf| luna_replication::report::Report::read(replica).is_ok_and(|set| !set.concerns.departed.is_empty());
         let unnoticed = unnoticed_departures(&survey, record);
-        if !has_ended && confirmable == 0 && unnoticed.is_empty() && !replica.as_ref().is_some_and(has_departed) {
+        let has_command = policy.and_then(|policy| policy.backup.as_ref()).is_some_and(|backup| backup.after_command.is_some());
+        let holds_command = has_command && record.history.has_unconfirmed_loss();
+        if !has_ended && !holds_command && confirmable == 0 && unnoticed.is_empty() && !replica.as_ref().is_some_and(has_departed) {
             continue;
         }
         let _lock = store.lock_job(job)?;
@@ -384,6 +399,7 @@ pub fn forget(store: &JobStore, directory: &Path, now_ms: i64) -> Result<usize> 
         let mut record = store.record(job);
         record.departed.clear();
         record.history.lost_ms.clear();
+        record.history.confirmed_damaged = record.history.damaged;
         record.newest.iter_mut().for_each(|newest| newest.disks.retain(|disk| !unnoticed.contains(disk)));
         replica.as_deref().map(|replica| luna_replication::acknowledge_departures(replica, &unnoticed)).transpose()?;
         store.save(&record)?;
