@@ -12,8 +12,6 @@ use std::collections::BTreeMap;
 pub(crate) enum LinkFailure {
     /// The peer has closed or reset the connection.
     Reset,
-    /// One of its addresses has refused a connection since.
-    ConfirmedReset,
     /// It has reset the connection after an interruption, during which a live peer gives up the connection too.
     LateReset,
     /// It also refuses new connections.
@@ -58,9 +56,6 @@ impl Links {
             self.up |= 1 << s;
             return;
         }
-        if state == LinkState::PartlyRefused {
-            return self.reclassify_reset(s, LinkFailure::ConfirmedReset);
-        }
         if state == LinkState::Refused {
             self.refusals.entry(s).or_insert(Suspicion { failure: LinkFailure::Refused, at_ms: now, beats: 0 });
         }
@@ -68,9 +63,7 @@ impl Links {
             (LinkState::Reset, None) if self.is_up(s) || !self.down.contains_key(&s) => Some(LinkFailure::Reset),
             (LinkState::Reset, None | Some(LinkFailure::Mute)) => Some(LinkFailure::LateReset),
             // Without an earlier reset it means little: a firewall may always have refused the connection.
-            (LinkState::Refused, Some(LinkFailure::Reset | LinkFailure::ConfirmedReset | LinkFailure::LateReset)) => {
-                Some(LinkFailure::Refused)
-            }
+            (LinkState::Refused, Some(LinkFailure::Reset | LinkFailure::LateReset)) => Some(LinkFailure::Refused),
             (LinkState::Mute, None) => Some(LinkFailure::Mute),
             _ => None,
         };
@@ -93,12 +86,8 @@ impl Links {
 
     /// Turns a reset into a [`LinkFailure::LateReset`].
     pub(crate) fn excuse_reset(&mut self, s: Slot) {
-        self.reclassify_reset(s, LinkFailure::LateReset);
-    }
-
-    fn reclassify_reset(&mut self, s: Slot, failure: LinkFailure) {
         if let Some(suspicion) = self.suspicions.get_mut(&s).filter(|suspicion| suspicion.failure == LinkFailure::Reset) {
-            suspicion.failure = failure;
+            suspicion.failure = LinkFailure::LateReset;
         }
     }
 

@@ -97,17 +97,15 @@ impl HeartbeatMonitor {
             // A firewall may reset the connection of a host that hangs for a moment. The port of a dead daemon is closed too.
             LinkFailure::Reset if self.has_grace(s) => return None,
             // The port stays open during a restart, and closes if that fails. But a firewall may refuse connections all the time.
-            LinkFailure::Reset | LinkFailure::ConfirmedReset if self.is_restarting(s) => return None,
+            LinkFailure::Reset if self.is_restarting(s) => return None,
             LinkFailure::Refused if self.is_restarting(s) => (t.lease_ms / 4, "its restart has failed"),
             LinkFailure::Refused if self.may_hurry(s) => (t.beat_ms + t.beat_ms / 4, "connection refused and heartbeats missing"),
             LinkFailure::Refused => (2 * t.beat_ms, "connection refused and heartbeats missing"),
             // A live host connects again.
-            LinkFailure::Reset | LinkFailure::ConfirmedReset
-                if self.links.failed_ms(s).is_some_and(|at| self.read_ms < at + 2 * t.beat_ms) =>
-            {
+            LinkFailure::Reset if self.links.failed_ms(s).is_some_and(|at| self.read_ms < at + 2 * t.beat_ms) => {
                 return None;
             }
-            LinkFailure::Reset | LinkFailure::ConfirmedReset => (2 * t.beat_ms + t.beat_ms / 2, "connection reset and heartbeats missing"),
+            LinkFailure::Reset => (2 * t.beat_ms + t.beat_ms / 2, "connection reset and heartbeats missing"),
         };
         // A host that has been running without the LUN is allowed a short interruption of its network too.
         let is_interrupted = self.links.failure(s) == Some(LinkFailure::Mute) && self.is_cut_off(s, t);
@@ -236,7 +234,7 @@ impl HeartbeatMonitor {
 
     fn may_hasten_eviction(&self, s: Slot, failure: LinkFailure) -> bool {
         match failure {
-            LinkFailure::Reset | LinkFailure::ConfirmedReset | LinkFailure::Refused => true,
+            LinkFailure::Reset | LinkFailure::Refused => true,
             LinkFailure::Mute => self.wants_quick_eviction(s),
             LinkFailure::LateReset => false,
         }

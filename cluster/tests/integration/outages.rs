@@ -74,7 +74,7 @@ fn a_reset_shows_a_crash_only_together_with_a_closed_port() {
         world.run(world.now + 5);
         report_link(&mut world, 2, LinkState::Reset);
         if is_closed {
-            report_link(&mut world, 2, LinkState::PartlyRefused);
+            report_link(&mut world, 2, LinkState::Refused);
         }
         assert!(expected.contains(&evicted_after(&mut world, None).unwrap()), "{}", world.tail());
     }

@@ -12,7 +12,6 @@ use crate::links::peers::{DialTarget, MemberId, NO_SLOT, Peers, report_end};
 use crate::links::question;
 use crate::links::refusal::{Reason, Refused};
 use crate::links::wire::{Frame, FrameRef, Hello, MAX_FRAME, WIRE_VERSION};
-use luna_cluster::LinkState;
 use luna_format::Slot;
 use std::io;
 use std::sync::Arc;
@@ -36,16 +35,19 @@ pub(crate) fn maintain_links(peers: &Arc<Peers>) {
     }
 }
 
-/// Tries the addresses of a peer until one has led to it. Addresses of bridges and containers are the same on many hosts, so another host may
-/// answer there.
+/// Tries the addresses of a peer until one has led to it.
+///
+/// Invariant: a peer has refused only if all its addresses have, because one of them may be a floating address that has moved. Addresses of
+/// bridges and containers are the same on many hosts, so one that leads back to this host is not an address of the peer.
 async fn connect(peers: &Arc<Peers>, target: &DialTarget) {
     let slot = target.slot;
-    let mut is_refused = !target.addrs.is_empty();
+    let mut refusals = 0;
+    let mut own_addresses = 0;
     let mut attempts = Attempts::new(&target.addrs);
     while let Some((address, stream)) = attempts.next().await {
         match stream {
             Ok(stream) => {
-                is_refused = false;
+                let is_own_address = leads_to_this_host(&stream);
                 match greet(peers, stream, target).await {
                     Ok(()) => {
                         peers.dial_reached(slot, target.incarnation, &address);
@@ -53,21 +55,22 @@ async fn connect(peers: &Arc<Peers>, target: &DialTarget) {
                     }
                     Err(r) => peers.counters.refused.note(&r, &format_args!("slot {slot} at {address}")),
                 }
+                own_addresses += usize::from(is_own_address);
             }
             Err(e) => {
                 tracing::debug!(slot, address, error = %e, "cannot connect to a peer");
-                is_refused &= e.kind() == io::ErrorKind::ConnectionRefused;
-                if e.kind() == io::ErrorKind::ConnectionRefused && target.addrs.len() > 1 {
-                    peers.dial_refused(slot, target.incarnation, LinkState::PartlyRefused);
-                }
+                refusals += usize::from(e.kind() == io::ErrorKind::ConnectionRefused);
             }
         }
     }
-    if is_refused {
-        // at all addresses: no process listens there
-        peers.dial_refused(slot, target.incarnation, LinkState::Refused);
+    if refusals > 0 && refusals + own_addresses == target.addrs.len() {
+        peers.dial_refused(slot, target.incarnation);
     }
     peers.dial_ended(slot, target.incarnation);
+}
+
+fn leads_to_this_host(stream: &TcpStream) -> bool {
+    matches!((stream.local_addr(), stream.peer_addr()), (Ok(local), Ok(remote)) if local.ip() == remote.ip())
 }
 
 fn hello(peers: &Peers, to_slot: Slot, received: u64) -> Hello {

@@ -405,11 +405,11 @@ impl Peers {
         }
     }
 
-    /// One or all addresses of this peer refused the connection: no process listens there.
-    pub(crate) fn dial_refused(&self, slot: Slot, incarnation: Incarnation, state: LinkState) {
+    /// All addresses of this peer have refused the connection: no process listens there.
+    pub(crate) fn dial_refused(&self, slot: Slot, incarnation: Incarnation) {
         let table = self.table.lock();
         if table.get(&slot).is_some_and(|p| p.incarnation == incarnation && p.link.connections().is_empty()) {
-            self.events.link(slot, incarnation, state);
+            self.events.link(slot, incarnation, LinkState::Refused);
         }
         drop(table);
         self.events.events_ready();

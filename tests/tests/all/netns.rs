@@ -1,7 +1,7 @@
 //! Hosts in separate network namespaces. They communicate over veth interfaces, and find each other only through the LUN.
 
 use anyhow::{Context, ensure};
-use luna_tests::{Cluster, Result, Setup, io, luna_bin, net::Net, wait_until};
+use luna_tests::{Cluster, Result, Setup, io, luna_bin, net::Net, tool, wait_until};
 use rustix::process::Signal;
 use std::{
     fs,
@@ -198,6 +198,39 @@ fn hosts_share_the_address_of_a_bridge() -> Result {
     (0..2).try_for_each(|n| net.add_bridge(n, "10.0.3.1/24"))?;
     let c = hosts_at("bridge", &net, "0.0.0.0:7700")?;
     connected(&c, 2)?;
+    c.finish()
+}
+
+/// The connections of a host that hangs are reset, and its floating address now belongs to a machine without a daemon.
+#[test]
+fn one_address_that_refuses_evicts_no_host_but_a_crash_does() -> Result {
+    let mut net = Net::new(3)?;
+    let ip = |namespace: &str, line: &str| tool("ip", &[&["-n", namespace][..], &line.split(' ').collect::<Vec<_>>()].concat());
+    let spare = net.namespaces.pop().context("no namespace")?;
+    (0..2).try_for_each(|n| net.add_bridge(n, "10.0.3.1/24"))?;
+    ip(&net.namespaces[1], "addr add 10.77.0.50/32 dev eth0")?;
+    let mut c = hosts_at("floating", &net, "0.0.0.0:7700")?;
+    net.namespaces.push(spare);
+    connected(&c, 2)?;
+    ip(&net.namespaces[1], "addr del 10.77.0.50/32 dev eth0")?;
+    ip(&net.namespaces[2], "addr add 10.77.0.50/32 dev eth0")?;
+    ip(&net.namespaces[0], "neigh flush all")?;
+    connected(&c, 2)?;
+    std::thread::sleep(Duration::from_secs(5));
+    c.signal(1, Signal::STOP)?;
+    tool("ip", &["netns", "exec", &net.namespaces[1], "ss", "-K", "-t", "state", "established"])?;
+    std::thread::sleep(Duration::from_secs(6));
+    c.signal(1, Signal::CONT)?;
+    let events = || Result::Ok(c.luna(&["events", &c.hosts[0].dir.to_string_lossy()])?.out);
+    ensure!(!events()?.contains("evicted"), "{}", events()?);
+
+    // The address of the bridge leads to host 0 itself, which accepts the connection.
+    connected(&c, 2)?;
+    c.kill(1)?;
+    wait_until("the host is recovered", Duration::from_secs(60), || c.members(0) == Some(1))?;
+    let events = c.luna(&["events", &c.hosts[0].dir.to_string_lossy()])?.out;
+    ensure!(events.contains("connection refused"), "{events}");
+    c.remove_mount(1)?;
     c.finish()
 }
 

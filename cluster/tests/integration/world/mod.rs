@@ -267,7 +267,7 @@ impl World {
             for j in 0..self.hosts.len() {
                 if j != i {
                     let life = self.hosts[j].life;
-                    for (delay_ms, now) in [(5, LinkState::Reset), (6, LinkState::PartlyRefused)] {
+                    for (delay_ms, now) in [(5, LinkState::Reset), (6, LinkState::Refused)] {
                         self.at(delay_ms, Event::Give { host: j, life, input: Box::new(Input::PeerLink { slot, now }) });
                     }
                 }
