@@ -99,6 +99,8 @@ pub enum Rule {
     FailOtherImages,
     /// A handle stops counting as unused before it changes its file.
     NoteUse,
+    /// An unused handle outlasts a writer on another host only on evidence that it expects one.
+    RequireEvidence,
     /// A handle is not resumed if buffered data of its file was lost.
     NoteLostAppends,
     /// The changes in the ring are repeated.

@@ -44,15 +44,29 @@ impl Fs {
         number
     }
 
-    /// Like [`Self::add_handle`], for an existing file. Until [`Self::note_use`], the handle is resumed even if other hosts write to the file.
+    /// Like [`Self::add_handle`], for an existing file. Until [`Self::note_use`], the handle may be the destination of a migration.
     /// That is never so for one that uses the page cache, which other handles may have filled.
-    pub(crate) fn add_unused_handle(&self, file: Arc<OpenFile>, request: u64) -> u64 {
+    pub(crate) fn add_unused_handle(self: &Arc<Self>, file: Arc<OpenFile>, request: u64) -> u64 {
         let Some(mirror) = self.io.mirror.get().filter(|_| !file.how.cached) else { return self.add_handle(file, request) };
         let ino = file.ino();
+        let is_disk = file.is_disk.load(SeqCst);
         file.is_unused.store(true, SeqCst);
         let number = self.add_handle(file, request);
         mirror.table.lock().add(ino, Entry::UnusedHandle { number });
+        if is_disk {
+            let fs = Arc::clone(self);
+            self.pool.spawn_background(move || fs.note_source(ino, number));
+        }
         number
+    }
+
+    /// The destination of a live migration takes no lock until it takes over, so only its source tells it from a VM without locks.
+    fn note_source(&self, ino: Ino, handle: u64) {
+        let (Some(mirror), Ok(Some(writer))) = (self.io.mirror.get(), self.remote_qemu_writer(ino)) else { return };
+        let mut table = mirror.table.lock();
+        if table.entries_of(ino).any(|entry| entry == Entry::UnusedHandle { number: handle }) {
+            table.add(ino, Entry::Source { handle, writer });
+        }
     }
 
     /// Call it before a request changes the file through this handle, or fills the page cache.

@@ -2,7 +2,7 @@
 //! to others. It finds a conflict by testing the other byte of each pair, after it has locked its own.
 
 use super::Fs;
-use crate::file::mirror::table::Lock;
+use crate::file::mirror::table::{Lock, QemuWriter};
 use crate::metadata::lock_names;
 use luna_dlm::posix::{PosixError, Space};
 use luna_format::Ino;
@@ -13,6 +13,8 @@ use std::ops::Range;
 const PERMISSION_BYTES: Range<u64> = 100..105;
 /// From `RAW_LOCK_SHARED_BASE` on.
 const DENIAL_BYTES: Range<u64> = 200..205;
+/// `BLK_PERM_WRITE`.
+const WRITE_BYTE: u64 = 101;
 /// The kernel scrambles the owners of applications, and attached images count from 1.
 const TESTING_OWNER: u64 = u64::MAX;
 
@@ -30,13 +32,20 @@ impl Lock {
         !self.is_exclusive && [PERMISSION_BYTES, DENIAL_BYTES].iter().any(|bytes| bytes.contains(&self.start) && bytes.contains(&self.end))
     }
 
-    /// Whether this only announces a reader that allows others to write, such as the destination of a live migration.
+    /// Whether this only announces a reader that allows others to write.
     pub(super) fn tolerates_writers(&self) -> bool {
         self.is_of_qemu() && self.end == PERMISSION_BYTES.start
     }
 }
 
 impl Fs {
+    /// A QEMU on another host that has locked the image for writing.
+    pub(super) fn remote_qemu_writer(&self, ino: Ino) -> Result<Option<QemuWriter>, PosixError> {
+        let holder = self.posix.getlk(&lock_names::posix(ino), TESTING_OWNER, WRITE_BYTE, WRITE_BYTE, true)?;
+        let remote = holder.filter(|lock| is_qemu_lock(lock.start, lock.end) && lock.owner.slot != self.volume.slot);
+        Ok(remote.map(|lock| QemuWriter { slot: lock.owner.slot, owner: lock.owner.id, pid: lock.pid }))
+    }
+
     /// Calls `retake` unless QEMU would refuse `locks` beside those of another host. This host must have no lock on the file yet.
     ///
     /// A test reveals only one holder of a byte, and ignores its own owner. So one owner stands in for all processes of this host.

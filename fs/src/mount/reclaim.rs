@@ -13,7 +13,7 @@ use super::open_disks::note_lock;
 use crate::error::FsError;
 use crate::file::mirror::redo::Redone;
 use crate::file::mirror::ring::Change;
-use crate::file::mirror::table::{Entry, Handle, Lock, LostLock};
+use crate::file::mirror::table::{Entry, Handle, Lock, LostLock, QemuWriter};
 use crate::file::{Mirror, OpenFile, OpenMode};
 use crate::metadata::rule::Rule;
 use crate::metadata::transaction::LockModes;
@@ -62,6 +62,12 @@ pub enum LossCause {
 impl From<FsError> for LossCause {
     fn from(error: FsError) -> Self {
         if matches!(error, FsError::Stale) { Self::Deleted } else { Self::Failed(error) }
+    }
+}
+
+impl From<PosixError> for LossCause {
+    fn from(error: PosixError) -> Self {
+        if error == PosixError::Withdrawn { FsError::Withdrawn(error.to_string()).into() } else { Self::Locked }
     }
 }
 
@@ -116,16 +122,25 @@ struct Claim {
     handles: Vec<Handle>,
     unused_handles: BTreeSet<u64>,
     handles_with_lost_appends: BTreeSet<u64>,
+    sources: BTreeMap<u64, QemuWriter>,
     locks: Vec<Lock>,
     changes: Vec<Change>,
     is_attached: bool,
 }
 
 impl Claim {
-    /// Whether nobody on this host relies on the file being as it was.
+    /// Whether this host has neither changed nor cached the file, and has no lock against writers.
     fn is_unused(&self) -> bool {
         let are_handles_unused = self.handles.iter().all(|handle| self.unused_handles.contains(&handle.number));
         are_handles_unused && self.changes.is_empty() && self.locks.iter().all(Lock::tolerates_writers)
+    }
+
+    /// Whether there is evidence that no handle relies on what it has read: its lock allows writers, or `writer` has been changing the file
+    /// ever since the handle was opened. The mere absence of locks is no evidence.
+    fn expects_writers(&self, writer: Option<QemuWriter>) -> bool {
+        let has_invited = |number| self.locks.iter().any(|lock| lock.handle == number && lock.tolerates_writers());
+        let has_same_source = |number| writer.is_some() && self.sources.get(&number) == writer.as_ref();
+        self.handles.iter().all(|handle| has_invited(handle.number) || has_same_source(handle.number))
     }
 
     fn is_writable(&self, number: u64) -> bool {
@@ -151,6 +166,7 @@ fn claims(mirror: &Mirror) -> Vec<Claim> {
         match entry {
             Entry::UnusedHandle { number } => _ = claim.unused_handles.insert(number),
             Entry::LostAppends { handle } => _ = claim.handles_with_lost_appends.insert(handle),
+            Entry::Source { handle, writer } => _ = claim.sources.insert(handle, writer),
             Entry::Handle(handle) => claim.handles.push(handle),
             Entry::Lock(lock) => claim.locks.push(lock),
             Entry::Attachment => claim.is_attached = true,
@@ -313,10 +329,15 @@ impl Fs {
         let name = lock_names::posix(claim.ino);
         let retake = |lock: &Lock| self.posix.setlk(&name, lock.owner, lock.start, lock.end, lock.is_exclusive, false, lock.pid);
         let tested = if self.io.disabled.contains(Rule::RepeatQemuTests) { &[][..] } else { &claim.locks };
-        self.with_qemu_tests(claim.ino, tested, || claim.locks.iter().try_for_each(retake)).map_err(|error| match error {
-            PosixError::Withdrawn => FsError::Withdrawn(error.to_string()).into(),
-            _ => LossCause::Locked,
-        })
+        self.with_qemu_tests(claim.ino, tested, || claim.locks.iter().try_for_each(retake)).map_err(LossCause::from)
+    }
+
+    fn relies_on_content(&self, claim: &Claim) -> Result<bool, LossCause> {
+        if !claim.is_unused() {
+            return Ok(true);
+        }
+        let writer = if claim.sources.is_empty() { None } else { self.remote_qemu_writer(claim.ino)? };
+        Ok(!claim.expects_writers(writer) && !self.io.disabled.contains(Rule::RequireEvidence))
     }
 
     fn reclaim_file(self: &Arc<Self>, claim: &Claim, own_epoch: u32) -> Result<(), LossCause> {
@@ -361,7 +382,7 @@ impl Fs {
         let _hold = self.volume.hold_for(&Ticket::default(), inode.handle.name(), mode)?;
         let stored = self.volume.run_under(&LockModes::from([(*inode.handle.name(), mode)]), |tx| inode::get(tx, claim.ino))?;
         claim.require_generation(stored.generation)?;
-        if stored.writer_epoch > own_epoch && !claim.is_unused() {
+        if stored.writer_epoch > own_epoch && self.relies_on_content(claim)? {
             return Err(LossCause::Used);
         }
         if !claim.locks.is_empty() && !self.io.disabled.contains(Rule::RetakeFileLocks) {

@@ -12,11 +12,11 @@ use stateright::{Model, Property};
 /// A reader that came and went during the gap has seen a crash-consistent state, and does not count.
 pub const EXCLUSIVE: &str = "an application changes nothing after its lock has gone to a rival";
 /// It would continue from a state of the file that no longer exists.
-pub const UNDISTURBED: &str = "a handle that has written or cached data is not resumed after a rival's write";
+pub const UNDISTURBED: &str = "a handle that has read, written or cached data is not resumed after a rival's write";
 /// Otherwise the VM would run nowhere.
 pub const STARTABLE: &str = "a VM that has lost one disk does not keep the others locked";
 /// This is the destination of a live migration.
-pub const USEFUL: &str = "a handle that was neither used nor locked is always resumed";
+pub const USEFUL: &str = "an unused handle whose lock allows writers is always resumed";
 
 const MAX_CRASHES: u8 = 2;
 
@@ -37,6 +37,7 @@ pub enum Mutant {
     SparesWriter,
     SparesCachedPages,
     SparesSharedLock,
+    SparesUnlockedReader,
 }
 
 /// The ways to lock a file.
@@ -50,13 +51,16 @@ pub enum Lock {
     QemuWriter,
     /// QEMU's byte 201, as for a backing file or the source of a copy.
     QemuReader,
+    /// The evidence that nothing read so far is relied on: only QEMU's byte 100, or a migration source that is still running.
+    QemuIncoming,
 }
 
 impl Lock {
-    const ALL: [Self; 4] = [Self::Shared, Self::Exclusive, Self::QemuWriter, Self::QemuReader];
+    const ALL: [Self; 5] = [Self::Shared, Self::Exclusive, Self::QemuWriter, Self::QemuReader, Self::QemuIncoming];
 
     fn is_refused_beside(self, other: Self) -> bool {
-        self == Self::Exclusive || other == Self::Exclusive
+        // The exclusive locks of other programs do not cover byte 100.
+        [self, other].contains(&Self::Exclusive) && ![self, other].contains(&Self::QemuIncoming)
     }
 
     fn excludes(self, other: Self) -> bool {
@@ -87,6 +91,8 @@ pub struct State {
     rival_lock: Option<Lock>,
     has_written: bool,
     has_cached_pages: bool,
+    /// The daemon keeps no trace of direct reads.
+    has_read: bool,
     is_marked: bool,
     has_handle_failed: bool,
     has_process_failed: bool,
@@ -105,6 +111,14 @@ impl State {
     fn is_used(&self) -> bool {
         self.has_written || self.has_cached_pages
     }
+
+    fn is_incoming(&self) -> bool {
+        self.believed_lock == Some(Lock::QemuIncoming)
+    }
+
+    fn relies_on_content(&self) -> bool {
+        self.is_used() || self.has_read && !self.is_incoming()
+    }
 }
 
 /// One step of the model.
@@ -116,6 +130,8 @@ pub enum Step {
     Write,
     /// It reads that file through the page cache.
     CachePages,
+    /// It reads that file with `O_DIRECT`.
+    Read,
     /// It changes any other file.
     ChangeOtherFile,
     /// The rival locks the first file.
@@ -136,10 +152,15 @@ impl LostLocks {
     }
 
     fn may_ignore_mark(self, state: &State) -> bool {
-        let relies_on_lock = state.believed_lock.is_some_and(|lock| lock != Lock::Shared || !self.is(Mutant::SparesSharedLock));
+        let has_invited_writers = match state.believed_lock {
+            Some(Lock::QemuIncoming) => true,
+            Some(Lock::Shared) => self.is(Mutant::SparesSharedLock),
+            Some(_) => false,
+            None => self.is(Mutant::SparesUnlockedReader),
+        };
         let relies_on_writes = state.has_written && !self.is(Mutant::SparesWriter);
         let relies_on_pages = state.has_cached_pages && !self.is(Mutant::SparesCachedPages);
-        !(relies_on_lock || relies_on_writes || relies_on_pages || self.is(Mutant::FailsUnusedHandle))
+        has_invited_writers && !(relies_on_writes || relies_on_pages || self.is(Mutant::FailsUnusedHandle))
     }
 
     /// Returns the next phase, or `None` if the handle fails.
@@ -180,7 +201,7 @@ impl Model for LostLocks {
         if state.phase != Phase::Serving {
             out.push(Step::Reclaim);
         } else if !state.has_handle_failed {
-            out.extend([Step::Write, Step::CachePages, Step::ChangeOtherFile]);
+            out.extend([Step::Write, Step::CachePages, Step::Read, Step::ChangeOtherFile]);
             out.extend(free_beside(state.rival_lock).filter(|_| state.believed_lock.is_none()).map(Step::Lock));
         } else if !state.has_process_failed {
             out.push(Step::ChangeOtherFile);
@@ -208,6 +229,7 @@ impl Model for LostLocks {
                 state.has_worked_without_lock |= state.has_writer_taken_lock || state.has_conflict(Lock::excludes);
             }
             Step::CachePages => state.has_cached_pages = true,
+            Step::Read => state.has_read = true,
             Step::RivalLocks(lock) => {
                 state.rival_lock = Some(lock);
                 let is_writer = matches!(lock, Lock::Exclusive | Lock::QemuWriter);
@@ -216,7 +238,7 @@ impl Model for LostLocks {
             }
             Step::RivalWrites => {
                 state.is_marked |= is_in_gap;
-                state.has_rival_written |= is_in_gap && state.is_used();
+                state.has_rival_written |= is_in_gap && state.relies_on_content();
             }
             Step::RivalUnlocks => state.rival_lock = None,
             Step::Crash => {
@@ -238,7 +260,7 @@ impl Model for LostLocks {
                 state.phase != Phase::Serving || state.has_handle_failed || !state.has_rival_written
             }),
             Property::always(STARTABLE, |_, state: &State| !state.has_handle_failed || !state.has_other_disk_locked),
-            Property::always(USEFUL, |_, state: &State| !state.has_handle_failed || state.is_used() || state.believed_lock.is_some()),
+            Property::always(USEFUL, |_, state: &State| !state.has_handle_failed || state.is_used() || !state.is_incoming()),
             Property::sometimes("a VM keeps its locks through every crash", |_, state: &State| {
                 state.crashes == MAX_CRASHES && state.phase == Phase::Locked && state.granted_lock == Some(Lock::QemuWriter)
             }),
@@ -291,7 +313,7 @@ const ROWS: &[Row<LostLocks>] = &[
     },
     Row {
         name: "writer-spared",
-        what: "a handle without a lock counts as unused although it has written",
+        what: "a handle counts as unused although it has written",
         breaks: &[UNDISTURBED],
         model: || LostLocks(Some(Mutant::SparesWriter)),
     },
@@ -306,5 +328,11 @@ const ROWS: &[Row<LostLocks>] = &[
         what: "a handle counts as unused although it holds a shared lock",
         breaks: &[EXCLUSIVE],
         model: || LostLocks(Some(Mutant::SparesSharedLock)),
+    },
+    Row {
+        name: "unlocked-reader-spared",
+        what: "a handle without any lock is taken for the destination of a migration",
+        breaks: &[UNDISTURBED],
+        model: || LostLocks(Some(Mutant::SparesUnlockedReader)),
     },
 ];

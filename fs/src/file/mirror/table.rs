@@ -20,6 +20,8 @@ const UNUSED_HANDLE: u64 = 6;
 const LOST_LOCK: u64 = 7;
 const FAILED_PROCESS: u64 = 8;
 const LOST_APPENDS: u64 = 9;
+/// Release 0.5.0 ignores this one too.
+const SOURCE: u64 = 10;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Handle {
@@ -56,6 +58,14 @@ pub(crate) struct LostLock {
     pub(crate) is_of_qemu: bool,
 }
 
+/// The open file with which a QEMU on another host writes to an image.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct QemuWriter {
+    pub(crate) slot: u16,
+    pub(crate) owner: u64,
+    pub(crate) pid: u32,
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Entry {
     Handle(Handle),
@@ -80,6 +90,11 @@ pub(crate) enum Entry {
     LostAppends {
         handle: u64,
     },
+    /// This handle was opened while that QEMU was writing, as the source of a live migration does.
+    Source {
+        handle: u64,
+        writer: QemuWriter,
+    },
     LostLock(LostLock),
     /// The process relies on the lost lock of this handle.
     FailedProcess {
@@ -94,7 +109,7 @@ impl Entry {
         match self {
             Self::Handle(Handle { number, .. }) | Self::FailedHandle { number } | Self::UnusedHandle { number } => Some(number),
             Self::Lock(Lock { handle, .. }) | Self::LostLock(LostLock { handle, .. }) | Self::FailedProcess { handle, .. } => Some(handle),
-            Self::LostAppends { handle } => Some(handle),
+            Self::LostAppends { handle } | Self::Source { handle, .. } => Some(handle),
             Self::Known { .. } | Self::Attachment => None,
         }
     }
@@ -114,6 +129,7 @@ impl Entry {
             Self::LostLock(LostLock { handle, pid, is_of_qemu }) => [LOST_LOCK, ino, handle, pid.into(), is_of_qemu.into(), 0, 0, 0],
             Self::FailedProcess { handle, pid } => [FAILED_PROCESS, ino, handle, pid.into(), 0, 0, 0, 0],
             Self::LostAppends { handle } => [LOST_APPENDS, ino, handle, 0, 0, 0, 0, 0],
+            Self::Source { handle, writer } => [SOURCE, ino, handle, writer.slot.into(), writer.owner, writer.pid.into(), 0, 0],
             Self::Attachment => [ATTACHMENT, ino, 0, 0, 0, 0, 0, 0],
         }
     }
@@ -138,6 +154,9 @@ impl Entry {
             [LOST_LOCK, _, handle, pid, of_qemu, ..] => Self::LostLock(LostLock { handle, pid: pid as u32, is_of_qemu: of_qemu != 0 }),
             [FAILED_PROCESS, _, handle, pid, ..] => Self::FailedProcess { handle, pid: pid as u32 },
             [LOST_APPENDS, _, handle, ..] => Self::LostAppends { handle },
+            [SOURCE, _, handle, slot, owner, pid, ..] => {
+                Self::Source { handle, writer: QemuWriter { slot: slot as u16, owner, pid: pid as u32 } }
+            }
             [ATTACHMENT, ..] => Self::Attachment,
             _ => return None,
         })

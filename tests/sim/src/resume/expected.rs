@@ -51,7 +51,7 @@ impl Expected {
             Request::Zero(range, _) => (&mut self.cells[range], 0),
             Request::Truncate(size) => (&mut self.cells[size..], 0),
             Request::Set(attribute, value) => (std::slice::from_mut(&mut self.attributes[attribute as usize]), value),
-            Request::Open(_) | Request::Sync | Request::Lock | Request::Unlock => return,
+            Request::Open(_) | Request::Read | Request::Sync | Request::Lock | Request::Unlock => return,
         };
         for value in changed {
             value.unflushed.push(std::mem::replace(&mut value.latest, new));

@@ -128,6 +128,7 @@ impl Scene<'_> {
             6 | 7 => Request::Sync,
             8 | 9 if self.applications[host].has_lock => Request::Unlock,
             8 | 9 => Request::Lock,
+            19 if flags == libc::O_DIRECT => Request::Read,
             10..17 if flags == 0 => self.draw_append(host, 2)?,
             _ if flags == libc::O_APPEND => self.draw_append(host, 0)?,
             _ => Request::Write(range, self.next_value()),

@@ -51,6 +51,8 @@ impl Attribute {
 pub enum Request {
     /// Opens it for reading and writing, with these further flags.
     Open(i32),
+    /// Reads the first block. The daemon keeps no trace of that.
+    Read,
     /// Fills a range with a value. With O_APPEND, the range must begin at the end of the file.
     Write(Range<usize>, u8),
     /// fallocate(2) with this mode.
@@ -91,6 +93,7 @@ impl Request {
         }
         match self {
             Self::Open(flags) => return fs.open_handle(image, libc::O_RDWR | flags).map(Some),
+            Self::Read => _ = fs.pread(&*file()?, 0, BLOCK_BYTES as u32, |_| ())?,
             Self::Write(range, value) => _ = fs.pwrite(&*file()?, bytes(range.start), &vec![*value; range.len() * CELL_BYTES], |_| ())?,
             Self::Zero(range, mode) => fs.fallocate_wait(&*file()?, *mode, bytes(range.start), bytes(range.len()))?,
             Self::Truncate(cells) => fs.ftruncate(&*file()?, bytes(*cells))?,

@@ -22,8 +22,8 @@ pub struct Coverage {
     pub resent: u32,
     /// The image was not resumed.
     pub lost: u32,
-    /// An unused handle was resumed although the other host has used the image.
-    pub kept_unused: u32,
+    /// A handle that had neither written nor locked the image was not resumed.
+    pub lost_reader: u32,
     /// A daemon was evicted while it was running.
     pub evicted: u32,
     /// Neither application had a daemon.
@@ -53,18 +53,15 @@ pub(super) struct Application {
 
 impl Application {
     fn may_lose_image(&self) -> bool {
-        let has_stake = self.has_used_handle || self.has_lock || self.has_changed_content || self.has_set_attributes;
         match self.gap.rivalry {
             Rivalry::None => false,
             Rivalry::ChangedAttributes => self.has_set_attributes,
-            Rivalry::TriedToUse | Rivalry::Used => has_stake,
+            Rivalry::TriedToUse | Rivalry::Used => true,
         }
     }
 
     fn must_lose_image(&self) -> bool {
-        let was_granted_lock = self.has_lock && !matches!(self.gap.unanswered, Some(Request::Lock));
-        let relies_on_image = self.has_used_handle || was_granted_lock;
-        relies_on_image && self.gap.rivalry == Rivalry::Used
+        self.handle.is_some() && self.gap.rivalry == Rivalry::Used
     }
 }
 
@@ -182,12 +179,13 @@ impl<'a> Scene<'a> {
             Request::Lock if is_acknowledged && has_rival_lock && !self.hosts.is_down(1 - host) => {
                 return Kind::ConflictingLocks.found("both hosts hold the file lock");
             }
+            Request::Read => {}
             Request::Lock => application.has_lock = true,
             Request::Unlock => application.has_lock = false,
             _ => self.expected.note_change(host, request, is_acknowledged),
         }
         match request {
-            Request::Sync | Request::Unlock => {}
+            Request::Read | Request::Sync | Request::Unlock => {}
             Request::Set(..) => self.disturb_other_than(host, Rivalry::ChangedAttributes),
             _ => self.disturb_other_than(host, if is_acknowledged { Rivalry::Used } else { Rivalry::TriedToUse }),
         }
@@ -355,6 +353,7 @@ impl<'a> Scene<'a> {
             }
             self.coverage.too_full += u32::from(is_too_full);
             self.coverage.lost += 1;
+            self.coverage.lost_reader += u32::from(handle.is_some() && !before.has_used_handle && !before.has_lock);
             self.expected.note_loss(host);
             if handle.is_none() && before.has_changed_content {
                 self.collect_write_error(host)?;
@@ -366,7 +365,6 @@ impl<'a> Scene<'a> {
         }
         let gap = before.gap;
         self.applications[host] = Application { has_changed_content: false, has_set_attributes: false, gap: Gap::default(), ..before };
-        self.coverage.kept_unused += u32::from(handle.is_some() && gap.rivalry == Rivalry::Used);
         if reclaimed.redone_entries > 0 {
             self.coverage.redone += 1;
             self.coverage.crashed_in_redo += gap.interrupted_reclaims;

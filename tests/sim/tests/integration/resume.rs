@@ -8,7 +8,7 @@ use luna_fs::metadata::rule::Rule;
 use luna_fs::mount::{LossCause, Reclaimed};
 use luna_seeds::explore;
 use luna_sim::resume::Attribute::{Mode, Mtime};
-use luna_sim::resume::Request::{Lock, Open, Set, Sync, Truncate, Write};
+use luna_sim::resume::Request::{Lock, Open, Read, Set, Sync, Truncate, Write};
 use luna_sim::resume::{BLOCK_CELLS, Coverage, Kind, Options, Outage, Request, Return, Scene, Verdict, play};
 use std::ops::Range;
 
@@ -72,8 +72,8 @@ fn crash_and_resume(scene: &mut Scene<'_>) -> Verdict {
     scene.come_back(0)
 }
 
-/// Opens a file in the process `pid`, and takes shared locks on these bytes.
-fn open_as_qemu(scene: &mut Scene<'_>, host: usize, ino: Ino, pid: u32, bytes: &'static [u64]) -> Verdict {
+/// Opens a file in the process `pid`, and takes shared locks on these bytes. Returns the handle.
+fn open_as_qemu(scene: &mut Scene<'_>, host: usize, ino: Ino, pid: u32, bytes: &'static [u64]) -> Verdict<u64> {
     let access = if bytes == COPYING_READER { libc::O_RDONLY } else { libc::O_RDWR };
     scene.hosts.run(host, move |fs| {
         let handle = fs.open_handle(ino, access | libc::O_DIRECT)?;
@@ -82,7 +82,7 @@ fn open_as_qemu(scene: &mut Scene<'_>, host: usize, ino: Ino, pid: u32, bytes: &
             let lock = PosixLock { space: Space::Range, owner: fs.posix.owner(handle), start: *byte, end: *byte, write: false, pid };
             assert_eq!(fs.lock_file(&file, handle, Op::Set { lock, wait: false }), Ok(None));
         }
-        Ok(())
+        Ok(handle)
     })
 }
 
@@ -100,7 +100,7 @@ fn resumed_handles_lose_nothing_and_disturb_nobody() {
     runs.expect_any("redone writes", |coverage| coverage.redone > 0);
     runs.expect_any("resent requests", |coverage| coverage.resent > 0);
     runs.expect_any("lost files", |coverage| coverage.lost > 0);
-    runs.expect_any("unused handles that were kept", |coverage| coverage.kept_unused > 0);
+    runs.expect_any("readers that were not resumed", |coverage| coverage.lost_reader > 0);
     runs.expect_any("evictions", |coverage| coverage.evicted > 0);
     runs.expect_any("both hosts down", |coverage| coverage.both_down > 0);
     runs.expect_any("crashes during the redo", |coverage| coverage.crashed_in_redo > 0);
@@ -110,7 +110,7 @@ fn resumed_handles_lose_nothing_and_disturb_nobody() {
 
 #[test]
 fn each_mark_is_needed() {
-    expect_need(&[Rule::MarkAtOpen, Rule::MarkAtWrite, Rule::MarkDurably, Rule::NoteUse], Kind::IgnoredRival);
+    expect_need(&[Rule::MarkAtOpen, Rule::MarkAtWrite, Rule::MarkDurably, Rule::RequireEvidence], Kind::IgnoredRival);
     for rule in [Rule::MarkAtLock, Rule::MarkAtResize, Rule::MarkAtRollback] {
         expect_need_in(rule, Kind::IgnoredRival, |scene| {
             scene.requests(1, [OPEN_DIRECT])?;
@@ -398,5 +398,41 @@ fn the_target_of_a_migration_is_resumed_while_the_source_writes() {
         scene.requests(1, [OPEN_DIRECT, write_blocks(0..2, 1)])?;
         assert_eq!(reclaim(scene)?.resumed, [scene.image]);
         scene.check(0)
+    });
+}
+
+#[test]
+fn a_reader_without_locks_is_not_resumed_after_a_write_on_another_host() {
+    expect_need_in(Rule::RequireEvidence, Kind::IgnoredRival, |scene| {
+        scene.requests(0, [OPEN_DIRECT, Read])?;
+        scene.crash(0)?;
+        scene.requests(1, [OPEN_DIRECT, write_blocks(0..2, 1), Sync])?;
+        scene.come_back(0)
+    });
+}
+
+#[test]
+fn the_lock_of_a_migration_covers_neither_a_write_nor_another_handle() {
+    let expect_loss = |scene: &mut Scene<'_>| {
+        scene.crash(0)?;
+        scene.requests(1, [OPEN_DIRECT])?;
+        if reclaim(scene)?.lost.is_empty() { Kind::IgnoredRival.found("the image was resumed") } else { Ok(()) }
+    };
+    expect_need_in(Rule::NoteUse, Kind::IgnoredRival, |scene| {
+        scene.requests(1, [OPEN_DIRECT, write_blocks(0..1, 1), Sync])?;
+        scene.close(1)?;
+        let handle = open_as_qemu(scene, 0, scene.image, 1, MIGRATION_TARGET)?;
+        scene.hosts.run(0, move |fs| {
+            let file = fs.file_of_handle(handle).expect("an open handle");
+            fs.note_use(&file, handle);
+            fs.pwrite(&file, 0, &[2; 4096], |_| ()).map(drop)
+        })?;
+        scene.sync_journal(0)?;
+        expect_loss(scene)
+    });
+    expect_need_in(Rule::RequireEvidence, Kind::IgnoredRival, |scene| {
+        open_as_qemu(scene, 0, scene.image, 1, MIGRATION_TARGET)?;
+        open_as_qemu(scene, 0, scene.image, 2, &[])?;
+        expect_loss(scene)
     });
 }

@@ -134,7 +134,7 @@ fn a_vm_is_not_resumed_under_a_copy_of_one_of_its_images() -> Result {
     cluster.finish()
 }
 
-/// The destination of a live migration has only read the header of its image, and holds at most QEMU's byte 100.
+/// With only QEMU's byte 100, a reader declares that others may write.
 #[test]
 fn only_an_unused_handle_survives_a_writer_on_another_host() -> Result {
     let cluster = resuming("re-unused", two_hosts(), &[UNLIMITED])?;
@@ -144,18 +144,50 @@ fn only_an_unused_handle_survives_a_writer_on_another_host() -> Result {
     };
     let mut destination = open("unused", "lock_byte(file, 100); os.pread(file, 512, 0)")?;
     let others = [
-        open("written", "os.pwrite(file, b'x', 0); os.fsync(file)")?,
-        open("resized", "os.ftruncate(file, 8192)")?,
-        open("mapped", "pages = mmap.mmap(file, 0); pages[0]")?,
+        open("unlocked", "os.pread(file, 512, 0)")?,
+        open("written", "lock_byte(file, 100); os.pwrite(file, b'x', 0); os.fsync(file)")?,
+        open("resized", "lock_byte(file, 100); os.ftruncate(file, 8192)")?,
+        open("mapped", "lock_byte(file, 100); pages = mmap.mmap(file, 0); pages[0]")?,
         open("forbids-writes", "lock_byte(file, 201)")?,
     ];
     let write_all = "[open(name, 'r+b', buffering=0).write(b'new') for name in os.listdir() if os.path.isfile(name)]";
     let (_, state) = rival_in_gap(&cluster, write_all)?;
-    expect_lost(&cluster, &state, &["written", "resized", "mapped", "forbids-writes"])?;
+    expect_lost(&cluster, &state, &["unlocked", "written", "resized", "mapped", "forbids-writes"])?;
     destination.expect("assert os.pread(file, 3, 0) == b'new'; os.pwrite(file, b'own', 0)", 0)?;
     rival_in_gap(&cluster, write_all)?;
     destination.expect("os.pwrite(file, b'own', 0)", EIO)?;
     drop((destination, others));
+    cluster.finish()
+}
+
+/// QEMU takes no lock while it awaits a migration, just like one whose locking is off.
+#[test]
+fn the_destination_of_a_migration_survives_only_beside_its_own_source() -> Result {
+    let cluster = resuming("re-incoming", two_hosts(), &[UNLIMITED])?;
+    let disks = ["migrating.raw", "restarted.raw"];
+    let mut source =
+        Application::python(&cluster, 1, "def lock(name): file = os.open(name, os.O_RDWR); lock_byte(file, 101); return file")?;
+    for disk in disks {
+        File::create(cluster.path(1, disk))?.set_len(64 << 20)?;
+    }
+    source.expect("files = [lock('migrating.raw'), lock('restarted.raw')]", 0)?;
+    let mut successor = Application::python(&cluster, 1, "pass")?;
+    let mut qemu = Command::new("qemu-system-x86_64");
+    qemu.args(["-m", "16", "-nodefaults", "-display", "none", "-incoming", "defer", "-qmp", "stdio"]);
+    qemu.args(disks.iter().flat_map(|disk| ["-drive".to_owned(), format!("if=virtio,format=raw,cache=none,file={disk}")]));
+    let mut destination = Application::start(&cluster, 0, &mut qemu)?;
+    destination.ask("")?;
+    ensure!(destination.ask(r#"{"execute": "qmp_capabilities"}"#)?.contains("return"), "QEMU has not started");
+    // The daemon looks for the source in the background.
+    std::thread::sleep(std::time::Duration::from_secs(2));
+    let mut write = || {
+        wait_for_recovery(&cluster)?;
+        source.expect("os.pwrite(files[0], b'new', 0); os.close(files[1])", 0)?;
+        successor.expect("file = os.open('restarted.raw', os.O_RDWR); lock_byte(file, 101); os.pwrite(file, b'new', 0)", 0)
+    };
+    let state = survive(&cluster, || hold_gap(&cluster, &mut write))?;
+    expect_lost(&cluster, &state, &["restarted.raw"])?;
+    drop((source, successor, destination));
     cluster.finish()
 }
 
