@@ -33,5 +33,5 @@ pub use mode::{Mode, ModeSet};
 pub use msg::{Body, History, Hole, Msg, Record};
 pub use name::{Name, ValueBlock, merge};
 pub use posix::{PosixClient, PosixRequester};
-pub use urgency::{Urgency, in_background};
+pub use urgency::{Originator, Urgency, in_background};
 pub use view::{FailedHost, Member, View, master_of};

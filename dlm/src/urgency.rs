@@ -1,4 +1,6 @@
 //! How much depends on a lock request. The requester states it, and it decides whether a silent host is evicted for the request.
+//!
+//! Invariant: work that continues on another thread takes its [`Originator`] along.
 
 use std::cell::Cell;
 
@@ -9,18 +11,37 @@ pub enum Urgency {
     Optional,
     /// Work that can wait for the failover time.
     Background,
-    /// The same for a request of a service, which keeps this urgency on the worker threads.
-    Unattended,
     /// A guest or a user. This is the default.
     Application,
 }
 
-thread_local! {
-    static CURRENT: Cell<Urgency> = const { Cell::new(Urgency::Application) };
+/// On whose behalf a thread works.
+#[derive(Clone, Copy, Debug)]
+pub enum Originator {
+    /// Its urgency is known.
+    Known(Urgency),
+    /// A thread of another process. Most requests find their locks cached, so its urgency is looked up only when it is needed.
+    Client {
+        /// The ID of that thread.
+        thread: u32,
+        /// Whether nobody waits for that thread.
+        is_unattended: fn(u32) -> bool,
+    },
 }
 
-impl Urgency {
-    /// Gives this urgency to the requests that `work` makes on the calling thread.
+thread_local! {
+    static CURRENT: Cell<Originator> = const { Cell::new(Originator::Known(Urgency::Application)) };
+}
+
+impl Originator {
+    /// The originator of the calling thread.
+    #[inline]
+    #[must_use]
+    pub fn current() -> Self {
+        CURRENT.get()
+    }
+
+    /// Attributes the requests to this originator that `work` makes on the calling thread.
     pub fn apply<T>(self, work: impl FnOnce() -> T) -> T {
         let before = CURRENT.replace(self);
         let result = work();
@@ -28,17 +49,29 @@ impl Urgency {
         result
     }
 
-    /// Gives this urgency to all further requests of the calling thread.
+    /// Attributes all further requests of the calling thread to this originator.
     #[inline]
     pub fn set(self) {
         CURRENT.set(self);
     }
+}
 
-    /// That of the calling thread.
-    #[inline]
+impl Urgency {
+    /// Gives this urgency to the requests that `work` makes on the calling thread.
+    pub fn apply<T>(self, work: impl FnOnce() -> T) -> T {
+        Originator::Known(self).apply(work)
+    }
+
+    /// The urgency of the calling thread's originator. It stays the same even if that client exits.
     #[must_use]
     pub fn current() -> Self {
-        CURRENT.get()
+        let urgency = match Originator::current() {
+            Originator::Known(urgency) => urgency,
+            Originator::Client { thread, is_unattended } if is_unattended(thread) => Self::Background,
+            Originator::Client { .. } => Self::Application,
+        };
+        Originator::Known(urgency).set();
+        urgency
     }
 }
 

@@ -1,4 +1,4 @@
-//! The CPU priority of a mount's daemon.
+//! The CPU priority of a mount's daemon, and the scheduling policy of the commands that only report.
 //!
 //! Each I/O of a guest wakes the daemon twice, for a few microseconds. On a busy host, it would wait for the time slice of a vCPU each time.
 //! A negative nice value entitles it to more CPU time, and a short slice lets it preempt the running thread (Linux 6.12 and later).
@@ -61,4 +61,38 @@ fn sched_setattr(nice: i32, slice_ns: u64) -> io::Result<()> {
     // this is the first version of the structure.
     let result = unsafe { libc::syscall(libc::SYS_sched_setattr, 0, &raw const attributes, 0) };
     if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+}
+
+/// Puts the calling thread, and the threads and processes that it starts, into the scheduling policy for non-interactive work.
+pub fn set_batch() {
+    if policy_of(0) != libc::SCHED_IDLE {
+        set_policy(libc::SCHED_BATCH);
+    }
+}
+
+/// Undoes [`set_batch`].
+pub fn leave_batch() {
+    if policy_of(0) == libc::SCHED_BATCH {
+        set_policy(libc::SCHED_OTHER);
+    }
+}
+
+/// The nice value stays, so this needs no privilege.
+fn set_policy(policy: libc::c_int) {
+    let priority: libc::c_int = 0;
+    // SAFETY: the kernel reads a `sched_param`, which is one integer. The wrapper of musl would only return ENOSYS.
+    unsafe { libc::syscall(libc::SYS_sched_setscheduler, 0, policy, &raw const priority) };
+}
+
+/// The ID 0 stands for the calling thread.
+fn policy_of(thread: u32) -> libc::c_int {
+    // SAFETY: no memory is passed.
+    let policy = unsafe { libc::syscall(libc::SYS_sched_getscheduler, thread) };
+    policy as libc::c_int & !libc::SCHED_RESET_ON_FORK
+}
+
+/// Whether this thread has declared that it is not interactive. That is false for one that has exited, and for the ID 0, which FUSE gives
+/// to the threads outside of this PID namespace.
+pub fn is_batch(thread: u32) -> bool {
+    thread != 0 && matches!(policy_of(thread), libc::SCHED_BATCH | libc::SCHED_IDLE)
 }

@@ -165,12 +165,12 @@ impl PosixClient {
             let open = state.open.remove(&token)?;
             // The owner may have unlocked everything while this request waited, and was removed from the set then.
             state.owners.extend(open.wants.filter(|_| result.is_ok()));
-            Some((open.done, result))
+            Some((open, result))
         };
         let calls: Vec<_> = answers.into_iter().filter_map(take).collect();
         drop(state);
-        for (done, result) in calls {
-            done(result);
+        for (open, result) in calls {
+            open.urgency.apply(|| (open.done)(result));
         }
     }
 

@@ -89,6 +89,7 @@ type Job = Box<dyn FnOnce(Result<InodeAccess, FsError>) + Send>;
 struct ParkedTransfer {
     page_use: PageUse,
     job: Mutex<Option<Job>>,
+    originator: luna_dlm::Originator,
     /// Waits only for direct writes in flight. New direct writes then wait for this transfer; otherwise it could wait forever.
     waits_for_writes: AtomicBool,
     /// The inode lock was requested and not granted yet.
@@ -317,7 +318,13 @@ impl PageCache {
 
     /// Calls `job` with the lock as soon as the transfer may run.
     pub(crate) fn park_pages(self: &Arc<Self>, page_use: PageUse, job: Job) {
-        let parked = ParkedTransfer { page_use, job: Mutex::new(Some(job)), waits_for_writes: false.into(), lock_requested: false.into() };
+        let parked = ParkedTransfer {
+            page_use,
+            job: Mutex::new(Some(job)),
+            originator: luna_dlm::Originator::current(),
+            waits_for_writes: false.into(),
+            lock_requested: false.into(),
+        };
         self.submit(&Arc::new(parked), None);
     }
 
@@ -350,7 +357,7 @@ impl PageCache {
         let for_grant = s.invalidation.is_none() && !waits_for_writes;
         drop(s);
         if for_grant && !p.lock_requested.swap(true, Ordering::SeqCst) {
-            self.request_lock(p, mode);
+            p.originator.apply(|| self.request_lock(p, mode));
         }
     }
 

@@ -8,7 +8,7 @@
 //!
 //! Invariant: a job does not queue behind waiting jobs while there are fewer than [`MAX_THREADS`].
 
-use luna_dlm::{Threads, Urgency};
+use luna_dlm::{Originator, Threads};
 use luna_sys::Workers;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -38,12 +38,12 @@ impl Pool {
         Self { general: workers("luna-work"), disk: workers("luna-disk"), transactions: workers("luna-map"), threads }
     }
 
-    /// Runs `job` on a worker thread. It may wait for other hosts.
+    /// Runs `job` on a worker thread, as urgently as the caller's own work. It may wait for other hosts.
     pub(crate) fn spawn(&self, job: impl FnOnce() + Send + 'static) {
-        let urgency = if Urgency::current() == Urgency::Unattended { Urgency::Unattended } else { Urgency::Application };
+        let originator = Originator::current();
         match &self.threads {
             Some(threads) => threads.spawn(Box::new(job)),
-            None => self.general.spawn(Box::new(move || urgency.apply(job))),
+            None => self.general.spawn(Box::new(move || originator.apply(job))),
         }
     }
 
@@ -112,6 +112,19 @@ mod tests {
         last(&pool, Box::new(opens));
         assert!(pool.drain(Duration::from_secs(10)));
         assert_eq!(done.load(Ordering::SeqCst), count);
+    }
+
+    #[test]
+    fn a_job_and_its_own_jobs_are_as_urgent_as_the_caller() {
+        use luna_dlm::Urgency::{self, Application, Background};
+        let pool = Arc::new(Pool::default());
+        let client = |thread| Originator::Client { thread, is_unattended: |thread| thread == 1 };
+        for (originator, expected) in [(Originator::Known(Background), Background), (client(1), Background), (client(2), Application)] {
+            let (sender, urgency) = std::sync::mpsc::channel();
+            let theirs = Arc::clone(&pool);
+            originator.apply(|| pool.spawn(move || theirs.spawn(move || _ = sender.send(Urgency::current()))));
+            assert_eq!(urgency.recv(), Ok(expected));
+        }
     }
 
     #[test]

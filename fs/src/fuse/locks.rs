@@ -170,12 +170,10 @@ pub(super) fn set_lock(fs: &Arc<Fs>, waiters: &Arc<LockWaiters>, request: &LockR
     let theirs = Arc::clone(fs);
     let waiters = Arc::clone(waiters);
     let refused = request.clone();
-    // The refusal may arrive on another thread.
-    let urgency = Urgency::current();
     let done = move |got: PosixResult| {
         if whole && got == Err(PosixError::WouldBlock) {
             let fs = Arc::clone(&theirs);
-            theirs.pool.spawn(move || urgency.apply(|| retry_refused(&fs, &waiters, &refused, sleep, reply)));
+            theirs.pool.spawn(move || retry_refused(&fs, &waiters, &refused, sleep, reply));
         } else {
             send_reply(reply, got);
         }

@@ -143,7 +143,7 @@ impl LookAhead {
         while let Some(first) = self.take(true) {
             let ahead = Arc::clone(self);
             let theirs = Arc::clone(fs);
-            fs.pool.spawn(move || {
+            fs.pool.spawn_background(move || {
                 let mut work = Some(first);
                 while let Some(next) = work {
                     ahead.run(&theirs, next);

@@ -26,7 +26,7 @@ use crate::mount::file_identity::File;
 use crate::op::Attr;
 use crate::volume::{Needs, RunResult, Ticket, Wait};
 use fuser::{FileHandle, ReplyCreate, ReplyEmpty, ReplyEntry, ReplyXattr, Request};
-use luna_dlm::Urgency;
+use luna_dlm::{Originator, Urgency};
 use luna_format::Ino;
 use luna_journal::Sequence;
 use luna_lun::Durability;
@@ -144,7 +144,6 @@ pub(super) struct FuseRequest<'a> {
     handler: &'a FuseHandler,
     pub(super) ticket: Ticket,
     may_pause: bool,
-    is_unattended: bool,
     /// The ID that the kernel has given a killable request.
     pub(super) id: u64,
 }
@@ -160,9 +159,7 @@ impl Drop for FuseRequest<'_> {
     fn drop(&mut self) {
         // The ticket keeps the reply, and the watcher would take the request for one that still waits.
         self.ticket = Ticket::default();
-        if self.is_unattended {
-            Urgency::Application.set();
-        }
+        Originator::Known(Urgency::Application).set();
         if !std::thread::panicking() {
             self.fs.io.poll_completions();
             while self.may_pause && self.readers.wait_while_paused(&self.fs) {
@@ -178,7 +175,7 @@ impl FuseHandler {
         Self {
             fs: Arc::clone(fs),
             session: Arc::clone(session),
-            root_attributes: Arc::default(),
+            root_attributes: RootAttributes::start(fs),
             look_ahead: Arc::default(),
             root,
             kernel: KernelGaps::of_running(),
@@ -187,15 +184,16 @@ impl FuseHandler {
 
     pub(super) fn begin(&self) -> FuseRequest<'_> {
         self.readers.lanes.begin();
-        FuseRequest { handler: self, ticket: Ticket::default(), may_pause: true, is_unattended: false, id: 0 }
+        FuseRequest { handler: self, ticket: Ticket::default(), may_pause: true, id: 0 }
     }
 
     /// For a request that may wait for another host.
     pub(super) fn begin_for(&self, req: &Request) -> FuseRequest<'_> {
-        let mut request = self.begin();
+        let request = self.begin();
         if req.pid() == self.fs.unattended_thread.load(Ordering::Relaxed) {
-            request.is_unattended = true;
-            Urgency::Unattended.set();
+            Originator::Known(Urgency::Background).set();
+        } else {
+            Originator::Client { thread: req.pid(), is_unattended: luna_sys::priority::is_batch }.set();
         }
         request
     }
@@ -509,7 +507,12 @@ impl FuseRequest<'_> {
     }
 
     pub(super) fn file(&self, fh: FileHandle) -> Option<Arc<OpenFile>> {
-        self.fs.files.get(fh.0)
+        let file = self.fs.files.get(fh.0)?;
+        // A guest is waiting, whatever scheduling policy the threads of its VM have.
+        if file.how.write && file.is_disk.load(Ordering::Relaxed) {
+            Originator::Known(Urgency::Application).set();
+        }
+        Some(file)
     }
 
     /// Like [`Self::file`], for a request that changes the file or fills the page cache.

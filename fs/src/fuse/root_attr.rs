@@ -37,6 +37,20 @@ pub(super) struct RootAttributes {
 }
 
 impl RootAttributes {
+    /// Reads the attributes in the background, so that even the first `stat` need not wait for a silent host.
+    pub(super) fn start(fs: &Arc<Fs>) -> Arc<Self> {
+        let known = Arc::<Self>::default();
+        let theirs = Arc::clone(&known);
+        let volume = Arc::clone(&fs.volume);
+        fs.pool.spawn_background(move || {
+            let root = volume.sb().root_ino;
+            if let Ok(RunResult::Done(attr, _)) = volume.run_with(&mut read_needs(root), Wait::Yes, |tx| op::getattr(tx, root)) {
+                theirs.last.lock().get_or_insert(attr);
+            }
+        });
+        known
+    }
+
     /// Sends the attributes from memory. Returns the reply if there are none.
     fn reply(&self, fs: &Fs, reply: Killable<ReplyAttr>) -> Option<Killable<ReplyAttr>> {
         let Some(last) = *self.last.lock() else { return Some(reply) };
@@ -90,12 +104,18 @@ impl RootAttributes {
                 let shared = Arc::new(Mutex::new(Some(reply)));
                 let for_job = Arc::clone(fs);
                 let theirs = Arc::clone(&shared);
-                fs.pool.spawn(move || {
+                let refresh = move || {
                     let got = read(&for_job, Wait::Yes).and_then(|got| got.ok_or(FsError::WouldBlock));
                     if let Some(reply) = theirs.lock().take() {
                         answer(reply, got);
                     }
-                });
+                };
+                // With attributes in memory, the caller waits only for a moment.
+                if self.last.lock().is_some() {
+                    fs.pool.spawn_background(refresh);
+                } else {
+                    fs.pool.spawn(refresh);
+                }
                 self.reply_late(fs, shared);
             }
         }

@@ -354,10 +354,11 @@ impl Volume {
                 grant.hold = hold.ok();
             }
         };
-        match mode {
+        // This request stays in the queue even if nobody goes on to wait. Whoever does wait adds one with its own urgency.
+        Urgency::current().min(Urgency::Background).apply(|| match mode {
             Mode::Cr => self.locks.want_read(name, Box::new(waker)),
             _ => self.locks.want(name, mode, Box::new(waker)),
-        }
+        });
         let mut grant = answer.lock();
         grant.is_awaited = false;
         grant.hold.take()

@@ -400,7 +400,7 @@ impl Host {
                 let of_file_locks = tokens.iter().filter_map(|token| posix.urgency(*token));
                 let waiter = match of_locks.chain(of_file_locks).max() {
                     Some(dlm::Urgency::Application) => cluster::Waiter::Application,
-                    Some(dlm::Urgency::Background | dlm::Urgency::Unattended) => cluster::Waiter::Background,
+                    Some(dlm::Urgency::Background) => cluster::Waiter::Background,
                     Some(dlm::Urgency::Optional) | None => return,
                 };
                 self.queue(RouterInput::Cluster(cluster::Input::Waits(waiter)));

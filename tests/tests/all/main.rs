@@ -62,6 +62,7 @@ mod limits;
 mod linear;
 mod live_check;
 mod lock_matrix;
+mod looking;
 mod memory;
 mod monitoring;
 mod monitoring_kit;

@@ -14,6 +14,7 @@ mod cmd;
 mod demo;
 mod help;
 mod helper;
+mod looking;
 mod mount_options;
 mod output;
 mod values;
@@ -58,13 +59,14 @@ fn main() -> ExitCode {
     })
 }
 
-fn parse(args: &[OsString]) -> Result<Cli, clap::Error> {
-    Cli::from_arg_matches(&help::with_groups(Cli::command()).try_get_matches_from(args)?)
+fn parse(args: &[OsString]) -> Result<(Cli, clap::ArgMatches), clap::Error> {
+    let matches = help::with_groups(Cli::command()).try_get_matches_from(args)?;
+    Ok((Cli::from_arg_matches(&matches)?, matches))
 }
 
 /// Parses a `luna mount` command line and its mount options, without running it.
 fn check_mount_command(args: &[OsString]) -> anyhow::Result<()> {
-    match parse(args).map(|cli| cli.command) {
+    match parse(args).map(|(cli, _)| cli.command) {
         Ok(Command::Mount(mount)) => mount.settings().map(drop),
         Ok(_) => anyhow::bail!("this is not a mount command"),
         Err(error) => anyhow::bail!("{}", error.to_string().lines().next().unwrap_or_default().trim_start_matches("error: ")),
@@ -73,8 +75,8 @@ fn check_mount_command(args: &[OsString]) -> anyhow::Result<()> {
 
 /// Parses and runs a `luna` command line. Returns the exit code.
 fn luna(args: &[OsString]) -> u8 {
-    let cli = match parse(args) {
-        Ok(cli) => cli,
+    let (cli, matches) = match parse(args) {
+        Ok(parsed) => parsed,
         Err(e) => {
             // The message quotes the wrong argument, which may be any file name that the shell has matched.
             let printable: Vec<OsString> = args.iter().map(|arg| luna_client::escape::escaped(arg).into()).collect();
@@ -87,6 +89,9 @@ fn luna(args: &[OsString]) -> u8 {
             };
         }
     };
+    if looking::only_looks(&cli.command, &matches) {
+        luna_client::looking::begin();
+    }
     match cli.command {
         Command::Fsck(a) => cmd::fsck::run(&a),
         Command::Certify(a) => cmd::certify::run(&a).unwrap_or_else(|e| finish(Err(e))),

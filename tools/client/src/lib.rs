@@ -3,7 +3,7 @@
 //! | subject | modules |
 //! |---|---|
 //! | this host | [`mounts`], [`mount_copies`], [`hidden_files`], [`fstab`], [`processes`], [`open_files`] |
-//! | the daemon of a mount | [`daemon`], [`absence`], [`attach`], [`lun_check`], [`earlier_daemons`] |
+//! | the daemon of a mount | [`daemon`], [`absence`], [`attach`], [`lun_check`], [`looking`], [`earlier_daemons`] |
 //! | files on a volume | [`images`], [`disks`], [`snapshots`], [`fragmentation`], [`quota`], [`qos`], [`temporary`], [`file_flags`] |
 //! | VMs and their recurring jobs | [`vms`], [`jobs`], [`kubernetes`] |
 //! | volumes without a mount | [`luns`], [`events`] |
@@ -37,6 +37,7 @@ pub mod kubernetes;
 pub mod limited;
 pub mod local_time;
 pub mod lock_urgency;
+pub mod looking;
 pub mod lun_check;
 pub mod luns;
 pub mod manual;

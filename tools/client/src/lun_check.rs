@@ -58,6 +58,9 @@ pub fn require_lun(mount: &Mount, patience: Option<Patience>) -> Result<Reminder
     if is_told {
         notice(format!("the LUN is reachable again after {} s", begun.elapsed().as_secs()));
     }
+    if !patience.is_some_and(|patience| patience.wait) {
+        crate::looking::give_up_when_blocked(&dir);
+    }
     Ok(Reminder::new(move || {
         // the daemon needs some seconds to know it
         while let Ok(silent) = silent_lun(&dir) {

@@ -4,7 +4,7 @@
 use crate::cmd::patience::Patience;
 use crate::output::print_json;
 use crate::output::table::{self, fitted, left, right};
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail};
 use luna_client::disks::{Disk, Snapshot, add_traffic, all_disks, all_snapshots, deleted, disks_in_use, human_or_unknown, one_disk};
 use luna_client::duration;
 use luna_client::escape::escaped;
@@ -15,7 +15,7 @@ use luna_client::lun_check::require_lun;
 use luna_client::size::human;
 use luna_client::snapshots::users;
 use luna_client::vms::selection::{is_plain_word, require_unambiguous_path};
-use luna_client::{daemon, mounts};
+use luna_client::{daemon, looking, mounts};
 use luna_control::disks::{OpenDisk, Openers};
 use luna_control::state::MemberState;
 use luna_control::status::{Member, Status};
@@ -102,30 +102,29 @@ pub fn run(args: &DisksArgs) -> Result<()> {
     let waits = |m: &&Member| m.data_waits.unwrap_or(m.state == MemberState::Member && status.storage_full);
     let waiting: Vec<&str> = status.members.iter().filter(waits).map(|m| m.name.as_str()).collect();
     let policy = args.policy();
-    let hosts = waiting.join(" and ");
     let lun = status.full_luns.first().map_or("of this volume", String::as_str);
+    let full_lun =
+        (!waiting.is_empty()).then(|| format!("writes from {} are waiting for space on the full LUN {lun}", waiting.join(" and ")));
     if let Some(image) = image {
         let context = format!("cannot examine {}", escaped(image));
-        ensure!(waiting.is_empty(), "{context}: writes from {hosts} are waiting for space on the full LUN {lun}; see 'luna status'");
+        if let Some(cause) = full_lun {
+            bail!("{context}: {cause}; see 'luna status'");
+        }
         return show_part(args, &mount, image, &traffic, &status).context(context);
     }
     if args.snapshots {
-        ensure!(
-            waiting.is_empty(),
-            "cannot list snapshots: writes from {hosts} are waiting for space on the full LUN {lun}; see 'luna status'"
-        );
+        if let Some(cause) = full_lun {
+            bail!("cannot list snapshots: {cause}; see 'luna status'");
+        }
         print_snapshots(&all_snapshots(&mount, policy)?, args.json);
         return Ok(());
     }
-    let mut disks = if waiting.is_empty() {
-        all_disks(&mount, &traffic, policy, args.json)?
-    } else {
-        // Looking up a file with waiting writes would block this process and the file's directory, and even SIGKILL would not end the wait.
-        disks_in_use(&mount, &traffic)
-    };
+    // Looking up a file with waiting writes would block this process and the file's directory, and even SIGKILL would not end the wait.
+    let obstacle = full_lun.or_else(|| if args.patience.wait { None } else { looking::silent_hosts(&mount.dir) });
+    let mut disks = if obstacle.is_none() { all_disks(&mount, &traffic, policy, args.json)? } else { disks_in_use(&mount, &traffic) };
     disks.iter_mut().for_each(|disk| add_traffic(disk, &traffic, &status));
     if args.json {
-        print_json(&DisksJson { format: 1, disks: &disks, partial: !waiting.is_empty(), users: None });
+        print_json(&DisksJson { format: 1, disks: &disks, partial: obstacle.is_some(), users: None });
     } else {
         print(&disks);
         let own = status.slot.and_then(|slot| status.member(slot)).map(|member| member.name.as_str());
@@ -140,10 +139,8 @@ pub fn run(args: &DisksArgs) -> Result<()> {
         }
         print!("{}", deleted::explain(&mount.dir, &disks, own.unwrap_or_default()));
     }
-    if !waiting.is_empty() {
-        eprintln!(
-            "luna: only open images are listed: writes from {hosts} are waiting for space on the full LUN {lun}, so a scan could block"
-        );
+    if let Some(cause) = obstacle {
+        eprintln!("luna: only open images are listed, and the other files were not examined: {cause}, so a scan could block");
     }
     Ok(())
 }

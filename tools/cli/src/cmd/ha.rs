@@ -90,6 +90,12 @@ pub struct HaArgs {
 }
 
 impl HaArgs {
+    /// See [`crate::looking`].
+    pub fn only_looks(&self) -> bool {
+        let changes_volume = self.enable || self.disable || self.drain.is_some() || self.undrain.is_some();
+        !(changes_volume || self.changes_settings() || self.start || self.stop || self.serve)
+    }
+
     fn changes_settings(&self) -> bool {
         self.priority.is_some() || self.apart.is_some() || !self.hosts.is_empty() || self.exclude || self.include
     }
@@ -156,6 +162,7 @@ pub fn run(args: &HaArgs) -> Result<()> {
         return service::serve();
     }
     let dir = args.dir.clone().map_or_else(|| mounts::chosen(None).map(|mount| mount.dir), Ok)?;
+    mounts::holding(&dir)?.inspect(|mount| luna_client::looking::give_up_when_blocked(&mount.dir));
     let volume = Volume::holding(&dir)?;
     volume.require_settled()?;
     let is_change = args.apply(&volume)?;

@@ -137,8 +137,20 @@ enum ChangeJson {
     Purged(Vec<ImageJson>),
 }
 
+impl UndeleteArgs {
+    /// See [`crate::looking`]. Only the volume knows whether any other path is a directory to list or an image to restore.
+    pub fn only_looks(&self) -> bool {
+        let is_mount_point = self.path.as_deref().is_none_or(|path| mounts::luna_at(path).is_ok());
+        is_mount_point && self.id.is_none() && !self.purge
+    }
+}
+
 /// Runs the command.
 pub fn run(args: &UndeleteArgs) -> Result<()> {
+    if args.id.is_none() && args.to.is_none() && !args.purge {
+        // The path may be a directory to list.
+        luna_sys::priority::set_batch();
+    }
     let path = match &args.path {
         Some(path) => path.clone(),
         None => mounts::chosen(None)?.dir,

@@ -6,11 +6,12 @@
 use crate::history::History;
 use crate::inventory::{Fragmentation, Inventory};
 use luna_client::events::Event;
+use luna_client::looking::why_blocked;
 use luna_client::mounts::Mount;
 use luna_control::Status;
 use luna_control::disks::OpenDisk;
 use luna_control::volume::Luns;
-use luna_health::replication::query::{Readings, why_blocked};
+use luna_health::replication::query::Readings;
 use luna_health::verdict::{Health, Problem};
 use serde::Serialize;
 use std::collections::{BTreeMap, VecDeque};

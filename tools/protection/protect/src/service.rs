@@ -143,7 +143,7 @@ impl Service {
         let _lun =
             require_lun_of(&store.root, None)?.with_context(|| format!("{} is not mounted; waiting for it", escaped(&store.root)))?;
         let status = daemon::status(&store.root)?;
-        // A scan would wait for such a host, which would then be evicted before its failover time is over.
+        // A scan would wait for such a host, and a job would have it evicted before its failover time is over.
         if status.members.iter().any(|member| member.late && member.beat_age_ms < Some(status.timing.failover)) {
             return Ok(LATE_HOST_POLL_INTERVAL);
         }

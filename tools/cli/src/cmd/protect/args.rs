@@ -183,6 +183,14 @@ fn parse_minute_of_day(text: &str) -> Result<u16> {
     Ok(time.hour() as u16 * 60 + time.minute() as u16)
 }
 
+impl ProtectArgs {
+    /// See [`crate::looking`].
+    pub fn only_looks(&self) -> bool {
+        let has_action = self.exclude || self.remove || self.forget || self.serve || self.start.urgency().is_some();
+        !has_action && self.policy.settings().is_ok_and(|settings| settings == Settings::default())
+    }
+}
+
 impl StartArgs {
     pub fn urgency(&self) -> Option<Urgency> {
         self.now.then_some(Urgency::Now).or(self.run.then_some(Urgency::IfDue))

@@ -45,6 +45,8 @@ pub fn run(args: &ProtectArgs) -> Result<()> {
     ensure!(rustix::process::geteuid().is_root(), "only root can see and change the protection of VMs");
     if args.serve {
         luna_client::lock_urgency::declare_unattended();
+        // Its scans and the upkeep of repositories get no silent host evicted.
+        luna_sys::priority::set_batch();
         let mount = args.dir.as_deref().map(mounts::luna_at).transpose()?;
         return service::serve(mount.as_ref().map(|mount| mount.dir.as_path()));
     }
@@ -82,6 +84,8 @@ pub fn run_job(args: &JobArgs) -> Result<()> {
     let urgency = args.start.urgency().unwrap_or(Urgency::Routine);
     if urgency == Urgency::Routine {
         luna_client::lock_urgency::declare_unattended();
+        // A guest may wait for this job, while it is frozen or its image is locked for a snapshot.
+        luna_sys::priority::leave_batch();
     }
     if worker::run(args.kind, &args.dir, urgency)? && urgency == Urgency::Routine && args.kind != JobKind::Snapshot {
         progress::notice(format!("{}: new {}", escaped(&args.dir), args.kind.product()));

@@ -33,6 +33,13 @@ pub struct ReplicaArgs {
     action: Action,
 }
 
+impl ReplicaArgs {
+    /// See [`crate::looking`].
+    pub fn only_looks(&self) -> bool {
+        matches!(self.action, Action::List(_))
+    }
+}
+
 #[derive(Debug, clap::Subcommand)]
 enum Action {
     /// List the recovery points

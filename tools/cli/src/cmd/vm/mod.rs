@@ -18,6 +18,13 @@ pub struct VmArgs {
     action: Action,
 }
 
+impl VmArgs {
+    /// See [`crate::looking`].
+    pub fn only_looks(&self) -> bool {
+        matches!(self.action, Action::List(_))
+    }
+}
+
 #[derive(Debug, clap::Subcommand)]
 enum Action {
     /// List VMs with their hosts, disks and protection, and the images that no VM uses

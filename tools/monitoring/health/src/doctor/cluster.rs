@@ -10,7 +10,7 @@ use luna_client::limited;
 use luna_client::manual::page;
 use luna_client::size::human;
 use luna_control::resume::{BOOT_FIXED_KERNEL, Resume, has_resend_fixes};
-use luna_control::state::{HostState, Link, MemberState};
+use luna_control::state::{Link, MemberState};
 use luna_control::status::Member;
 use luna_format::cluster::FENCE_WATCHDOG;
 use luna_format::image::Temporary;
@@ -214,8 +214,10 @@ pub(super) fn attached_disks(scene: &Scene) -> Vec<Finding> {
 
 /// Files that a killed import, snapshot or clone has left. Looks at the top of the volume and one directory below.
 pub(super) fn leftovers(scene: &Scene) -> Vec<Finding> {
-    let is_usable = scene.status().state == HostState::Member && scene.status().silent_luns.is_empty();
-    let Some(mount) = scene.mount.as_ref().filter(|_| is_usable) else { return Vec::new() };
+    let mount = match scene.mount_to_search("temporary files") {
+        Ok(mount) => mount,
+        Err(findings) => return findings,
+    };
     let mut find = Command::new("find");
     find.arg(&mount.dir).args(["-mindepth", "1", "-maxdepth", "2", "-name", ".*", "-print0"]);
     let Some(hidden) = limited::output(&mut find, SEARCH_TIMEOUT) else {

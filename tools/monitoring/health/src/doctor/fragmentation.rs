@@ -5,7 +5,6 @@ use anyhow::Result;
 use luna_client::fragmentation::{requests_per_mib, survey_part};
 use luna_client::images::Policy;
 use luna_client::limited;
-use luna_control::state::HostState;
 use luna_format::attribute::ExtentReport;
 use serde::{Deserialize, Serialize};
 use std::ffi::OsStr;
@@ -33,12 +32,14 @@ struct FragmentedImage {
 }
 
 pub(super) fn check(scene: &Scene) -> Vec<Finding> {
-    let is_usable = scene.status().state == HostState::Member && scene.status().silent_luns.is_empty();
-    let Some(mount) = scene.mount.as_ref().filter(|_| is_usable) else { return Vec::new() };
+    let mount = match scene.mount_to_search("fragmented images") {
+        Ok(mount) => mount,
+        Err(findings) => return findings,
+    };
     let output = limited::output(limited::own_command(COMMAND).arg(&mount.dir), SEARCH_TIMEOUT);
     let Some(output) = output else {
         let found = format!("the search for fragmented images did not finish within {} s", SEARCH_TIMEOUT.as_secs());
-        let why = "the LUN may be unreachable or overloaded";
+        let why = "the LUN may be unreachable or overloaded, or a host may have failed";
         let advice = "check 'luna status', then run 'luna doctor' again";
         return vec![finding(State::Warn, &mount.dir.display().to_string(), found, why, advice)];
     };

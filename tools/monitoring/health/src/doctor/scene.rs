@@ -1,6 +1,8 @@
 //! What a check of `luna doctor` reads, and what it reports.
 
+use luna_client::looking;
 use luna_control::Status;
+use luna_control::state::HostState;
 use serde::Serialize;
 use std::{
     path::{Path, PathBuf},
@@ -133,4 +135,17 @@ impl Scene {
 
 pub(super) fn text(path: &Path) -> String {
     String::from_utf8_lossy(&std::fs::read(path).unwrap_or_default()).trim_end().to_owned()
+}
+
+impl Scene {
+    /// The mount, if a check may search it for `what`. Otherwise, the findings of that check.
+    pub(super) fn mount_to_search(&self, what: &str) -> Result<&Mount, Vec<Finding>> {
+        let is_usable = self.status().state == HostState::Member && self.status().silent_luns.is_empty();
+        let mount = self.mount.as_ref().filter(|_| is_usable).ok_or_else(Vec::new)?;
+        let Some(silence) = looking::silent_hosts(&mount.dir) else { return Ok(mount) };
+        let found = format!("{silence}, so the files were not examined");
+        let why = format!("{what} would go unnoticed");
+        let advice = "run 'luna doctor' again when that host is back or has been recovered";
+        Err(vec![finding(State::Warn, &mount.dir.display().to_string(), found, &why, advice)])
+    }
 }

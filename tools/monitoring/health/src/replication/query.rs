@@ -13,9 +13,9 @@ use crate::protection::Protection;
 use crate::replication::reader_lock::{self, TIME_LIMIT};
 use anyhow::{Context, Result, bail};
 use luna_client::escape::escaped;
+use luna_client::looking::why_blocked;
 use luna_client::{failure, limited, mounts};
 use luna_control::Status;
-use luna_control::state::HostState;
 use std::collections::HashMap;
 use std::ffi::OsStr;
 use std::fs;
@@ -128,18 +128,6 @@ fn remember_sets(result: Result<Replication>, memory: &Path, status: &Status) ->
         Err(_) if had_no_sets => Replication::default(),
         Err(e) => Replication::unknown(failure::one_line(&e)),
     }
-}
-
-/// Why reading files on the volume could block or fail now.
-pub fn why_blocked(status: &Status) -> Option<&'static str> {
-    let reasons = [
-        (status.is_lun_unreachable(), "the LUN is unreachable"),
-        (status.state != HostState::Member || status.space.is_none(), "this host is not using the volume"),
-        (status.freeze.is_some(), "the volume is frozen"),
-        (status.has_absent_member(), "a failed host may still hold locks"),
-        (status.members.iter().any(|host| host.data_waits == Some(true)), "writes are waiting for space on a full LUN"),
-    ];
-    reasons.into_iter().find_map(|(applies, why)| applies.then_some(why))
 }
 
 /// Returns the output of the reader, and the mount point that it has read.

@@ -61,6 +61,9 @@ pub fn run(order: &str, mut output: impl Write + Send) -> Result<()> {
     let order: Order = serde_json::from_str(order).context("this command is only for luna web")?;
     let _scan = background_scan::begin(&order.device)?;
     let mount = order.mount()?;
+    if order.probe != Probe::Events {
+        luna_client::looking::give_up_when_blocked(&mount.dir);
+    }
     match order.probe {
         Probe::Inventory => serde_json::to_writer(&mut output, &Inventory::read(&mount)?)?,
         Probe::Fragmentation => serde_json::to_writer(&mut output, &read_fragmentation(&mount.dir)?)?,

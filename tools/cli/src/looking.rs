@@ -1,0 +1,44 @@
+//! Decides which command lines only report, so that [`luna_client::looking`] guards them.
+//!
+//! Invariant: the match has no wildcard, so a new command does not compile until it is classified.
+
+use crate::cli::Command;
+use crate::cmd::backup::args::Action as BackupAction;
+use crate::cmd::volume::VolumeCommand;
+use clap::ArgMatches;
+
+fn is_dry_run(matches: &ArgMatches) -> bool {
+    let has_flag = matches!(matches.try_get_one("dry_run"), Ok(Some(true)));
+    has_flag || matches.subcommand().is_some_and(|(_, inner)| is_dry_run(inner))
+}
+
+/// Whether the command changes nothing, and produces nothing but a report.
+pub fn only_looks(command: &Command, matches: &ArgMatches) -> bool {
+    let is_report = match command {
+        Command::Status(_) | Command::Disks(_) | Command::Top(_) | Command::Events(_) | Command::Web(_) | Command::Doctor(_) => true,
+        Command::Du(_) | Command::Diff(_) | Command::Dump(_) => true,
+        Command::ServeMetrics { .. } | Command::FindFragmented { .. } | Command::ReadReplication { .. } | Command::WebProbe { .. } => true,
+        Command::Protect(args) => args.only_looks(),
+        Command::Ha(args) => args.only_looks(),
+        Command::Vm(args) => args.only_looks(),
+        Command::Replica(args) => args.only_looks(),
+        Command::Undelete(args) => args.only_looks(),
+        Command::Backup(args) => matches!(args.action, BackupAction::List(_)),
+        Command::Volume(args) => matches!(args.command, VolumeCommand::Status { .. }),
+        Command::Restore(args) => args.list,
+        Command::Send(args) => args.check,
+        Command::Attach(args) => args.show,
+        Command::Limit(args) => args.iops.is_none() && args.mibs.is_none(),
+        Command::Quota(args) => args.size.is_none() && args.files.is_none() && !args.remove,
+        // Without a setting, `tune` only reads the status of the daemon. `fsck` and `certify` use no mount.
+        Command::Tune(_) | Command::Fsck(_) | Command::Certify(_) | Command::Mkfs(_) | Command::Resignature(_) | Command::Wreck(_) => false,
+        Command::Mount(_) | Command::Umount(_) | Command::Restart(_) | Command::ConfirmDead(_) | Command::Detach(_) => false,
+        Command::Snapshot(_) | Command::Clone(_) | Command::Rollback(_) | Command::Split(_) | Command::Defrag(_) => false,
+        Command::Grow(_) | Command::Trim(_) | Command::Freeze(_) | Command::Import(_) | Command::Export(_) | Command::Receive(_) => false,
+        Command::ProtectJob(_) | Command::ProtectRepository(_) | Command::HaHook(_) | Command::GuestWatchdog { .. } => false,
+        Command::Guard { .. } | Command::Supervise(_) | Command::RestartCheck { .. } | Command::OnEvict(_) => false,
+        Command::LoopDevice(_) | Command::ChangeDevice { .. } | Command::Udev { .. } | Command::Man { .. } => false,
+        Command::Completions { .. } | Command::Serve(_) | Command::Demo(_) | Command::DemoWriter(_) => false,
+    };
+    is_report || is_dry_run(matches)
+}
