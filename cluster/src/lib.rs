@@ -69,6 +69,7 @@ pub use crate::core::bad_log_blocks::registers_confirm_owner;
 pub use footprint::{Discontinuity, Footprint};
 pub use membership::{newest_record, owns_slot};
 pub use types::{
-    ClusterLayout, Config, Doubts, Event, FailedHost, FenceMethod, Input, KnownSize, LeaseState, LinkState, Member, Ms, Msg, OutageLimits,
-    Output, Refusal, Spared, StopCause, SwitchOff, Takeover, TakeoverStep, Timing, Token, View, WATCHDOG_MS, Waiter, WireVersions,
+    ClusterLayout, Config, Doubts, Event, FailedHost, FenceMethod, Input, KnownSize, LeaseState, LinkState, LostHost, Member, Ms, Msg,
+    OutageLimits, Output, Refusal, Spared, StopCause, SwitchOff, Takeover, TakeoverStep, Timing, Token, View, WATCHDOG_MS, Waiter,
+    WireVersions,
 };

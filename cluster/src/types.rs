@@ -305,15 +305,24 @@ pub enum LinkState {
     /// The other end closed or reset the connection: its process exited, or a kernel reports that the host is
     /// unreachable.
     Reset,
-    /// Connection refused: the host answers, but its daemon has exited. A firewall can cause the same.
+    /// All its addresses refuse connections: the host answers, but its daemon has exited. A firewall can cause the same.
     Refused,
-    /// One of its addresses refuses connections. That one may lead to another host.
-    PartlyRefused,
     /// This host closed the connection after a timeout. The other process may only be stopped.
     GivenUp,
     /// The connection still exists, but not even the peer's kernel acknowledges anything: the host is off or partitioned. If it answers
     /// again, the next state is `Up`.
     Mute,
+}
+
+/// A host that was recovered, and has not joined since. The times are in milliseconds since 1970.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LostHost {
+    /// Its name.
+    pub name: String,
+    /// When it was recovered; 0 if unknown.
+    pub at_ms: u64,
+    /// Until when it may resume its open files.
+    pub resumes_until_ms: Option<u64>,
 }
 
 /// A host's knowledge of the size and the map of the volume.
@@ -460,6 +469,8 @@ pub enum Input {
     Waits(Waiter),
     /// From its next heartbeat on, this host asks to be evicted a few seconds after it has lost both the LUN and the network.
     QuickEvict,
+    /// From its next heartbeat on, this host announces that it may resume its open files for so many seconds after a failure.
+    ResumesWithin(u32),
     /// Change a setting for all hosts of the volume. Only members can do this. It is done when the newest record
     /// contains the value.
     Set {

@@ -90,6 +90,8 @@ pub enum Command {
     HaEvent(u64, String),
     /// Names the one thread whose requests do not count as waiting for a silent host. The reply is empty. Since release 0.5.0.
     Unattended(NonZeroU32),
+    /// Records in the volume that discards destroy its data. The reply is empty. Since release 0.6.0.
+    ForbidDiscards,
     /// Gives the space of free blocks back to the LUN, for a part of the volume. Reply: [`Trimmed`](crate::reply::Trimmed).
     Trim {
         /// The allocation group in which this part begins.
@@ -277,6 +279,7 @@ impl fmt::Display for Command {
             Self::Forget(host) => write!(f, "forget {host}"),
             Self::HaEvent(number, subject) => write!(f, "ha-event {number}:{}", hex(subject.as_bytes())),
             Self::Unattended(thread) => write!(f, "unattended {thread}"),
+            Self::ForbidDiscards => f.write_str("forbid-discards"),
             Self::Trim { group, segment } => write!(f, "trim {group} {segment}"),
             Self::Defrag { ino, offset } => write!(f, "defrag {ino} {offset}"),
             Self::DefragInPlace { ino, offset } => write!(f, "defrag-in-place {ino} {offset}"),
@@ -379,6 +382,7 @@ impl FromStr for Command {
                 .and_then(|(number, hex)| Some(Self::HaEvent(number.parse().ok()?, String::from_utf8(parse_hex(hex)?).ok()?)))
                 .ok_or_else(|| ParseError::UnknownCommand(line.into()))?,
             ("unattended", Some(thread)) => Self::Unattended(thread.parse().map_err(|_| ParseError::UnknownCommand(line.into()))?),
+            ("forbid-discards", None) => Self::ForbidDiscards,
             ("trim", Some(place)) => {
                 let numbers: Vec<u64> = place.split(' ').filter_map(|word| word.parse().ok()).collect();
                 let [group, segment] = numbers[..] else { return Err(ParseError::TrimPosition(place.into())) };
@@ -516,6 +520,7 @@ mod tests {
             (Command::Label("my vms".into()), "label my vms"),
             (Command::Label(String::new()), "label "),
             (Command::Forget("kvm2".into()), "forget kvm2"),
+            (Command::ForbidDiscards, "forbid-discards"),
             (Command::Trim { group: 4, segment: 9 }, "trim 4 9"),
             (Command::Defrag { ino: 7, offset: 1 << 20 }, "defrag 7 1048576"),
             (Command::DefragInPlace { ino: 7, offset: 0 }, "defrag-in-place 7 0"),

@@ -151,6 +151,9 @@ pub struct Trimmed {
     pub next: Option<(u64, u64)>,
     /// Allocation groups of the volume.
     pub groups: u64,
+    /// Nothing was discarded, because that would destroy data.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_unsafe: bool,
 }
 
 /// The reply to `defrag`.
@@ -197,7 +200,10 @@ mod tests {
 
     #[test]
     fn a_reply_is_one_line_with_sorted_keys() {
-        assert_eq!(success(Trimmed { bytes: 1, next: Some((2, 3)), groups: 4 }), "{\"bytes\":1,\"groups\":4,\"next\":[2,3]}\n");
+        assert_eq!(
+            success(Trimmed { bytes: 1, next: Some((2, 3)), groups: 4, is_unsafe: false }),
+            "{\"bytes\":1,\"groups\":4,\"next\":[2,3]}\n"
+        );
         assert_eq!(success(Trimmed::default()), "{\"bytes\":0,\"groups\":0,\"next\":null}\n");
         assert_eq!(line(Err::<Trimmed, _>("a\nb")), "{\"error\":\"a\\nb\"}\n");
     }

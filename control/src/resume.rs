@@ -1,6 +1,7 @@
 //! The mount option `resume`, and the part of the reply to `status` about it.
 
 use serde::{Deserialize, Serialize};
+use std::time::Duration;
 
 /// The first release of each stable series with all known fixes to `FUSE_NOTIFY_RESEND`, of which the last is ed9c881f3b49 (CVE-2026-80860).
 const FIXED_STABLE_KERNELS: [[u32; 3]; 3] = [[6, 12, 111], [6, 18, 51], [7, 2, 3]];
@@ -39,6 +40,12 @@ impl ResumeMode {
         }
     }
 
+    /// For how long after its last heartbeat a host may resume, unless `resume_within` is set. No check of a file can prove that its VM was
+    /// not recovered from a copy, so the automatic mode covers a crash, but ends before an administrator would act.
+    pub fn default_limit(self) -> Duration {
+        Duration::from_secs(if self == Self::Auto { 30 } else { 600 })
+    }
+
     /// The option on the command line of a daemon. Earlier releases must accept it after a downgrade, and they ignore those with `x-`.
     pub fn daemon_option(self) -> Option<&'static str> {
         match self {
@@ -59,6 +66,8 @@ pub struct Resume {
     pub is_automatic: bool,
     /// The number of inodes that the kernel knows, and for which the mirror has no room. A bind mount of one would become stale.
     pub unmirrored_inodes: u64,
+    /// The host resumes only within this time of its last heartbeat. 0 before release 0.6.0.
+    pub within_seconds: u64,
     /// After a crash, another one within this time would end the mount.
     pub crash_is_fatal_for_seconds: u64,
     /// The last interruption.

@@ -9,6 +9,10 @@ use std::collections::BTreeMap;
 /// The settings of the volume by name; also the reply to `set`. 0 is the default. A later release may have some that are no numbers.
 pub type Settings = BTreeMap<String, Value>;
 
+/// Why a volume with [`Status::discard_is_unsafe`] gets no discards.
+pub const UNSAFE_DISCARDS: &str =
+    "luna certify has found that discards destroy data on this storage; if that has been fixed, mount with discard=force";
+
 /// State of a host and the cluster. Write it with [`Self::json_of_daemon`] or [`Self::json_without_daemon`].
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(default)]
@@ -74,6 +78,9 @@ pub struct Status {
     pub unwritten_bytes: u64,
     /// Whether the space of deleted files goes back to the LUN. `None`: the daemon is older.
     pub discard: Option<bool>,
+    /// `luna certify` has found that discards destroy data on a LUN of this volume.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub discard_is_unsafe: bool,
     /// The slot whose damaged Paxos register prevents all decisions about members.
     pub damaged_register: Option<u16>,
     /// Set while `luna freeze` makes the writers of this host wait.
@@ -237,6 +244,9 @@ pub struct Member {
     /// Why the replay of its journal has failed. Only the host that recovers it knows that.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub replay_error: String,
+    /// Until then, in milliseconds since 1970, this failed host may return and resume its open files.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub resumes_until_ms: Option<u64>,
     /// `luna restart` is replacing its daemon.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub restarting: bool,
@@ -423,6 +433,9 @@ pub struct LostHost {
     pub name: String,
     /// Milliseconds since 1970; 0 if unknown.
     pub at_ms: u64,
+    /// Until then, in milliseconds since 1970, this failed host may return and resume its open files.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub resumes_until_ms: Option<u64>,
 }
 
 /// A LUN of the volume that has completed no request of this host for some seconds.

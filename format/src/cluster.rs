@@ -60,6 +60,8 @@ pub const QUICK_EVICT: u64 = 4;
 pub const GIVES_GRACE: u64 = 8;
 /// Bit of [`Beat::flags`]: the host is mounting, and does not know yet whether the storage can fence it. This only delays its eviction.
 pub const FENCING_UNTESTED: u64 = 16;
+/// From this bit on, [`Beat::flags`] has the seconds after this heartbeat within which the host may resume its open files.
+pub const RESUME_SECONDS_SHIFT: u32 = 32;
 
 /// Body of a heartbeat, at byte 64 of its block. Only the owner of the slot writes it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, FromBytes, IntoBytes, Immutable, KnownLayout)]
@@ -177,7 +179,7 @@ pub struct Decision {
     pub method: u16,
     /// 8: incarnation in that slot. MAP: index of the newest record when the copy of the chunks began.
     pub incarnation: u64,
-    /// 16: JOIN: identity of the host. MAP: digest of the map.
+    /// 16: JOIN: identity of the host. MAP: digest of the map. RECOVERED: see [`Self::resumes_until_ms`].
     pub host_id: [u8; 16],
     /// 32: its meaning depends on `kind`. Read it through [`Self::nonce`], [`Self::slots`] and the accessors beside them.
     pub argument: u64,
@@ -238,6 +240,18 @@ impl Decision {
     /// RECOVERED: the sequence number of the first batch that the replayed journal lacked. Earlier releases do not record it.
     pub fn journal_end(&self) -> Option<u64> {
         (self.argument != 0).then_some(self.argument)
+    }
+
+    /// RECOVERED: until when the host may resume its open files, in milliseconds since 1970. No decision depends on it, and earlier
+    /// releases do not record it.
+    pub fn resumes_until_ms(&self) -> Option<u64> {
+        Some(u128::from_le_bytes(self.host_id) as u64).filter(|ms| VALID_TIMES_MS.contains(ms))
+    }
+
+    /// RECOVERED: sets [`Self::resumes_until_ms`].
+    #[must_use]
+    pub fn resuming_until(self, ms: Option<u64>) -> Self {
+        Self { host_id: u128::from(ms.unwrap_or(0)).to_le_bytes(), ..self }
     }
 
     /// SETTING: the new value.

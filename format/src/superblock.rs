@@ -15,6 +15,8 @@ pub const FORMAT_VERSION: u32 = 1;
 pub const COMPAT_NEWEST_LEVEL: u64 = 1;
 /// Compatible feature: hosts discard freed blocks, unless they mount with `nodiscard`.
 pub const COMPAT_DISCARD: u64 = 1 << 1;
+/// Compatible feature: discards destroy data on a LUN of the volume, so hosts send none, unless they mount with `discard=force`.
+pub const COMPAT_UNSAFE_DISCARD: u64 = 1 << 2;
 /// Incompatible feature: the volume has a map (`map::Map`), because it is or was on several LUNs.
 pub const INCOMPAT_MAP: u64 = 1 << 1;
 /// Incompatible feature: a repair is running or was interrupted. No host may mount the volume; `luna fsck -y` completes the repair.

@@ -3,7 +3,7 @@
 //! There is no configuration file: the other hosts read this host's addresses in its heartbeat on the LUN.
 
 use luna_control::resume::ResumeMode;
-use luna_format::superblock::{COMPAT_DISCARD, Superblock};
+use luna_format::superblock::{COMPAT_DISCARD, COMPAT_UNSAFE_DISCARD, Superblock};
 pub use luna_fs::metadata::budget::CacheBudget;
 use luna_lun::LunSpec;
 use nix::net::if_::InterfaceFlags;
@@ -14,6 +14,21 @@ use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixListener;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
+
+/// What the mount options say about discards.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum DiscardMode {
+    /// Nothing.
+    #[default]
+    AsVolume,
+    /// `nodiscard`.
+    Off,
+    /// `discard`.
+    On,
+    /// `discard=force`: even if they were found to destroy data.
+    Forced,
+}
 
 /// Options of a mount.
 #[derive(Clone, Debug)]
@@ -31,8 +46,8 @@ pub struct MountOptions {
     /// Address for connections from other hosts. With `0.0.0.0`, all IPv4 addresses of this host are announced, with `[::]` all. `None`: all
     /// addresses, and a free port.
     pub listen: Option<SocketAddr>,
-    /// Discard freed blocks on the LUN. `None`: as the volume says.
-    pub discard: Option<bool>,
+    /// Whether to discard freed blocks on the LUN.
+    pub discard: DiscardMode,
     /// Every write and every other change is durable when the call returns.
     pub sync: bool,
     /// A changed directory is durable when the call returns.
@@ -70,6 +85,8 @@ pub struct MountOptions {
     pub quick_evict: bool,
     /// The mount option `resume`.
     pub resume: ResumeMode,
+    /// The mount option `resume_within`.
+    pub resume_within: Option<Duration>,
     /// Set if that option is in use, and the supervisor can serve it.
     pub supervision: Option<Supervision>,
     /// Whether to fence with PREEMPT AND ABORT. `None` leaves the choice to [`luna_lun::reserve`].
@@ -107,9 +124,24 @@ pub trait Supervisor: std::fmt::Debug + Send + Sync {
 }
 
 impl MountOptions {
+    /// Whether this mount may send any discard, including those of `luna trim`.
+    pub(crate) fn may_discard(&self, sb: &Superblock) -> bool {
+        sb.compat & COMPAT_UNSAFE_DISCARD == 0 || self.discard == DiscardMode::Forced
+    }
+
     /// Whether this mount of the volume discards freed blocks.
     pub(crate) fn discards(&self, sb: &Superblock) -> bool {
-        self.discard.unwrap_or(sb.compat & COMPAT_DISCARD != 0)
+        let is_wanted = match self.discard {
+            DiscardMode::AsVolume => sb.compat & COMPAT_DISCARD != 0,
+            DiscardMode::Off => false,
+            DiscardMode::On | DiscardMode::Forced => true,
+        };
+        is_wanted && self.may_discard(sb)
+    }
+
+    /// For how long after its last heartbeat this host may resume its open files.
+    pub(crate) fn resume_limit(&self) -> Duration {
+        self.resume_within.unwrap_or(self.resume.default_limit())
     }
 
     /// Defaults for `lun` at `dir`.
@@ -121,7 +153,7 @@ impl MountOptions {
             dir,
             name: luna_lun::host::host_name(),
             listen: None,
-            discard: None,
+            discard: DiscardMode::AsVolume,
             sync: false,
             dirsync: false,
             auto_defrag: true,
@@ -140,6 +172,7 @@ impl MountOptions {
             trust_lun: false,
             quick_evict: false,
             resume: ResumeMode::Off,
+            resume_within: None,
             supervision: None,
             preempt_abort: None,
             fence_qmp: None,

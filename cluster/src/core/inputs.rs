@@ -70,6 +70,10 @@ impl Core {
             Input::WatchdogRuns => self.fence_flags |= FENCED_BY_WATCHDOG,
             Input::EvictWhenCutOff => self.beat_flags |= EVICT_WHEN_CUT_OFF,
             Input::QuickEvict => self.beat_flags |= QUICK_EVICT,
+            Input::ResumesWithin(seconds) => {
+                let bits = self.beat_flags & ((1 << RESUME_SECONDS_SHIFT) - 1);
+                self.beat_flags = bits | u64::from(seconds) << RESUME_SECONDS_SHIFT;
+            }
             Input::ReadOnly => self.monitor.is_read_only = true,
             Input::Addresses(addresses) => self.cfg.addresses = addresses,
             Input::Doubts(doubts) => self.doubts = doubts,

@@ -445,7 +445,7 @@ mod tests {
     }
 
     fn lost(core: &Core) -> Vec<String> {
-        core.lost_hosts().into_iter().map(|(name, _)| name).collect()
+        core.lost_hosts().into_iter().map(|host| host.name).collect()
     }
 
     #[test]

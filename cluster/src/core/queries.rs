@@ -71,11 +71,18 @@ impl Core {
         known.or_else(|| self.monitor.beat_of(slot, incarnation).map(|b| untext(&b.name))).unwrap_or_default()
     }
 
-    /// Hosts that have failed, were recovered, and have not joined again; with the time of day in milliseconds, 0 if unknown. All hosts give
-    /// the same answer.
-    pub fn lost_hosts(&self) -> Vec<(String, u64)> {
+    /// The time of day until which the last owner of the slot may resume its open files if it has failed. This host has read its last
+    /// heartbeat after it was written, so the real limit is a little earlier.
+    pub fn resumes_until_ms(&self, slot: Slot) -> Option<u64> {
+        let seconds = self.monitor.owner_beat(slot)?.flags >> luna_format::cluster::RESUME_SECONDS_SHIFT;
+        let heartbeat_ms = self.day_offset_ms + self.monitor.last_alive_ms(slot)?;
+        (seconds > 0).then_some(heartbeat_ms + 1000 * seconds)
+    }
+
+    /// Hosts that have failed, were recovered, and have not joined again. All hosts give the same answer.
+    pub fn lost_hosts(&self) -> Vec<crate::types::LostHost> {
         let members: Vec<String> = self.membership.owners(&self.cfg.layout).map(|(s, i)| self.name_of(s, i)).collect();
-        self.summary.lost().filter(|(name, _)| !members.contains(name)).map(|(name, ms)| (name.clone(), ms)).collect()
+        self.summary.lost().filter(|host| !members.contains(&host.name)).cloned().collect()
     }
 
     /// Whether the records say that the volume is full.

@@ -4,7 +4,7 @@
 //! Invariant: no decision about members depends on it.
 
 use super::failures::Failures;
-use crate::types::Event;
+use crate::types::{Event, LostHost};
 use luna_format::cluster::*;
 use luna_format::{Epoch, Incarnation, Slot};
 use std::collections::BTreeMap;
@@ -13,8 +13,8 @@ use std::collections::BTreeMap;
 pub(super) struct LogSummary {
     /// Index of the newest record that is included.
     pub(super) newest: Epoch,
-    /// Hosts that have failed, were recovered, and have not joined since: index and time of the record.
-    lost: BTreeMap<String, (Epoch, u64)>,
+    /// Hosts that have failed, were recovered, and have not joined since, with the index of the record.
+    lost: BTreeMap<String, (Epoch, LostHost)>,
     /// Index of the record that says that the volume is full.
     full: Option<Epoch>,
     /// Index of the record that says that the backing storage of a LUN is full.
@@ -40,7 +40,8 @@ impl LogSummary {
                 // The host may already have rejoined in another slot.
                 let mut owners = (0..).zip(&r.slots).filter(|(_, x)| matches!(x.state, SLOT_MEMBER | SLOT_JOINED));
                 if !name.is_empty() && !owners.any(|(s, x)| name_of(s, x.incarnation) == name) {
-                    self.lost.insert(name, (r.index, d.time().unwrap_or(0)));
+                    let host = LostHost { name: name.clone(), at_ms: d.time().unwrap_or(0), resumes_until_ms: d.resumes_until_ms() };
+                    self.lost.insert(name, (r.index, host));
                 }
             }
             (DECIDE_NOTHING, EVENT_FULL) => self.full = Some(r.index),
@@ -56,9 +57,9 @@ impl LogSummary {
         self.storage_full = self.storage_full.filter(|at| *at >= oldest);
     }
 
-    /// Hosts that have failed and not returned, with the time of day in milliseconds; 0 if unknown.
-    pub(super) fn lost(&self) -> impl Iterator<Item = (&String, u64)> {
-        self.lost.iter().map(|(name, (_, ms))| (name, *ms))
+    /// Hosts that have failed and not returned.
+    pub(super) fn lost(&self) -> impl Iterator<Item = &LostHost> {
+        self.lost.values().map(|(_, host)| host)
     }
 
     pub(super) fn is_full(&self) -> bool {
@@ -98,7 +99,7 @@ mod tests {
     }
 
     fn lost(summary: &LogSummary) -> Vec<(&str, u64)> {
-        summary.lost().map(|(name, ms)| (name.as_str(), ms - (1 << 41))).collect()
+        summary.lost().map(|host| (host.name.as_str(), host.at_ms - (1 << 41))).collect()
     }
 
     #[test]

@@ -22,7 +22,7 @@ impl Core {
         let recovered = |((s, i), journal_end)| Decision {
             argument: journal_end,
             name: text(&self.name_of(s, i)),
-            ..Decision::new(DECIDE_RECOVERED, s, i, by)
+            ..Decision::new(DECIDE_RECOVERED, s, i, by).resuming_until(self.resumes_until_ms(s))
         };
         if let Some(d) = self.recovery.replayed().map(recovered).find(|d| self.membership.fits(layout, d)) {
             return Some(d);

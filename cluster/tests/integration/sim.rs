@@ -60,7 +60,7 @@ fn all_hosts_miss_the_same_host_until_it_is_forgotten() {
     let mut w = up_of(3, 4, 8, Timing::default());
     w.crash(1);
     let all_miss = |w: &World, wanted: &[&str]| {
-        let lost = |c: &Core| c.lost_hosts().into_iter().map(|(name, _)| name).collect::<Vec<_>>();
+        let lost = |c: &Core| c.lost_hosts().into_iter().map(|host| host.name).collect::<Vec<_>>();
         w.hosts.iter().filter_map(|h| h.core.as_ref()).all(|c| lost(c) == wanted)
     };
     assert!(w.run_until(30_000, |w| w.is_healthy() && all_miss(w, &["host-1"])), "{}", w.tail());

@@ -55,6 +55,11 @@ impl Volume {
         self.discard_backlog_while(&|| true)
     }
 
+    /// Whether this mount discards the blocks that it frees.
+    pub fn discards(&self) -> bool {
+        self.discard
+    }
+
     /// Like [`Self::discard_backlog`], for a thread that an unmount does not wait for. A discard that arrived after this host has left could
     /// destroy data of another one. So none begins once the mount is ending, and the last checkpoint waits for those that have begun.
     pub(crate) fn discard_in_background(&self) -> Result<(), FsError> {

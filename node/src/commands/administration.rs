@@ -48,8 +48,13 @@ pub(super) fn trim(mount: &MountState, group: u64, segment: u64) -> Result<Trimm
     if mount.is_leaving() {
         return Err(CommandError::Unmounting);
     }
+    // Another host may have added an unsafe LUN since the mount.
+    let (_, _, sb) = luna_label::superblock::newest_superblock(&*volume.disk).map_err(CommandError::TrimSuperblock)?;
+    if !mount.options.may_discard(&sb) {
+        return Ok(Trimmed { is_unsafe: true, ..Trimmed::default() });
+    }
     let done = volume.trim((group, segment)).map_err(CommandError::Trim)?;
-    Ok(Trimmed { bytes: done.bytes, next: done.next, groups: volume.sb().ag_count })
+    Ok(Trimmed { bytes: done.bytes, next: done.next, groups: volume.sb().ag_count, is_unsafe: false })
 }
 
 /// The operator confirms that an evicted host is off. The FENCED record then has the method Operator. Refused while a request of the host
@@ -120,7 +125,7 @@ fn is_soon(is_done: &dyn Fn() -> bool) -> bool {
 
 /// An administrator knows that a failed host will not return: no host mentions it any more.
 pub(super) fn forget(mount: &MountState, host: &str) -> Result<Forgotten, CommandError> {
-    let lost = || mount.host.inspect(|c, _, _| c.lost_hosts()).into_iter().map(|(name, _)| name).collect::<Vec<_>>();
+    let lost = || mount.host.inspect(|c, _, _| c.lost_hosts()).into_iter().map(|host| host.name).collect::<Vec<_>>();
     let known = lost();
     if !known.iter().any(|name| name == host) {
         return Err(CommandError::NotMissing { host: host.into(), missing: known });

@@ -21,6 +21,13 @@ use std::time::Duration;
 
 /// Executes one request and returns the reply. `client` is the connection, for commands that last.
 pub(crate) fn answer(mount: &Arc<MountState>, line: &str, client: &UnixStream) -> String {
+    // A client outside of this PID namespace has the ID 0.
+    let thread =
+        nix::sys::socket::getsockopt(client, nix::sys::socket::sockopt::PeerCredentials).map_or(0, |peer| peer.pid().unsigned_abs());
+    luna_dlm::Originator::Client { thread, is_unattended: luna_sys::priority::is_batch }.apply(|| execute(mount, line, client))
+}
+
+fn execute(mount: &Arc<MountState>, line: &str, client: &UnixStream) -> String {
     let command = match line.parse() {
         Ok(command) => command,
         Err(error) => return reply::failure(error),
@@ -54,6 +61,7 @@ pub(crate) fn answer(mount: &Arc<MountState>, line: &str, client: &UnixStream) -
             mount.fs().inspect(|fs| fs.unattended_thread.store(thread.get(), Ordering::Relaxed));
             reply::success(json!({}))
         }
+        Command::ForbidDiscards => reply::line(crate::commands::label::forbid_discards(mount).map(|()| json!({}))),
         Command::Trim { group, segment } => reply::line(trim(mount, group, segment)),
         Command::Defrag { ino, offset } => {
             reply::line(crate::commands::defrag::step(mount, |fs| fs.defragmenter().defragment(ino, offset)))

@@ -21,6 +21,8 @@ pub(crate) enum CommandError {
     NoDiscard,
     #[error("cannot trim the volume: {0}")]
     Trim(#[source] FsError),
+    #[error("cannot trim the volume: {0}")]
+    TrimSuperblock(#[source] luna_label::superblock::SuperblockError),
     #[error("cannot find the hosts that use the image: {0}")]
     ImageUsers(#[source] FsError),
     #[error("{}", explain_defrag(.0))]

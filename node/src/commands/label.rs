@@ -1,4 +1,4 @@
-//! Changes the label of the volume while all hosts use it.
+//! Changes the label of the volume, or its verdict on discards, while all hosts use it.
 //!
 //! The label is in the superblock. `LABEL=` searches all LUNs, and each LUN of a volume over several has a superblock of its own in its first
 //! block. So the label is written to all of them, first to the one with the front.
@@ -14,7 +14,7 @@ use luna_control::reply::Labeled;
 use luna_dlm::Mode;
 use luna_format::VolumeId;
 use luna_format::cluster::EVENT_LABEL;
-use luna_format::superblock::Superblock;
+use luna_format::superblock::{COMPAT_DISCARD, COMPAT_UNSAFE_DISCARD, Superblock};
 use luna_fs::metadata::lock_names;
 use luna_label::copies;
 use luna_label::superblock::newest_superblock;
@@ -25,14 +25,27 @@ const MAX_LABEL_BYTES: usize = 63;
 
 /// Executes the command `label`. Returns the reply.
 pub(crate) fn set(mount: &MountState, label: &str) -> Result<Labeled, ChangeError> {
-    change(mount, label).map(|()| Labeled { label: label.into() })
-}
-
-fn change(mount: &MountState, label: &str) -> Result<(), ChangeError> {
-    let v = mount.volume().ok_or(ChangeError::Mounting)?;
     if label.len() > MAX_LABEL_BYTES || label.contains(char::is_control) {
         return Err(ChangeError::InvalidLabel { max_bytes: MAX_LABEL_BYTES });
     }
+    change(mount, &|old| with_label(old, label))?;
+    let event = Event { kind: EVENT_LABEL, value: 0, subject: label.to_owned(), line: "the volume has got another label" };
+    mount.host.post(RouterInput::Cluster(Input::Event(event)));
+    mount.label.set(label);
+    Ok(Labeled { label: label.into() })
+}
+
+/// Executes the command `forbid-discards`. Earlier releases ignore the verdict, so discards also stop being the default.
+pub(crate) fn forbid_discards(mount: &MountState) -> Result<(), ChangeError> {
+    change(mount, &|old| Superblock { compat: old.compat & !COMPAT_DISCARD | COMPAT_UNSAFE_DISCARD, ..*old })?;
+    mount.has_unsafe_discards.store(true, std::sync::atomic::Ordering::Relaxed);
+    Ok(())
+}
+
+type Edit<'a> = &'a dyn Fn(&Superblock) -> Superblock;
+
+fn change(mount: &MountState, edit: Edit<'_>) -> Result<(), ChangeError> {
+    let v = mount.volume().ok_or(ChangeError::Mounting)?;
     if mount.options.read_only {
         return Err(ChangeError::ReadOnly);
     }
@@ -46,7 +59,7 @@ fn change(mount: &MountState, label: &str) -> Result<(), ChangeError> {
     // an interrupted command may have written only some of the copies
     copies::make_equal(&*v.disk, &mut |_, _| {})?;
     let (id, _, old) = newest_superblock(&*v.disk)?;
-    let new = with_label(&old, label);
+    let new = edit(&old);
     if new != old {
         copies::publish(&*v.disk, &new)?;
     }
@@ -55,12 +68,9 @@ fn change(mount: &MountState, label: &str) -> Result<(), ChangeError> {
         for n in map.used_luns().filter(|n| !has_front(*n)) {
             let lun = data.lun(n).ok_or(ChangeError::NotAllOpen)?;
             let _no_freeze = data.pin_for_write();
-            relabel(&*lun.disk, id, label).map_err(|source| ChangeError::Relabel { lun: lun.disk.describe(), source: Box::new(source) })?;
+            relabel(&*lun.disk, id, edit).map_err(|source| ChangeError::Relabel { lun: lun.disk.describe(), source: Box::new(source) })?;
         }
     }
-    let event = Event { kind: EVENT_LABEL, value: 0, subject: label.to_owned(), line: "the volume has got another label" };
-    mount.host.post(RouterInput::Cluster(Input::Event(event)));
-    mount.label.set(label);
     protect::update(mount);
     Ok(())
 }
@@ -71,16 +81,17 @@ fn with_label(sb: &Superblock, label: &str) -> Superblock {
     new
 }
 
-/// Changes the label in the first block of a LUN that does not have the front.
-fn relabel(lun: &dyn Disk, volume: VolumeId, label: &str) -> Result<(), ChangeError> {
+/// Changes the first block of a LUN that does not have the front.
+fn relabel(lun: &dyn Disk, volume: VolumeId, edit: Edit<'_>) -> Result<(), ChangeError> {
     let (id, version, old) = newest_superblock(lun)?;
     if id != volume {
         return Err(ChangeError::OtherVolume);
     }
-    if old.label_text() == label {
+    let new = edit(&old);
+    if new == old {
         return Ok(());
     }
-    let block = with_label(&old, label).seal(id, 0, version + 1);
+    let block = new.seal(id, 0, version + 1);
     Ok(lun.write_at(&block.0, 0, Durability::Fua).and_then(|()| lun.flush())?)
 }
 
@@ -107,11 +118,11 @@ mod tests {
             Ok(Found::Luna(Some((_, label)))) => label,
             other => panic!("{other:?}"),
         };
-        relabel(&*luns[1].0.disk, [9; 16], "new").expect("a write");
+        relabel(&*luns[1].0.disk, [9; 16], &|old| with_label(old, "new")).expect("a write");
         assert_eq!((label(0).as_str(), label(1).as_str()), ("old", "new"));
         assert!(luna_label::luns::find(&luns[1].1.parse().expect("an address"), &[]).is_ok(), "the volume is still found");
-        relabel(&*luns[1].0.disk, [9; 16], "").expect("a write");
+        relabel(&*luns[1].0.disk, [9; 16], &|old| with_label(old, "")).expect("a write");
         assert_eq!(label(1), "");
-        assert!(relabel(&*luns[1].0.disk, [8; 16], "x").is_err(), "another volume");
+        assert!(relabel(&*luns[1].0.disk, [8; 16], &|old| with_label(old, "x")).is_err(), "another volume");
     }
 }

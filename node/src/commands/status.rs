@@ -5,7 +5,7 @@
 use crate::cluster::host::now_ms;
 use crate::commands::undelete;
 use crate::state::MountState;
-use crate::state::activity::VERSION;
+use crate::state::activity::{VERSION, unix_ms};
 use crate::state::health::{full_luns, has_waiting_data, silent_luns};
 use luna_control::counters::{self, Counters, FileCounters, Times};
 use luna_control::locks::{Contested, ContestedLock, Lock, Locks};
@@ -48,7 +48,22 @@ fn failed_host(mount: &MountState, d: &luna_cluster::FailedHost, core: &luna_clu
     let state = if d.fenced { MemberState::Fenced } else { MemberState::Evicted };
     let name = core.name_of(d.slot, d.incarnation);
     let replay_error = core.replay_error(d.slot, d.incarnation).unwrap_or_default().to_owned();
-    Member { slot: d.slot, name, incarnation: d.incarnation, state, fence, fence_error: error, replay_error, ..Member::default() }
+    let resumes_until_ms = if_future(core.resumes_until_ms(d.slot));
+    Member {
+        slot: d.slot,
+        name,
+        incarnation: d.incarnation,
+        state,
+        fence,
+        fence_error: error,
+        replay_error,
+        resumes_until_ms,
+        ..Member::default()
+    }
+}
+
+fn if_future(time_ms: Option<u64>) -> Option<u64> {
+    time_ms.filter(|time_ms| *time_ms > unix_ms())
 }
 
 /// All members and failed hosts.
@@ -103,7 +118,10 @@ pub(super) fn status(mount: &MountState) -> Status {
     let t = mount.host.inspect(|c, _, _| *c.timing());
     let members = members(mount);
     let (epoch, leader, gate, lost) = mount.host.inspect(|c, _, _| (c.epoch(), c.coordinator(), c.lease_state(), c.lost_hosts()));
-    let lost = lost.into_iter().map(|(name, at_ms)| LostHost { name, at_ms }).collect();
+    let lost = lost
+        .into_iter()
+        .map(|host| LostHost { name: host.name, at_ms: host.at_ms, resumes_until_ms: if_future(host.resumes_until_ms) })
+        .collect();
     let (state, margin_ms) = match gate {
         luna_cluster::LeaseState::Active { until_ms } => (HostState::Member, until_ms as i64 - now_ms() as i64),
         luna_cluster::LeaseState::Paused => (HostState::Paused, 0),
@@ -136,7 +154,8 @@ pub(super) fn status(mount: &MountState) -> Status {
         silent_luns: silent_luns(mount),
         full_luns: all_full_luns(mount),
         unwritten_bytes: mount.fs().map_or(0, |fs| fs.unwritten_bytes()),
-        discard: Some(mount.options.discards(sb)),
+        discard: Some(mount.volume().map_or_else(|| mount.options.discards(sb), |volume| volume.discards())),
+        discard_is_unsafe: mount.has_unsafe_discards.load(std::sync::atomic::Ordering::Relaxed),
         storage_full: mount.host.inspect(|c, _, _| c.is_storage_full()),
         damaged_register: mount.host.inspect(|c, _, _| c.blocking_register(now_ms())),
         freeze: mount.freezes.status(),

@@ -6,10 +6,11 @@ use crate::cluster::host::now_ms;
 use crate::commands::control::{Answer, Control};
 use crate::error::NodeError;
 use crate::links::mail::Mail;
-use crate::options::MountOptions;
+use crate::options::{DiscardMode, MountOptions};
 use crate::state::{MountState, RunningFs};
 use crossbeam_channel::{Receiver, unbounded};
 use luna_dlm::{CarriedLocks, LockCache, PosixClient};
+use luna_format::superblock::COMPAT_UNSAFE_DISCARD;
 use luna_format::{BlockNo, Incarnation, Slot, VolumeId};
 use luna_fs::fuse::{FuseMount, FuseOptions};
 use luna_fs::mount::{Fs, SavedFs};
@@ -74,6 +75,10 @@ pub(super) fn create_fs(
     };
     let epoch = mount.host.inspect(|c, _, _| c.epoch());
     let discard = mount.options.discards(&sb);
+    if mount.options.discard == DiscardMode::On && !discard {
+        (mount.options.report)(&format!("warning: the option 'discard' has no effect: {}", luna_control::status::UNSAFE_DISCARDS));
+    }
+    mount.has_unsafe_discards.store(sb.compat & COMPAT_UNSAFE_DISCARD != 0, Ordering::Relaxed);
     let cluster = Arc::new(Membership::new(mount, slot));
     let volume = Volume::new(VolumeConfig {
         sb,

@@ -104,6 +104,7 @@ pub(super) fn start_cluster(
         restarts: Restarts::default(),
         resumption: OnceLock::new(),
         resume_obstacle: Mutex::default(),
+        has_unsafe_discards: false.into(),
         loss: OnceLock::new(),
         departure: Departure::default(),
         ending: Arc::default(),

@@ -5,12 +5,12 @@
 //! - As in a restart, nothing waits without a time limit while requests are paused.
 
 use super::threads::{finish_within, poll_within};
-use crate::cluster::host::Witness;
+use crate::cluster::host::{RouterInput, Witness};
 use crate::commands::control::Socket;
 use crate::options::Supervision;
 use crate::state::MountState;
-use crate::state::resumption::Resumption;
-use luna_cluster::{Footprint, StopCause};
+use crate::state::resumption::{Limit, Resumption};
+use luna_cluster::{Footprint, Input, StopCause};
 use luna_fs::file::Mirror;
 use luna_fs::fuse::{FuseMount, resend};
 use luna_fs::mount::Fs;
@@ -46,10 +46,22 @@ impl Witness for Weak<MountState> {
     }
 }
 
+/// Lets the other hosts warn that the VMs of this one may return after a failure.
+pub(super) fn announce_limit(mount: &MountState) {
+    let seconds = mount.options.resume_limit().as_secs().try_into().unwrap_or(u32::MAX);
+    mount.host.post(RouterInput::Cluster(Input::ResumesWithin(seconds)));
+}
+
 /// From now on, this process exits rather than report the loss of the volume, if its note says that it is ready.
 pub(super) fn install(mount: &Arc<MountState>, fs: &Fs, supervision: &Supervision, mirror: &Arc<Mirror>) {
     let resumption = mount.resumption.get_or_init(|| Resumption::new(Arc::clone(mirror), Arc::clone(&supervision.supervisor)));
-    resumption.update(|note| note.supervisor_pid = Some(std::os::unix::process::parent_id()));
+    resumption.update(|note| {
+        note.supervisor_pid = Some(std::os::unix::process::parent_id());
+        note.heartbeat_ms = note.heartbeat_ms.max(mount.host.last_heartbeat_ms());
+        note.limit =
+            Some(Limit { ms: mount.options.resume_limit().as_millis() as u64, is_explicit: mount.options.resume_within.is_some() });
+    });
+    announce_limit(mount);
     let witness = Arc::downgrade(mount);
     // The note must name this daemon's journal before the ring counts its batches.
     mount.host.inspect(|core, _, _| core.footprint().into_iter().for_each(|footprint| witness.note_footprint(footprint)));

@@ -27,8 +27,10 @@ const MAX_RETRY_DELAY: Duration = Duration::from_secs(60);
 
 /// Call it before this host joins.
 pub(super) fn watch_membership(mount: &Arc<MountState>) {
-    if mount.options.supervision.is_some() {
-        mount.host.set_witness(Box::new(Arc::downgrade(mount)));
+    let Some(supervision) = &mount.options.supervision else { return };
+    mount.host.set_witness(Box::new(Arc::downgrade(mount)));
+    if supervision.mirror.is_some() {
+        mirroring::announce_limit(mount);
     }
 }
 
@@ -140,7 +142,7 @@ impl Readiness {
             note.volume = mount.volume_id;
             note.obstacle = obstacle;
             note.resumable_since = since.unwrap_or(note.resumable_since);
-            note.heartbeat_ms = mount.host.last_heartbeat_ms();
+            note.heartbeat_ms = note.heartbeat_ms.max(mount.host.last_heartbeat_ms());
             note.unmirrored_inodes = unmirrored_inodes;
         });
         !awaits_setting

@@ -1,7 +1,9 @@
 //! Takes over the FUSE connection of a daemon that has crashed or was evicted (`docs/internals/resume.md`). The new daemon joins as any mount
 //! does, so the cluster evicts, fences and recovers the old one as usual.
 //!
-//! Invariant: until the commit, an error leaves the mirror and the connection as they were, so that another daemon can try again.
+//! Invariants:
+//! - Until the commit, an error leaves the mirror and the connection as they were, so that another daemon can try again.
+//! - Neither the redo nor the commit begins after the time limit, whatever has interrupted the mount.
 
 use super::continuity::{self, refused};
 use super::file_system::{commands, start_background};
@@ -14,7 +16,7 @@ use crate::options::MountOptions;
 use crate::reports::history::tell;
 use crate::state::MountState;
 use crate::state::activity::unix_ms;
-use crate::state::resumption::Note;
+use crate::state::resumption::{Limit, Note};
 use luna_control::resume::{self, Interruption};
 use luna_format::cluster::{EVENT_NOT_RESUMED, EVENT_RESUMED};
 use luna_format::superblock::Superblock;
@@ -36,6 +38,39 @@ const MAX_EVENTS: usize = 8;
 const MAX_PATH_CHARS: usize = 256;
 /// The heartbeat in the note of a healthy daemon is younger than this.
 const MIN_STALL_MS: u64 = 3000;
+
+/// The end of the time in which a mount may be resumed.
+#[derive(Clone, Copy, Debug)]
+pub struct Deadline {
+    last_heartbeat_ms: u64,
+    limit: Limit,
+}
+
+impl Deadline {
+    /// The deadline of the daemon that has left this mirror. Releases before 0.6.0 have none.
+    pub fn of(mirror: &Mirror) -> Option<Self> {
+        let note = Note::read(mirror);
+        Some(Self { last_heartbeat_ms: note.last_heartbeat_ms(), limit: note.limit? })
+    }
+
+    /// Whether the mount option `resume_within` has set it.
+    pub fn is_explicit(self) -> bool {
+        self.limit.is_explicit
+    }
+
+    /// Fails if it has passed.
+    pub fn check(self) -> Result<(), NodeError> {
+        let gap_ms = now_ms().saturating_sub(self.last_heartbeat_ms);
+        if gap_ms <= self.limit.ms {
+            return Ok(());
+        }
+        Err(refused(&format!(
+            "the last heartbeat was {} s ago, so the VMs may have been started elsewhere (resume_within={}s)",
+            gap_ms.div_ceil(1000),
+            self.limit.ms / 1000
+        )))
+    }
+}
 
 /// A mount without a daemon.
 pub struct Interrupted<'a> {
@@ -76,6 +111,7 @@ impl Interrupted<'_> {
         if let Some(refusal) = note.refusal(&self.mirror) {
             return Err(refused(&refusal));
         }
+        self.require_time()?;
         if note.supervisor_pid.is_some_and(|pid| pid != std::os::unix::process::parent_id()) {
             return Err(refused("the supervisor has exited"));
         }
@@ -91,6 +127,10 @@ impl Interrupted<'_> {
         options.lun = luns.next().ok_or_else(|| refused("the previous daemon has named no LUN"))?;
         options.more_luns = luns.collect();
         Ok(())
+    }
+
+    fn require_time(&self) -> Result<(), NodeError> {
+        Deadline::of(&self.mirror).map_or(Ok(()), Deadline::check)
     }
 
     /// Fails unless the LUNs have the volume as the previous daemon has left it, or a later state. Call it before the first write.
@@ -111,11 +151,13 @@ impl Interrupted<'_> {
         let session = session.map_err(takeover_error)?;
         let listener = self.listener.try_clone().map_err(takeover_error)?;
         start_background(mount)?;
+        self.require_time()?;
         let mut reclaimed = fs.reclaim(&self.mirror, journal_end).map_err(|error| match error {
             ReclaimError::JournalTooShort => continuity::reverted("the journal lacks changes that were durable"),
             ReclaimError::VolumeLost(error) => error.into(),
         })?;
         continuity::require(mount, &fs.volume, &note)?;
+        self.require_time()?;
         reclaimed.lost.sort_by_key(|file| !file.is_disk);
         // A VM may depend on any file, such as an ISO image, but not on a log that was rotated away.
         let may_be_disk = |file: &&LostFile| match file.cause {
@@ -129,7 +171,7 @@ impl Interrupted<'_> {
         (self.commit)(&lost_disks).map_err(takeover_error)?;
         reclaimed.commit(&self.mirror);
         readiness::begin(mount);
-        self.record(mount, &reclaimed);
+        self.record(mount, &note, &reclaimed);
         let fuse = session.start(fs, &mount.options.dir).map_err(takeover_error)?;
         let _ = mount.disks.file_system.set(fuse.device().to_owned());
         // Their I/O on the loop path fails now, and no command can attach another image yet.
@@ -146,7 +188,7 @@ impl Interrupted<'_> {
         Ok((fuse, control))
     }
 
-    fn record(&self, mount: &MountState, reclaimed: &Reclaimed) {
+    fn record(&self, mount: &MountState, inherited: &Note, reclaimed: &Reclaimed) {
         let Some(resumption) = mount.resumption.get() else { return };
         let list = |lost: &LostFile| resume::LostFile {
             ino: lost.ino,
@@ -156,11 +198,12 @@ impl Interrupted<'_> {
             has_lost_lock: lost.has_lost_lock(),
             failed_processes: Vec::new(),
         };
-        let pause_ms = resumption.update(|note| {
+        let has_stalled = inherited.eviction.is_some() || inherited.heartbeat_ms + MIN_STALL_MS < self.since_ms;
+        let paused_at_ms = if has_stalled { inherited.last_heartbeat_ms().min(self.since_ms) } else { self.since_ms };
+        let pause_ms = now_ms().saturating_sub(paused_at_ms);
+        resumption.update(|note| {
             note.crash_is_fatal_until_ms = self.crash_is_fatal_until_ms;
-            let stalled_since = Some(std::mem::take(&mut note.heartbeat_ms)).filter(|ms| ms + MIN_STALL_MS < self.since_ms);
-            let last_heartbeat_ms = note.eviction.take().map(|eviction| eviction.last_heartbeat_ms).or(stalled_since).filter(|ms| *ms > 0);
-            let pause_ms = now_ms().saturating_sub(last_heartbeat_ms.unwrap_or(self.since_ms).min(self.since_ms));
+            note.eviction = None;
             note.last = Some(Interruption {
                 at_ms: unix_ms(),
                 cause: self.cause.clone(),
@@ -173,7 +216,6 @@ impl Interrupted<'_> {
             note.lost_files.retain(|old| self.mirror.has_failed_handle(old.ino) && reclaimed.lost.iter().all(|new| new.ino != old.ino));
             note.lost_files.splice(..0, reclaimed.lost.iter().map(list));
             note.lost_files.truncate(MAX_LISTED_FILES);
-            pause_ms
         });
         tracing::warn!(pause_ms, resumed = reclaimed.resumed.len(), lost = reclaimed.lost.len(), "resumed the open files");
         tell(mount, EVENT_RESUMED, pause_ms, &self.cause, "a host has resumed its open files");

@@ -96,6 +96,8 @@ pub(crate) struct MountState {
     pub(crate) resumption: OnceLock<resumption::Resumption>,
     /// Why it has none, although the mount options ask for `resume`.
     pub(crate) resume_obstacle: Mutex<Option<String>>,
+    /// The volume says that discards destroy its data.
+    pub(crate) has_unsafe_discards: std::sync::atomic::AtomicBool,
     /// The first cause for which this host has lost the volume, and its description. Only a mount with the option `resume` has it.
     pub(crate) loss: OnceLock<(StopCause, String)>,
     pub(crate) departure: Departure,
@@ -117,7 +119,8 @@ impl MountState {
             (self.options.resume != ResumeMode::Off).then(|| Resume { obstacle: Some(obstacle), ..Resume::default() })
         };
         let status = self.resumption.get().map(resumption::Resumption::status).or_else(without_mirror)?;
-        Some(Resume { is_automatic: self.options.resume == ResumeMode::Auto, ..status })
+        let within_seconds = self.options.resume_limit().as_secs();
+        Some(Resume { is_automatic: self.options.resume == ResumeMode::Auto, within_seconds, ..status })
     }
 
     /// From now on, a crash or an eviction ends the mount.

@@ -43,6 +43,14 @@ pub(crate) struct Eviction {
     pub(crate) last_heartbeat_ms: u64,
 }
 
+/// For how long after its last heartbeat a host may resume.
+#[derive(Clone, Copy, Debug, Deserialize, Serialize)]
+pub(crate) struct Limit {
+    pub(crate) ms: u64,
+    /// The mount option `resume_within` has set it.
+    pub(crate) is_explicit: bool,
+}
+
 /// What the next daemon needs besides the open files. `luna restart` passes it to other releases.
 #[derive(Clone, Default, Deserialize, Serialize)]
 #[serde(default)]
@@ -60,8 +68,10 @@ pub(crate) struct Note {
     /// Why nothing can ever be resumed again.
     pub(crate) end: Option<String>,
     pub(crate) eviction: Option<Eviction>,
-    /// A recent heartbeat, which shows whether the daemon had stalled before it was killed.
+    /// A recent heartbeat that has renewed the lease, of the last daemon that has served requests.
     pub(crate) heartbeat_ms: u64,
+    /// The limit of the mount, for its supervisor. Releases before 0.6.0 do not note it.
+    pub(crate) limit: Option<Limit>,
     pub(crate) crash_is_fatal_until_ms: u64,
     pub(crate) unmirrored_inodes: u64,
     /// A supervisor of release 0.4.0 that has been superseded would take the exit of the newer one for a crash of its daemon.
@@ -73,6 +83,11 @@ pub(crate) struct Note {
 impl Note {
     pub(crate) fn read(mirror: &Mirror) -> Self {
         serde_json::from_slice(&mirror.note()).unwrap_or_default()
+    }
+
+    /// Applications may have been waiting since then, and the other hosts may have taken this one for dead.
+    pub(crate) fn last_heartbeat_ms(&self) -> u64 {
+        self.eviction.as_ref().map_or(0, |eviction| eviction.last_heartbeat_ms).max(self.heartbeat_ms)
     }
 
     /// Why no daemon may resume from this state.
@@ -143,6 +158,7 @@ impl Resumption {
         let crash_is_fatal_for_seconds = note.crash_is_fatal_until_ms.saturating_sub(luna_lun::boottime_ms()).div_ceil(1000);
         Resume {
             is_automatic: false,
+            within_seconds: 0,
             unmirrored_inodes: mirror.unmirrored_inodes() as u64,
             obstacle: note.refusal(mirror),
             crash_is_fatal_for_seconds,

@@ -9,8 +9,9 @@ use super::child::{Daemon, LIVENESS_INTERVAL};
 use anyhow::{Context, Result, bail, ensure};
 use luna_client::processes::is_alive;
 use luna_control::names::STATE_FILE;
+use luna_node::mount::reclaim::Deadline;
 use luna_node::mount::restart::{CONTROL, FUSE};
-use luna_node::{Descriptors, resend};
+use luna_node::{Descriptors, Mirror, resend};
 use luna_sys::mapper::stale;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{MemfdFlags, memfd_create};
@@ -21,7 +22,7 @@ use std::os::fd::OwnedFd;
 use std::process::ExitStatus;
 use std::time::{Duration, Instant};
 
-/// As long as a mount waits for an NBD server.
+/// For a daemon of an earlier release, which notes no [`Deadline`].
 const MAX_WAIT: Duration = Duration::from_secs(600);
 /// With `on_evict`, the VMs can run elsewhere. This covers a path failover and the lease.
 const MAX_WAIT_WITH_ON_EVICT: Duration = Duration::from_secs(120);
@@ -42,7 +43,10 @@ pub(super) struct Rescuer {
 /// The time without a daemon.
 struct Gap {
     since_ms: u64,
-    deadline: Instant,
+    /// Counts from the last heartbeat. The new daemon checks it too, but not while it waits for the LUN.
+    deadline: Option<Deadline>,
+    /// Counts from now.
+    patience_ends: Option<Instant>,
     /// Commands recognize the gap by this file.
     _marker: OwnedFd,
 }
@@ -113,13 +117,21 @@ impl Rescuer {
     fn begin_gap(&self, since_ms: u64) -> Result<Gap> {
         // Commands take the process that has last called listen(2) for the daemon.
         rustix::net::listen(self.descriptor(CONTROL)?, libc::SOMAXCONN)?;
-        let limit = if self.kept.0.contains_key(ON_EVICT) { MAX_WAIT_WITH_ON_EVICT } else { MAX_WAIT };
-        Ok(Gap { since_ms, deadline: Instant::now() + limit, _marker: memfd_create(STATE_FILE, MemfdFlags::CLOEXEC)? })
+        let deadline = Deadline::of(&Mirror::open(&self.descriptor(MIRROR)?.try_clone()?.into())?);
+        let patience = match deadline {
+            Some(deadline) if deadline.is_explicit() => None,
+            _ if self.kept.0.contains_key(ON_EVICT) => Some(MAX_WAIT_WITH_ON_EVICT),
+            _ => Some(MAX_WAIT),
+        };
+        let patience_ends = patience.map(|patience| Instant::now() + patience);
+        Ok(Gap { since_ms, deadline, patience_ends, _marker: memfd_create(STATE_FILE, MemfdFlags::CLOEXEC)? })
     }
 
     fn require_time(&self, gap: &Gap, obstacle: &str) -> Result<()> {
         ensure!(self.is_connected(), "the volume was unmounted");
-        ensure!(Instant::now() < gap.deadline, "gave up after {} s: {obstacle}", (luna_lun::boottime_ms() - gap.since_ms) / 1000);
+        gap.deadline.map(Deadline::check).transpose()?;
+        let is_patient = gap.patience_ends.is_none_or(|end| Instant::now() < end);
+        ensure!(is_patient, "gave up after {} s: {obstacle}", (luna_lun::boottime_ms() - gap.since_ms) / 1000);
         Ok(())
     }
 

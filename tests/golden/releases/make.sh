@@ -230,6 +230,17 @@ unmount_hosts() {
     daemons=()
 }
 
+# Adds the failed check `discard` to the verdict on a LUN, in the format of tools/certify/src/sealed.rs. `luna mkfs` then sets compatible bit 2.
+fail_discard_check() {
+    python3 - "$1" <<'END'
+import json, struct, sys, zlib
+verdict = json.dumps({"failed": ["discard"], "hosts": 1}).encode()
+with open(sys.argv[1], "r+b") as lun:
+    lun.seek(128 << 10)
+    lun.write((b"lunacert" + struct.pack("<II", len(verdict), zlib.crc32(verdict)) + verdict).ljust(4096, b"\0"))
+END
+}
+
 make_clean_volume() {
     local free_bytes
     create_luns clean
@@ -294,6 +305,7 @@ make_dirty_volume() {
     local open_file
     create_luns dirty
     certify_luns "${luns[@]}"
+    fail_discard_check "${luns[1]}"
     "$luna" mkfs --yes ${wanted_level:+--compatible} --slots 4 --label dirty --stripe "${luns[@]}" >/dev/null
     mount_host a 61001
     mount_host b 61002

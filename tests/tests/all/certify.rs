@@ -324,6 +324,65 @@ fn a_volume_does_not_take_an_unsafe_lun_unasked() -> Result {
     c.finish()
 }
 
+/// Mounts a volume, deletes every other of some images, and trims it. Returns what the commands have said, and whether the rest is intact.
+fn delete_images(c: &Cluster, lun: &str, options: &str) -> Result<(String, bool)> {
+    let dir = c.dir.join("volume");
+    fs::create_dir_all(&dir)?;
+    let shown = dir.display().to_string();
+    let mut said = luna(&["mount", lun, &shown, "--listen", "127.0.0.1:0", "-o", options])?.ok("mount")?.err;
+    let content = vec![7; (3 << 19) + 4096];
+    let images: Vec<_> = (0..8).map(|number| dir.join(format!("{number}.raw"))).collect();
+    for image in &images {
+        fs::write(image, &content)?;
+        File::open(image)?.sync_all()?;
+    }
+    images.iter().step_by(2).try_for_each(fs::remove_file)?;
+    for command in ["status", "doctor", "trim"] {
+        let output = luna(&[command, &shown])?;
+        said += &(output.out + &output.err);
+    }
+    luna(&["umount", "--force", &shown])?;
+    let is_mounted = luna(&["mount", lun, &shown, "-o", "standalone"])?.code == 0;
+    let is_intact = is_mounted && images.iter().skip(1).step_by(2).all(|image| fs::read(image).is_ok_and(|found| found == content));
+    luna(&["umount", &shown])?;
+    Ok((said, is_intact))
+}
+
+#[test]
+fn a_volume_remembers_that_discards_destroy_its_data() -> Result {
+    let c = empty_lun("certify-discards", Kind::Luna)?;
+    let liar = Liar::start(&c.dir, Lie::DiscardsTooMuch)?;
+    report(&liar.lun, 1, &[], 3)?;
+    for flag in ["--yes", "--force"] {
+        let made = luna(&["mkfs", &liar.lun, "--slots", "2", flag])?.ok("mkfs")?.out;
+        ensure!(made.contains("from luna certify: no discards"), "{made}");
+    }
+    let (said, is_intact) = delete_images(&c, &liar.lun, "discard")?;
+    ensure!(is_intact && !said.contains("luna discard,"), "{said}");
+    for words in ["the option 'discard' has no effect", "the volume is not trimmed", "off: luna certify", "mount with discard=force"] {
+        ensure!(said.contains(words), "'{words}' is missing: {said}");
+    }
+    let (said, is_intact) = delete_images(&c, &liar.lun, "discard=force")?;
+    ensure!(!is_intact && said.contains("forced, although"), "{said}");
+    c.discard();
+    Ok(())
+}
+
+#[test]
+fn a_volume_learns_the_verdict_of_an_added_lun() -> Result {
+    let c = Cluster::with("certify-learn", Setup { bytes: 1 << 30, hosts: 2, slots: 2, ..Setup::default() })?;
+    let liar = Liar::start(&c.dir, Lie::DiscardsTooMuch)?;
+    let [first, second] = [0, 1].map(|host| c.hosts[host].dir.display().to_string());
+    report(&liar.lun, 1, &[], 3)?;
+    luna(&["volume", "add", &first, &liar.lun, "--force"])?.ok("volume add")?;
+    ensure!(luna(&["trim", &second])?.ok("trim")?.err.contains("the volume is not trimmed"));
+    c.umount(1)?;
+    c.command(c.mount_command(1, &c.hosts[1].name).args(["-o", "discard"]))?.ok("mount")?;
+    let status = c.ask_status(1)?;
+    ensure!(status.discard_is_unsafe && status.discard == Some(false), "{}", status.json);
+    c.finish()
+}
+
 /// Neither host can tell the other one anything.
 #[test]
 fn a_host_that_wakes_up_leaves_a_new_volume_alone() -> Result {

@@ -2,7 +2,7 @@
 //!
 //! The mark is in block 0, so every release of `luna mkfs` sees that the LUN is not empty. The verdict lies beyond what they scan.
 
-use crate::finding::Advice;
+use crate::finding::{Advice, Check};
 use crate::layout::{RENDEZVOUS_OFFSET, TEST_AREA_OFFSET, VERDICT_OFFSET};
 use crate::sealed::{self, BLOCK};
 use luna_lun::{Disk, Durability, Result};
@@ -20,6 +20,18 @@ pub struct Certificate {
     pub failed: Vec<String>,
     /// The number of hosts in the run that found these failures.
     pub hosts: usize,
+}
+
+impl Certificate {
+    /// A verdict of which only this much is known.
+    pub fn of_unsafe_discards() -> Self {
+        Self { failed: vec![Check::DISCARD.name.into()], ..Self::default() }
+    }
+
+    /// Whether discards destroy data on the LUN.
+    pub fn has_unsafe_discards(&self) -> bool {
+        self.failed.iter().any(|check| check == Check::DISCARD.name)
+    }
 }
 
 /// Whether a run has started and not finished. The mark counts only if the rest of its block is empty, because `sfdisk` and other tools

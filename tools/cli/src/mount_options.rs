@@ -2,9 +2,9 @@
 
 use anyhow::{Context, Result, bail, ensure};
 use luna_control::resume::ResumeMode;
-use luna_node::options::CacheBudget;
+use luna_node::options::{CacheBudget, DiscardMode};
 use luna_sys::lane::MAX_LANES;
-use std::{net::SocketAddr, path::Path, path::PathBuf};
+use std::{net::SocketAddr, path::Path, path::PathBuf, time::Duration};
 
 /// Options that fstab, systemd and mount(8) use themselves, or that change nothing here.
 const IGNORED: &[&str] = &[
@@ -52,6 +52,10 @@ const IGNORED: &[&str] = &[
 /// The same for options with a value. The last two come from the mount table.
 const IGNORED_KEYS: &[&str] = &["comment", "user", "helper", "uhelper", "user_id", "group_id"];
 
+/// Earlier releases ignore an option with this prefix.
+const HIDING_PREFIX: &str = "x-luna.";
+const RESUME_LIMITS: std::ops::RangeInclusive<Duration> = Duration::from_secs(5)..=Duration::from_secs(86_400);
+
 /// The error for an option that Luna does not know.
 #[derive(Debug, thiserror::Error)]
 #[error("unknown mount option '{0}'; see 'luna mount --help'")]
@@ -70,8 +74,8 @@ pub struct Settings {
     pub security_options: Vec<String>,
     /// `standalone`: never write to the LUN, and join no cluster.
     pub standalone: bool,
-    /// `discard`, `nodiscard`: whether to discard freed blocks on the LUN.
-    pub discard: Option<bool>,
+    /// `discard`, `discard=force`, `nodiscard`: whether to discard freed blocks on the LUN.
+    pub discard: DiscardMode,
     /// `sync`: every change is durable when the call returns.
     pub sync: bool,
     /// `dirsync`: changes of directories are durable when the call returns.
@@ -114,6 +118,8 @@ pub struct Settings {
     pub quick_evict: bool,
     /// `resume`, `resume=auto`, `noresume`: whether open files survive a crash of the daemon and an eviction.
     pub resume: ResumeMode,
+    /// `resume_within=`: for how long after the last heartbeat.
+    pub resume_within: Option<Duration>,
     /// `preempt_abort=`: whether to fence with PREEMPT AND ABORT; `None` is `auto`.
     pub preempt_abort: Option<bool>,
     /// `fence_qmp=`: the control socket of the `qemu-storage-daemon` that serves the LUN.
@@ -144,6 +150,15 @@ fn unquoted(value: &str) -> &str {
     value.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')).unwrap_or(value)
 }
 
+fn is_unknown_to_earlier_releases(option: &str) -> bool {
+    option.starts_with("resume_within=") || option.starts_with("discard=")
+}
+
+/// An option as the command line of a daemon has it, which an earlier release must accept after a downgrade.
+pub fn for_daemon(option: &str) -> String {
+    if is_unknown_to_earlier_releases(option) { format!("{HIDING_PREFIX}{option}") } else { option.to_owned() }
+}
+
 fn is_for_other_programs(option: &str) -> bool {
     option.starts_with("x-") || option.starts_with("X-")
 }
@@ -164,6 +179,7 @@ impl Settings {
             self.resume = mode;
             return Ok(());
         }
+        let word = word.strip_prefix(HIDING_PREFIX).filter(|option| is_unknown_to_earlier_releases(option)).unwrap_or(word);
         match word.split_once('=').map(|(key, value)| (key, unquoted(value))) {
             Some(("lun", v)) if self.more_luns.iter().any(|known| known == v) => {}
             Some(("lun", v)) => self.more_luns.push(v.into()),
@@ -184,6 +200,8 @@ impl Settings {
             Some(("on_evict", v)) => self.on_evict = Some(v.into()),
             Some(("fence_qmp", v)) => self.fence_qmp = Some(v.into()),
             Some(("fence_cmd", v)) => self.fence_cmd = Some(v.into()),
+            Some(("discard", "force")) => self.discard = DiscardMode::Forced,
+            Some(("resume_within", v)) => self.resume_within = Some(resume_limit(v)?),
             Some(("fence", "lease")) => self.fence_lease = true,
             Some(("fence", "watchdog")) => self.fence_watchdog = true,
             Some(("preempt_abort", v)) if v.eq_ignore_ascii_case("auto") => self.preempt_abort = None,
@@ -196,8 +214,8 @@ impl Settings {
                 "standalone" => self.standalone = true,
                 "quick_evict" => self.quick_evict = true,
                 "trust_lun" => self.trust_lun = true,
-                "discard" => self.discard = Some(true),
-                "nodiscard" => self.discard = Some(false),
+                "discard" => self.discard = DiscardMode::On,
+                "nodiscard" => self.discard = DiscardMode::Off,
                 "sync" => self.sync = true,
                 "async" => self.sync = false,
                 "suid" => self.suid = true,
@@ -232,6 +250,12 @@ fn lane_count(text: &str) -> Result<Option<usize>> {
     Ok(count)
 }
 
+fn resume_limit(text: &str) -> Result<Duration> {
+    let limit = luna_client::duration::parse(text).ok().filter(|limit| RESUME_LIMITS.contains(limit));
+    let limit = limit.with_context(|| format!("resume_within={text}: expected a time from 5s to 24h, such as 90s or 5min"))?;
+    Ok(Duration::from_secs(limit.as_secs()))
+}
+
 fn cache_budget(text: &str) -> Result<CacheBudget> {
     let bytes = luna_client::size::parse(text).map_err(|error| anyhow::anyhow!("cache={text}: {error}"))?;
     CacheBudget::new(bytes)
@@ -249,7 +273,7 @@ mod tests {
     #[test]
     fn fstab_options_are_parsed() {
         let s = settings(&words("rw,discard,_netdev,nofail,x-systemd.automount,name=kvm1,listen=10.0.0.1:7000")).expect("all known");
-        assert!(s.discard == Some(true) && !s.read_only && !s.suid);
+        assert!(s.discard == DiscardMode::On && !s.read_only && !s.suid);
         assert_eq!((s.name.as_deref(), s.listen.as_deref()), (Some("kvm1"), Some("10.0.0.1:7000")));
         assert!(settings(&words("ro,suid,dev")).expect("all known").read_only);
         assert_eq!(settings(&words("dirsync")).expect("all known"), Settings { dirsync: true, ..Settings::default() });

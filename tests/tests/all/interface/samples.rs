@@ -52,7 +52,8 @@ pub(super) fn status() -> Value {
         restarting: true,
         ..Member::default()
     };
-    let evicted = Member { state: "evicted".into(), replay_error: "a read has failed".into(), ..Member::default() };
+    let evicted =
+        Member { state: "evicted".into(), replay_error: "a read has failed".into(), resumes_until_ms: Some(0), ..Member::default() };
     let status = Status {
         slot: Some(0),
         reason: "evicted".into(),
@@ -72,10 +73,11 @@ pub(super) fn status() -> Value {
             ..AttachedDisk::default()
         }],
         conflicts: vec![Conflict { slots: vec![0], ..Conflict::default() }],
-        lost: vec![LostHost::default()],
+        lost: vec![LostHost { resumes_until_ms: Some(0), ..LostHost::default() }],
         silent_luns: vec![silent_lun()],
         full_luns: vec![String::new()],
         discard: Some(false),
+        discard_is_unsafe: true,
         damaged_register: Some(0),
         freeze: Some(Freeze::default()),
         times: Some(times()),

@@ -25,7 +25,7 @@ fn a_lun_that_is_added_during_or_just_before_the_gap_costs_no_file() -> Result {
 }
 
 /// A loop device on the LUN, which the kernel removes when its last user has closed it.
-fn loop_device(cluster: &Cluster) -> Result<(String, File)> {
+pub(super) fn loop_device(cluster: &Cluster) -> Result<(String, File)> {
     let device = tool("losetup", &["--find", "--show", &cluster.lun_file().to_string_lossy()])?.trim().to_owned();
     let open = File::open(&device)?;
     tool("losetup", &["-d", &device]).map(|_| (device, open))

@@ -1,5 +1,6 @@
 //! The mount option `resume`: applications keep their files after a crash of the daemon or an eviction.
 
+mod deadline;
 mod enabling;
 mod evictions;
 mod guests;

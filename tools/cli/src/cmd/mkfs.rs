@@ -115,7 +115,11 @@ fn examine(args: &MkfsArgs, names: &[&str]) -> Result<Contents> {
             continue;
         }
         let content = existing_content(&*lun.disk).with_context(unreadable)?;
-        found.preset.add(name, luna_certify::mark::certificate(&*lun.disk).with_context(unreadable)?.filter(|_| content.is_none()));
+        let verdict = match content {
+            None => luna_certify::mark::certificate(&*lun.disk).with_context(unreadable)?,
+            Some(_) => super::certify::content::verdict_of_volume(&*lun.disk),
+        };
+        found.preset.add(name, verdict);
         let Some(content) = content else { continue };
         match users(name, &*lun.disk)? {
             Users::OfVolume(luns) => {

@@ -294,6 +294,7 @@ fn mount_options(args: &MountArgs, settings: &Settings, report: fn(&str)) -> Res
     options.read_only = settings.read_only;
     options.report = report;
     options.resume = if settings.read_only && settings.resume == ResumeMode::On { ResumeMode::Off } else { settings.resume };
+    options.resume_within = settings.resume_within;
     options.discard = settings.discard;
     options.sync = settings.sync;
     options.dirsync = settings.dirsync;

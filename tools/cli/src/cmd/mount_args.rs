@@ -16,6 +16,7 @@ const MOUNT_HELP: &str = "Mount options:
                      LUN. Specify all other LUNs of the snapshot with lun=
   discard, nodiscard Whether to discard freed blocks on the LUN (default: only if 'luna certify'
                      recommended it before 'luna mkfs')
+  discard=force      Discard even if 'luna certify' has found that this destroys data
   sync               Make every write and other change durable before it returns, for
                      applications that never flush (slow; implies dirsync)
   dirsync            Make create, rename, link and unlink durable before they return
@@ -37,6 +38,8 @@ const MOUNT_HELP: &str = "Mount options:
                      has used their images meanwhile. Needs Linux 6.9 and feature level 9
   resume=auto        The same wherever it is known to work safely, and no warning elsewhere;
                      'luna doctor' explains the decision (default: noresume)
+  resume_within=TIME Resume only within this time of the host's last heartbeat (default: 30s with
+                     resume=auto, 10min with resume)
   on_evict=PROGRAM   Program to run when this host has lost the volume for good. It receives the
                      mount point and the reason. /usr/libexec/luna/stop-vms kills the VMs that use
                      the volume, so that HA restarts them, and mounts it again from /etc/fstab
@@ -130,8 +133,9 @@ impl MountArgs {
     /// The command line of a daemon with these arguments and their settings.
     pub fn for_daemon(&self, settings: &Settings) -> Result<Vec<OsString>> {
         let mut words: Vec<OsString> = vec!["mount".into(), "--daemon".into(), (&self.lun).into(), (&self.dir).into()];
-        let others = self.options.iter().map(String::as_str).filter(|option| ResumeMode::of_option(option).is_none());
-        let options: Vec<&str> = others.chain(settings.resume.daemon_option()).collect();
+        let given = mount_options::split(&self.options)?;
+        let others = given.iter().map(String::as_str).filter(|option| ResumeMode::of_option(option).is_none());
+        let options: Vec<String> = others.chain(settings.resume.daemon_option()).map(mount_options::for_daemon).collect();
         let flags = [
             ("--name", settings.name.as_ref().map(OsString::from)),
             ("--listen", settings.listen.as_ref().map(OsString::from)),

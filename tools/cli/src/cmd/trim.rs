@@ -46,6 +46,9 @@ pub fn run(args: &TrimArgs) -> Result<()> {
     let mut position = Some((0, 0));
     while let Some((group, segment)) = position {
         let done = daemon::ask_recent::<Trimmed>(&mount.dir, &Command::Trim { group, segment }, STEP_TIMEOUT)?;
+        if done.is_unsafe {
+            bar.suspend(|| eprintln!("luna: warning: the volume is not trimmed: {}", luna_control::status::UNSAFE_DISCARDS));
+        }
         bytes += done.bytes;
         bar.set_length(done.groups);
         bar.set_position(done.next.map_or(0, |(group, _)| group));

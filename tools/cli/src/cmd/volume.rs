@@ -1,6 +1,7 @@
 //! `luna volume`: shows, adds, replaces and removes the LUNs of a volume while all hosts use it. The daemon does the work
 //! (`node/src/luns/changes.rs`, `node/src/luns/mover.rs`); this command shows how far it is.
 
+use super::certify::content::require_fit;
 use crate::output::table::{self, fitted, left, right};
 use crate::output::terminal::bar_style;
 use anyhow::{Context, Result, ensure};
@@ -153,11 +154,6 @@ pub fn run(args: &VolumeArgs) -> Result<()> {
         }
     }
     Ok(())
-}
-
-/// Fails if `luna certify` tests the new LUN, or has found it unsafe.
-fn require_fit(dir: &Path, lun: &str, is_forced: bool) -> Result<()> {
-    super::certify::content::require_fit(lun, is_forced, luna_client::daemon::status(dir)?.discard.unwrap_or(false))
 }
 
 /// The mount point, if its LUNs answer.

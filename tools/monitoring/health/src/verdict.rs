@@ -98,6 +98,8 @@ pub enum Kind {
     LowMetadataSpace,
     /// A recovered host has not mounted the volume again.
     Missing,
+    /// A failed host may still return with its VMs.
+    MayResume,
     /// A host can be reached only through the LUN.
     NoConnection,
     /// The network drops messages to a host.
@@ -167,6 +169,7 @@ impl Kind {
             Self::LowSpace => "guests will get write errors when the volume is full",
             Self::LowMetadataSpace => "is left for metadata",
             Self::Missing => "it has not mounted the volume since",
+            Self::MayResume => "may still resume its VMs until",
             Self::NoConnection => "messages go through the LUN, which slows down locking",
             Self::LossyNetwork => "the network is dropping messages to",
             Self::ReplicationLate => "replication is late for",
@@ -201,7 +204,7 @@ impl Kind {
             Self::CannotResume => "VMs would not survive a crash",
             Self::DeletedInUse => "An image was deleted",
             Self::TwoWriters => "Two hosts write to the same image",
-            Self::BeingFenced | Self::BeingReplayed | Self::Silent | Self::NotLeft | Self::Missing => "A host has failed",
+            Self::BeingFenced | Self::BeingReplayed | Self::Silent | Self::NotLeft | Self::Missing | Self::MayResume => "A host has failed",
             Self::WriteInStorage | Self::CannotBeFenced | Self::FenceInDoubt | Self::ReplayFailing => "Recovery is stuck",
             Self::LowSpace | Self::StorageFull => "The volume is full",
             Self::LowMetadataSpace => "Metadata has no room",
@@ -275,6 +278,7 @@ pub fn without_links(r: &Status, target: &str) -> Vec<Problem> {
         hosts_that_have_not_left,
         fencing,
         space,
+        hosts_that_may_resume,
         lost_hosts,
         small_cache,
         ineffective_attachments,
@@ -441,6 +445,7 @@ fn full(r: &Status, target: &str) -> Vec<Problem> {
     };
     let deleting = match r.discard {
         Some(true) => ". Deleting images that have no snapshots also frees space, if the storage supports discard".to_owned(),
+        Some(false) if r.discard_is_unsafe => String::new(),
         // The volume is mounted without the `discard` option.
         Some(false) => format!(". To reclaim the space of deleted images, run: luna trim {}", word(target)),
         None => String::new(),
@@ -692,6 +697,21 @@ fn metadata_space(r: &Status, target: &str) -> Vec<Problem> {
         "delete the snapshots of busy images, then run: luna defrag --in-place {dir}; or extend the LUN, then run: luna grow {dir}"
     );
     problem(Kind::LowMetadataSpace, Health::Degraded, why, action)
+}
+
+/// Luna notices a new writer of the same image, but not a VM that was recovered on an overlay, a clone or a copy.
+fn hosts_that_may_resume(r: &Status, _: &str) -> Vec<Problem> {
+    let failed = r.members.iter().map(|host| (&host.name, host.resumes_until_ms));
+    let recovered = r.lost.iter().map(|host| (&host.name, host.resumes_until_ms));
+    let one = |(host, until_ms): (&String, Option<u64>)| {
+        let time = local_time::from_unix_ms(until_ms?.next_multiple_of(1000) as i64)?;
+        let why = format!("{host} has failed, but may still resume its VMs until {time}");
+        let action = format!(
+            "until then, start them elsewhere only from their own images; power off {host} before you use an overlay, a clone or a backup"
+        );
+        Some(Problem { kind: Kind::MayResume, health: Health::Recovering, why, action })
+    };
+    failed.chain(recovered).filter_map(one).collect()
 }
 
 /// Recovered hosts that have not returned. The volume is healthy, but the administrator should know.

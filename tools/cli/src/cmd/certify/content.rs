@@ -5,11 +5,19 @@
 
 use crate::output::terminal::bar_style;
 use anyhow::{Context, Result, bail, ensure};
-use luna_certify::mark;
+use luna_certify::mark::{self, Certificate};
+use luna_client::daemon;
 use luna_client::luns::content::{existing_content, require_unused_here};
 use luna_client::luns::open;
+use luna_control::Command;
+use luna_format::superblock::COMPAT_UNSAFE_DISCARD;
 use luna_label::superblock::{SuperblockError, read_superblock};
 use luna_lun::Disk;
+use std::path::Path;
+use std::time::Duration;
+
+/// The daemon may wait for a command of another host.
+const VERDICT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Describes the LUN's content, or returns `None` if it is empty or another host has begun to test it. Fails if the LUN must not be
 /// overwritten. Writes nothing.
@@ -84,22 +92,32 @@ pub fn require_no_run(name: &str, disk: &dyn Disk, result: &str) -> Result<()> {
     Ok(())
 }
 
-/// Fails if a mounted volume must not use this LUN, because it is being tested or was found unsafe. `discards` is whether this host has
-/// mounted the volume with discards.
-pub fn require_fit(name: &str, is_forced: bool, discards: bool) -> Result<()> {
+/// Fails if the volume on `dir` must not use this LUN, because it is being tested or was found unsafe. If it may use one whose discards are
+/// unsafe, the volume first records that verdict.
+pub fn require_fit(dir: &Path, name: &str, is_forced: bool) -> Result<()> {
     // the daemon says why a LUN cannot be opened
     let Ok(lun) = open::open_one(name, true) else { return Ok(()) };
     require_no_run(name, &*lun.disk, "nothing was changed")?;
     let is_current = mark::is_set(&*lun.disk)? || existing_content(&*lun.disk)?.is_none();
-    let failed = mark::certificate(&*lun.disk)?.filter(|_| is_current).unwrap_or_default().failed;
-    let has_bad_discards = failed.iter().any(|check| check == "discard");
+    let certificate = if is_current { mark::certificate(&*lun.disk)? } else { verdict_of_volume(&*lun.disk) }.unwrap_or_default();
+    let has_bad_discards = certificate.has_unsafe_discards();
+    let discards = daemon::status(dir)?.discard.unwrap_or(false);
+    let failed = certificate.failed;
     let found = format!("luna certify has found {name} unsafe: {}; nothing was changed", failed.join(", ").replace(char::is_control, "?"));
     ensure!(!discards || !has_bad_discards, "{found}. Mount with -o nodiscard on all hosts first");
     ensure!(is_forced || failed.is_empty(), "{found}. Use --force to accept it anyway");
     if has_bad_discards {
+        daemon::ask_recent::<serde_json::Value>(dir, &Command::ForbidDiscards, VERDICT_TIMEOUT)?;
         eprintln!(
-            "luna: warning: discards destroy data on {name}; from now on, mount with -o nodiscard on every host, including in /etc/fstab"
+            "luna: warning: discards destroy data on {name}, so later mounts send none; if another host has mounted the volume with discards, \
+             run 'luna restart' there now"
         );
     }
     Ok(())
+}
+
+/// What the volume on a LUN remembers of a verdict, so that overwriting the volume does not lose it.
+pub fn verdict_of_volume(disk: &dyn Disk) -> Option<Certificate> {
+    let (_, sb) = read_superblock(disk).ok()?;
+    (sb.compat & COMPAT_UNSAFE_DISCARD != 0).then(Certificate::of_unsafe_discards)
 }

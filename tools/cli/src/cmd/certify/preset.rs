@@ -5,7 +5,7 @@
 use luna_certify::Advice;
 use luna_certify::mark::Certificate;
 use luna_format::cluster::{FEATURE_LEVEL, Settings};
-use luna_format::superblock::{COMPAT_DISCARD, COMPAT_NEWEST_LEVEL};
+use luna_format::superblock::{COMPAT_DISCARD, COMPAT_NEWEST_LEVEL, COMPAT_UNSAFE_DISCARD};
 
 /// The verdicts of the LUNs of a new volume.
 #[derive(Default)]
@@ -24,6 +24,10 @@ impl Preset {
         Advice { discard: all.clone().all(|advice| advice.discard), ..all.fold(Advice::default(), Advice::and) }
     }
 
+    fn has_unsafe_discards(&self) -> bool {
+        self.luns.iter().filter_map(|(_, one)| one.as_ref()).any(Certificate::has_unsafe_discards)
+    }
+
     /// The compatible features and the settings of the volume.
     pub fn for_volume(&self, is_compatible: bool) -> (u64, Settings) {
         let advice = self.advice();
@@ -36,7 +40,13 @@ impl Preset {
             // the first host raises the level only in a volume without records
             settings.level = FEATURE_LEVEL;
         }
-        ((if is_compatible { 0 } else { COMPAT_NEWEST_LEVEL }) | (if advice.discard { COMPAT_DISCARD } else { 0 }), settings)
+        let level_bit = if is_compatible { 0 } else { COMPAT_NEWEST_LEVEL };
+        let discard_bit = match (self.has_unsafe_discards(), advice.discard) {
+            (true, _) => COMPAT_UNSAFE_DISCARD,
+            (false, true) => COMPAT_DISCARD,
+            (false, false) => 0,
+        };
+        (level_bit | discard_bit, settings)
     }
 
     /// Names the LUNs that were found unsafe.
@@ -55,8 +65,18 @@ impl Preset {
             return;
         }
         let advice = self.advice();
-        let taken: Vec<String> = advice.settings().into_iter().chain(advice.discard.then(|| "discard".into())).collect();
-        println!("from luna certify: {}", if taken.is_empty() { "the default settings are suitable".into() } else { taken.join(", ") });
+        let mut taken = advice.settings();
+        if self.has_unsafe_discards() {
+            taken.push("no discards, even with the mount option discard".into());
+        } else if advice.discard {
+            taken.push("discard".into());
+        }
+        let is_safe = self.luns.iter().filter_map(|(_, one)| one.as_ref()).all(|one| one.failed.is_empty());
+        if !taken.is_empty() {
+            println!("from luna certify: {}", taken.join(", "));
+        } else if is_safe {
+            println!("from luna certify: the default settings are suitable");
+        }
         if advice.needs_fence_option {
             println!("the LUN cannot fence: mount with -o fence_cmd=PROGRAM or -o fence=watchdog");
         }
@@ -80,5 +100,7 @@ mod tests {
         preset.add("c", None);
         let settings = Settings { lease_ms: 30_000, level: FEATURE_LEVEL, ..Settings::default() };
         assert_eq!(preset.for_volume(false), (COMPAT_NEWEST_LEVEL, settings));
+        preset.add("d", Some(Certificate::of_unsafe_discards()));
+        assert_eq!(preset.for_volume(false), (COMPAT_NEWEST_LEVEL | COMPAT_UNSAFE_DISCARD, settings));
     }
 }

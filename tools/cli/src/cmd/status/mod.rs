@@ -284,7 +284,7 @@ fn table(r: &Status, replication: &Replication, protection: &Protection, ha: &Ha
     if let Some(outage) = &r.outage {
         row("outages", outage_text(outage));
     }
-    r.resume.iter().flat_map(|state| resume::rows(state, !r.disks.is_empty())).for_each(|(name, text)| row(name, text));
+    r.resume.iter().flat_map(|state| resume::rows(state, r)).for_each(|(name, text)| row(name, text));
     if let Some(s) = &r.space {
         let used = s.total_bytes.saturating_sub(s.free_bytes);
         row("space", format!("{} of {} in use, {} free", human(used), human(s.total_bytes), human(s.free_bytes)));
@@ -297,6 +297,11 @@ fn table(r: &Status, replication: &Replication, protection: &Protection, ha: &Ha
     }
     if let Some(files) = r.counters.as_ref().and_then(|counters| counters.files.as_ref()) {
         background::rows(files).into_iter().for_each(|(name, text)| row(name, text));
+    }
+    match (r.discard_is_unsafe, r.discard) {
+        (true, Some(true)) => row("discard", "forced, although luna certify has found that discards destroy data on this storage".into()),
+        (true, _) => row("discard", format!("off: {}", luna_control::status::UNSAFE_DISCARDS)),
+        (false, _) => {}
     }
     if r.volume.more_bytes > 0 {
         row("grow", format!("the LUN has {} more than the volume; run 'luna grow DIR' to use it", human(r.volume.more_bytes)));

@@ -1,20 +1,35 @@
 //! The rows of `luna status` about the mount option `resume`.
 
-use luna_client::duration::approximate;
+use luna_client::duration::{approximate, in_whole_units};
 use luna_client::paste::word;
+use luna_control::Status;
 use luna_control::resume::Resume;
 
+/// What a new daemon needs to start, to join and to reclaim its files.
+const TAKEOVER_SECONDS: u64 = 5;
+
 /// The name and the text of each row.
-pub(super) fn rows(resume: &Resume, has_attached_images: bool) -> Vec<(&'static str, String)> {
+pub(super) fn rows(resume: &Resume, status: &Status) -> Vec<(&'static str, String)> {
     let readiness = match resume.crash_is_fatal_for_seconds {
         _ if resume.obstacle.is_some() => "not possible".to_owned(),
+        0 if resume.within_seconds > 0 => {
+            format!("ready: open files survive a daemon crash or an eviction of up to {}", in_whole_units(resume.within_seconds))
+        }
         0 => "ready: open files survive a daemon crash or an eviction".to_owned(),
         seconds => format!("ready for an eviction, but another crash within {seconds} s would end the mount"),
     };
     let is_silent = resume.is_automatic && resume.obstacle.is_some();
     let mut rows = Vec::from_iter((!is_silent).then_some(("resume", readiness)));
-    if has_attached_images && resume.obstacle.is_none() {
+    if !status.disks.is_empty() && resume.obstacle.is_none() {
         rows.push(("", "the attached images would not survive".to_owned()));
+    }
+    let slowest_seconds = status.timing.wait.div_ceil(1000) + TAKEOVER_SECONDS;
+    if resume.obstacle.is_none() && (1..slowest_seconds).contains(&resume.within_seconds) {
+        let advice = format!("mount with resume_within={}s", 2 * slowest_seconds);
+        rows.push((
+            "",
+            format!("without another host or exact fencing, a crash takes {slowest_seconds} s and would end the mount; {advice}"),
+        ));
     }
     if resume.unmirrored_inodes > 0 {
         rows.push(("", format!("no room to track {} closed files; a bind mount of one would become stale", resume.unmirrored_inodes)));

@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 /// Names that the kernel gives in the order in which it finds the devices.
 const CHANGING: [&str; 8] = ["sd", "vd", "xvd", "hd", "dm-", "nvme", "nbd", "loop"];
 /// The options of the fstab line in `docs/install.md`.
-const RECOMMENDED_OPTIONS: &str = "discard,_netdev,noauto,x-luna.wait,x-systemd.mount-timeout=10min";
+const RECOMMENDED_OPTIONS: &str = "_netdev,noauto,x-luna.wait,x-systemd.mount-timeout=10min";
 const UNITS: &str = "etc/systemd/system";
 
 /// A line of `/etc/fstab` that mounts a Luna volume.
@@ -185,14 +185,9 @@ pub(super) fn boot_mount(scene: &Scene) -> Vec<Finding> {
             };
             let [device, escaped_dir] = [&device, &dir].map(|field| field.replace(' ', "\\040"));
             let resume = scene.status().resume.as_ref().map_or("", |resume| if resume.is_automatic { "resume=auto," } else { "resume," });
-            let advice = format!("add this line to /etc/fstab: {device} {escaped_dir} luna {resume}{RECOMMENDED_OPTIONS} 0 0");
+            let discard = if scene.status().discard == Some(true) && !scene.status().discard_is_unsafe { "discard," } else { "" };
+            let advice = format!("add this line to /etc/fstab: {device} {escaped_dir} luna {resume}{discard}{RECOMMENDED_OPTIONS} 0 0");
             vec![finding(State::Warn, &dir, "nothing mounts this volume at boot", "its VMs cannot start after a reboot", advice)]
-        }
-        // Discards can also be the default of the volume, and the status shows that.
-        Some(BootMount::Fstab(line)) if !line.has("discard") && !line.has("nodiscard") && scene.status().discard == Some(false) => {
-            let why = "freed space is not returned to a thin-provisioned LUN";
-            let advice = "add the option discard, or nodiscard if the LUN should keep its space";
-            vec![finding(State::Warn, &dir, "its line in /etc/fstab lacks discard", why, advice)]
         }
         Some(_) => Vec::new(),
     }

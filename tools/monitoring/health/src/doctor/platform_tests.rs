@@ -22,7 +22,6 @@ fn each_missing_fstab_option_is_named() {
         ("discard,noauto,x-luna.wait,x-systemd.mount-timeout=10min", "fstab", "add the option _netdev"),
         ("discard,noauto,x-luna.wait,_netdev", "fstab", "add the option x-systemd.mount-timeout=10min"),
         (&*format!("{OPTIONS},nofail"), "fstab", "remove the option nofail"),
-        ("_netdev,noauto,x-luna.wait,x-systemd.mount-timeout=1h", "boot-mount", "add the option discard"),
         ("discard,_netdev,x-systemd.mount-timeout=10min", "late-lun", "add noauto,x-luna.wait to"),
         ("discard,_netdev,x-luna.wait,x-systemd.mount-timeout=10min", "late-lun", "add noauto to"),
         ("noauto", "boot-mount", "add this line"),
@@ -33,7 +32,7 @@ fn each_missing_fstab_option_is_named() {
         let finding = only_finding(&scene);
         assert!(finding.check == check && finding.state == State::Warn && finding.advice.contains(advice), "{options}: {finding:?}");
     }
-    for (option, discards) in [("nodiscard", false), ("defaults", true)] {
+    for (option, discards) in [("nodiscard", false), ("defaults", true), ("defaults", false)] {
         let mut status = status();
         status["discard"] = json!(discards);
         let line = format!("LABEL=vms ROOT/mnt luna {option},_netdev,noauto,x-luna.wait,x-systemd.mount-timeout=10min");

@@ -50,6 +50,7 @@ fn each_problem_has_a_state_and_an_action() {
         (member("member", "lun"), Health::Degraded, "firewall"),
         (json!({ "members": [{ "slot": 1, "name": "b", "state": "member", "link": "tcp", "silent": true }] }), Health::Degraded, "check b"),
         (json!({ "lost": [{ "name": "c", "at_ms": 0 }] }), Health::Ok, "luna events /srv/vms"),
+        (json!({ "lost": [{ "name": "c", "resumes_until_ms": 1_800_000_000_000_u64 }] }), Health::Recovering, "power off c"),
         (
             json!({ "space": { "total_bytes": 1000, "free_bytes": 150, "metadata_free_bytes": 9 } }),
             Health::Degraded,
