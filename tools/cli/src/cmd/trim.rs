@@ -46,7 +46,8 @@ pub fn run(args: &TrimArgs) -> Result<()> {
     let mut position = Some((0, 0));
     while let Some((group, segment)) = position {
         let done = daemon::ask_recent::<Trimmed>(&mount.dir, &Command::Trim { group, segment }, STEP_TIMEOUT)?;
-        if done.is_unsafe {
+        let is_skipped = done.is_unsafe;
+        if is_skipped {
             bar.suspend(|| eprintln!("luna: warning: the volume is not trimmed: {}", luna_control::status::UNSAFE_DISCARDS));
         }
         bytes += done.bytes;

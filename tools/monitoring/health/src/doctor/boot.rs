@@ -185,7 +185,7 @@ pub(super) fn boot_mount(scene: &Scene) -> Vec<Finding> {
             };
             let [device, escaped_dir] = [&device, &dir].map(|field| field.replace(' ', "\\040"));
             let resume = scene.status().resume.as_ref().map_or("", |resume| if resume.is_automatic { "resume=auto," } else { "resume," });
-            let discard = if scene.status().discard == Some(true) && !scene.status().discard_is_unsafe { "discard," } else { "" };
+            let discard = if !scene.status().discard_is_unsafe && scene.status().discard == Some(true) { "discard," } else { "" };
             let advice = format!("add this line to /etc/fstab: {device} {escaped_dir} luna {resume}{discard}{RECOMMENDED_OPTIONS} 0 0");
             vec![finding(State::Warn, &dir, "nothing mounts this volume at boot", "its VMs cannot start after a reboot", advice)]
         }
