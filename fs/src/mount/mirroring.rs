@@ -49,11 +49,12 @@ impl Fs {
     pub(crate) fn add_unused_handle(self: &Arc<Self>, file: Arc<OpenFile>, request: u64) -> u64 {
         let Some(mirror) = self.io.mirror.get().filter(|_| !file.how.cached) else { return self.add_handle(file, request) };
         let ino = file.ino();
-        let is_disk = file.is_disk.load(SeqCst);
+        // Until a migration has ended, QEMU has the image open read-only.
+        let may_await_migration = file.how.direct || file.is_disk.load(SeqCst);
         file.is_unused.store(true, SeqCst);
         let number = self.add_handle(file, request);
         mirror.table.lock().add(ino, Entry::UnusedHandle { number });
-        if is_disk {
+        if may_await_migration {
             let fs = Arc::clone(self);
             self.pool.spawn_background(move || fs.note_source(ino, number));
         }
