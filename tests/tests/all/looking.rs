@@ -31,8 +31,8 @@ use Outcome::{Ends, Skips, Stays};
 /// Every way to look. IMAGE has the snapshot `night`.
 const LOOKS: &[(&str, Outcome)] = &[
     ("attach --show IMAGE", Skips),
-    ("backup list SHARE VOLUME/images/100", Ends),
-    ("backup mount SHARE VOLUME/images/100 VOLUME/images --dry-run", Ends),
+    ("backup list SHARE VOLUME/images/100", Skips),
+    ("backup mount SHARE VOLUME/images/100 VOLUME/images --dry-run", Skips),
     ("backup prune SHARE --dry-run", Ends),
     ("backup restore SHARE 100 --into VOLUME/images --dry-run", Skips),
     ("clone IMAGE@night VOLUME/images/100/clone.raw --dry-run", Skips),
@@ -58,13 +58,13 @@ const LOOKS: &[(&str, Outcome)] = &[
     ("snapshot IMAGE --name other --dry-run", Skips),
     ("status VOLUME", Ends),
     ("status VOLUME --metrics", Ends),
-    ("top VOLUME", Stays),
+    ("top VOLUME", Ends),
     ("tune VOLUME", Ends),
     ("undelete VOLUME", Ends),
     ("undelete VOLUME/images", Stays),
     ("undelete VOLUME --purge --dry-run", Ends),
     ("vm list VOLUME", Skips),
-    ("vm register VOLUME --dry-run", Skips),
+    ("vm register VOLUME web --dry-run", Skips),
     ("vm rollback VOLUME 100 --dry-run", Skips),
     ("volume remove VOLUME 0 --dry-run", Ends),
     ("volume status VOLUME", Ends),
@@ -105,7 +105,7 @@ struct Look {
     output: PathBuf,
 }
 
-fn start_looks(lab: &Lab, round: &str) -> Result<Vec<Look>> {
+fn start_looks(lab: &Lab, round: &str, outcomes: &[Outcome]) -> Result<Vec<Look>> {
     let start = |(number, &(line, outcome)): (usize, &(&'static str, Outcome))| {
         let output = lab.cluster.dir.join(format!("{round}-{number}.out"));
         let file = File::create(&output)?;
@@ -114,7 +114,7 @@ fn start_looks(lab: &Lab, round: &str) -> Result<Vec<Look>> {
         let process = command.stdin(Stdio::null()).stdout(file.try_clone()?).stderr(file).spawn()?;
         Ok(Look { line, outcome, process, output })
     };
-    LOOKS.iter().enumerate().map(start).collect()
+    LOOKS.iter().enumerate().filter(|(_, (_, outcome))| outcomes.contains(outcome)).map(start).collect()
 }
 
 /// Host 1 is the last to change each file and directory, so host 0 has none of their locks.
@@ -138,15 +138,14 @@ fn expect_no_eviction(lab: &Lab) -> Result {
 }
 
 /// The first round begins before anybody knows of the silence, so no check at the start of a command can save the host.
-#[test]
-fn no_reporting_command_evicts_a_silent_host() -> Result {
-    let lab = lab_with_busy_host("looking-commands")?;
+fn look_during_silence(name: &str, outcomes: &[Outcome]) -> Result {
+    let lab = lab_with_busy_host(name)?;
     lab.cluster.signal(1, Signal::STOP)?;
     let stopped = Instant::now();
-    let early = start_looks(&lab, "early")?;
+    let early = start_looks(&lab, "early", outcomes)?;
     let is_silent = || lab.cluster.ask_status(0).is_ok_and(|status| status.has_absent_member());
     wait_until("the host is silent", SILENCE, is_silent)?;
-    let mut late = start_looks(&lab, "late")?;
+    let mut late = start_looks(&lab, "late", outcomes)?;
     fs::metadata(&lab.cluster.hosts[0].dir)?;
     rustix::fs::statvfs(&lab.cluster.hosts[0].dir)?;
     let mut waiting = Vec::new();
@@ -175,6 +174,17 @@ fn no_reporting_command_evicts_a_silent_host() -> Result {
     ensure!(outputs.is_empty(), "{outputs:#?}");
     wait_until("the host is back", SILENCE, || !is_silent())?;
     lab.finish()
+}
+
+#[test]
+fn no_reporting_command_evicts_a_silent_host() -> Result {
+    look_during_silence("looking-commands", &[Skips, Ends])
+}
+
+/// These run apart, because the kernel would keep the others waiting behind them.
+#[test]
+fn no_command_that_stays_evicts_a_silent_host() -> Result {
+    look_during_silence("looking-services", &[Stays])
 }
 
 /// A user cannot ask the daemon, and a monitoring script can declare itself with chrt(1). Both wait until the host is back.

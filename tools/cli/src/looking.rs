@@ -6,14 +6,39 @@ use crate::cli::Command;
 use crate::cmd::backup::args::Action as BackupAction;
 use crate::cmd::volume::VolumeCommand;
 use clap::ArgMatches;
+use luna_client::{looking, mounts};
+use std::ffi::OsString;
 
-fn is_dry_run(matches: &ArgMatches) -> bool {
-    let has_flag = matches!(matches.try_get_one("dry_run"), Ok(Some(true)));
-    has_flag || matches.subcommand().is_some_and(|(_, inner)| is_dry_run(inner))
+fn has_flag(matches: &ArgMatches, name: &str) -> bool {
+    matches!(matches.try_get_one(name), Ok(Some(true))) || matches.subcommand().is_some_and(|(_, inner)| has_flag(inner, name))
+}
+
+/// Guards this process if its command only reports. Call it before anything resolves a path.
+pub fn guard(command: &Command, matches: &ArgMatches, words: &[OsString]) {
+    if !only_looks(command, matches) {
+        return;
+    }
+    looking::begin();
+    // The parent of these has a time limit, and would take an early exit for an empty result.
+    let is_child = matches!(command, Command::FindFragmented { .. } | Command::ReadReplication { .. });
+    if leaves_files_to_children(command) || is_child || has_flag(matches, "wait") {
+        return;
+    }
+    for mount in words.iter().filter_map(|word| mounts::holding(word.as_ref()).ok().flatten()) {
+        looking::give_up_when_blocked(&mount.dir);
+    }
+}
+
+/// These commands must go on reporting during an outage.
+fn leaves_files_to_children(command: &Command) -> bool {
+    matches!(
+        command,
+        Command::Status(_) | Command::Top(_) | Command::Events(_) | Command::Web(_) | Command::Doctor(_) | Command::ServeMetrics { .. }
+    )
 }
 
 /// Whether the command changes nothing, and produces nothing but a report.
-pub fn only_looks(command: &Command, matches: &ArgMatches) -> bool {
+fn only_looks(command: &Command, matches: &ArgMatches) -> bool {
     let is_report = match command {
         Command::Status(_) | Command::Disks(_) | Command::Top(_) | Command::Events(_) | Command::Web(_) | Command::Doctor(_) => true,
         Command::Du(_) | Command::Diff(_) | Command::Dump(_) => true,
@@ -40,5 +65,5 @@ pub fn only_looks(command: &Command, matches: &ArgMatches) -> bool {
         Command::LoopDevice(_) | Command::ChangeDevice { .. } | Command::Udev { .. } | Command::Man { .. } => false,
         Command::Completions { .. } | Command::Serve(_) | Command::Demo(_) | Command::DemoWriter(_) => false,
     };
-    is_report || is_dry_run(matches)
+    is_report || has_flag(matches, "dry_run")
 }

@@ -89,9 +89,7 @@ fn luna(args: &[OsString]) -> u8 {
             };
         }
     };
-    if looking::only_looks(&cli.command, &matches) {
-        luna_client::looking::begin();
-    }
+    looking::guard(&cli.command, &matches, args.get(2..).unwrap_or_default());
     match cli.command {
         Command::Fsck(a) => cmd::fsck::run(&a),
         Command::Certify(a) => cmd::certify::run(&a).unwrap_or_else(|e| finish(Err(e))),

@@ -10,7 +10,9 @@ use crate::escape::escaped;
 use crate::progress::warn;
 use luna_control::Status;
 use luna_control::state::{HostState, MemberState};
-use std::path::Path;
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
@@ -19,7 +21,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const MAX_WAIT: Duration = Duration::from_secs(2);
 
 static MAY_GIVE_UP: AtomicBool = AtomicBool::new(false);
-static HAS_WATCHER: AtomicBool = AtomicBool::new(false);
+static WATCHED_MOUNTS: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
 
 /// Declares that this process only reports. Call it before it starts any thread.
 pub fn begin() {
@@ -72,7 +74,7 @@ fn lasting(dir: &Path, describe: fn(&Status) -> Option<String>) -> Option<String
 /// If this process only reports, it exits with status 1 once the mount on `dir` waits for a silent host. Meanwhile it could hold a directory
 /// in the kernel, and keep the start of a VM from reaching the daemon.
 pub fn give_up_when_blocked(dir: &Path) {
-    if !MAY_GIVE_UP.load(Ordering::Relaxed) || HAS_WATCHER.swap(true, Ordering::Relaxed) {
+    if !MAY_GIVE_UP.load(Ordering::Relaxed) || !WATCHED_MOUNTS.lock().is_ok_and(|mut watched| watched.insert(dir.to_owned())) {
         return;
     }
     let dir = dir.to_owned();

@@ -140,8 +140,10 @@ enum ChangeJson {
 impl UndeleteArgs {
     /// See [`crate::looking`]. Only the volume knows whether any other path is a directory to list or an image to restore.
     pub fn only_looks(&self) -> bool {
-        let is_mount_point = self.path.as_deref().is_none_or(|path| mounts::luna_at(path).is_ok());
-        is_mount_point && self.id.is_none() && !self.purge
+        // The guard is not in place yet, so this must not resolve the path.
+        let is_mount_point =
+            |path: &Path| mounts::above(path).ok().flatten().is_some_and(|mount| mounts::absolute(path).ok() == Some(mount.dir));
+        self.path.as_deref().is_none_or(is_mount_point) && self.id.is_none() && !self.purge
     }
 }
 
