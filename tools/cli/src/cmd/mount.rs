@@ -261,6 +261,9 @@ fn mount(args: &MountArgs, settings: &Settings, report: fn(&str)) -> Result<Moun
     if settings.resume == ResumeMode::On && (settings.read_only || settings.standalone) {
         report("warning: the option 'resume' has no effect on a read-only mount");
     }
+    if settings.resume == ResumeMode::Off && settings.resume_within.is_some() {
+        report("warning: the option 'resume_within' has no effect without 'resume' or 'resume=auto'");
+    }
     if !settings.standalone {
         let predecessors = predecessor::wait(&args.lun, report);
         let joined = mount_as_member(args, settings, options.clone());

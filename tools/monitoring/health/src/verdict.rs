@@ -714,6 +714,15 @@ fn hosts_that_may_resume(r: &Status, _: &str) -> Vec<Problem> {
     failed.chain(recovered).filter_map(one).collect()
 }
 
+/// The time that a crash takes without another host or without exact fencing, in seconds, if this mount would not resume after it.
+pub fn crash_beyond_resume_limit(status: &Status) -> Option<u64> {
+    /// What a new daemon needs to start, to join and to reclaim its files.
+    const TAKEOVER_SECONDS: u64 = 5;
+    let resume = status.resume.as_ref().filter(|resume| resume.obstacle.is_none())?;
+    let seconds = status.timing.wait.div_ceil(1000) + TAKEOVER_SECONDS;
+    (1..seconds).contains(&resume.within_seconds).then_some(seconds)
+}
+
 /// Recovered hosts that have not returned. The volume is healthy, but the administrator should know.
 fn lost_hosts(r: &Status, target: &str) -> Vec<Problem> {
     let dir = word(target);

@@ -5,9 +5,6 @@ use luna_client::paste::word;
 use luna_control::Status;
 use luna_control::resume::Resume;
 
-/// What a new daemon needs to start, to join and to reclaim its files.
-const TAKEOVER_SECONDS: u64 = 5;
-
 /// The name and the text of each row.
 pub(super) fn rows(resume: &Resume, status: &Status) -> Vec<(&'static str, String)> {
     let readiness = match resume.crash_is_fatal_for_seconds {
@@ -23,8 +20,7 @@ pub(super) fn rows(resume: &Resume, status: &Status) -> Vec<(&'static str, Strin
     if !status.disks.is_empty() && resume.obstacle.is_none() {
         rows.push(("", "the attached images would not survive".to_owned()));
     }
-    let slowest_seconds = status.timing.wait.div_ceil(1000) + TAKEOVER_SECONDS;
-    if resume.obstacle.is_none() && (1..slowest_seconds).contains(&resume.within_seconds) {
+    if let Some(slowest_seconds) = luna_health::verdict::crash_beyond_resume_limit(status) {
         let advice = format!("mount with resume_within={}s", 2 * slowest_seconds);
         rows.push((
             "",

@@ -9,6 +9,7 @@ use super::{
 use luna_client::fstab::FstabEntry;
 use luna_client::manual::page;
 use luna_client::mounts;
+use luna_control::resume::{Resume, ResumeMode};
 use std::path::{Path, PathBuf};
 
 /// Names that the kernel gives in the order in which it finds the devices.
@@ -184,12 +185,21 @@ pub(super) fn boot_mount(scene: &Scene) -> Vec<Finding> {
                 _ => "LABEL=NAME".into(),
             };
             let [device, escaped_dir] = [&device, &dir].map(|field| field.replace(' ', "\\040"));
-            let resume = scene.status().resume.as_ref().map_or("", |resume| if resume.is_automatic { "resume=auto," } else { "resume," });
+            let resume = scene.status().resume.as_ref().map(resume_options).unwrap_or_default();
             let discard = if !scene.status().discard_is_unsafe && scene.status().discard == Some(true) { "discard," } else { "" };
             let advice = format!("add this line to /etc/fstab: {device} {escaped_dir} luna {resume}{discard}{RECOMMENDED_OPTIONS} 0 0");
             vec![finding(State::Warn, &dir, "nothing mounts this volume at boot", "its VMs cannot start after a reboot", advice)]
         }
         Some(_) => Vec::new(),
+    }
+}
+
+fn resume_options(resume: &Resume) -> String {
+    let (mode, option) = if resume.is_automatic { (ResumeMode::Auto, "resume=auto") } else { (ResumeMode::On, "resume") };
+    if [0, mode.default_limit().as_secs()].contains(&resume.within_seconds) {
+        format!("{option},")
+    } else {
+        format!("{option},resume_within={}s,", resume.within_seconds)
     }
 }
 

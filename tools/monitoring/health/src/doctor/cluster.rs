@@ -67,6 +67,11 @@ pub(super) fn resume(scene: &Scene) -> Vec<Finding> {
     let dir = dir(scene);
     let problem = verdict::without_links(scene.status(), &dir).into_iter().find(|p| p.kind == verdict::Kind::CannotResume);
     let kernel = rustix::system::uname().release().to_string_lossy().into_owned();
+    if let Some(seconds) = verdict::crash_beyond_resume_limit(scene.status()) {
+        let found = format!("without another host or exact fencing, a crash takes {seconds} s, which exceeds the time limit for resuming");
+        let advice = format!("mount with resume_within={}s", 2 * seconds);
+        return vec![finding(State::Warn, &dir, found, "such a crash would stop its VMs", advice)];
+    }
     let found = match (problem, &scene.status().resume) {
         (Some(problem), _) => finding(State::Warn, &dir, problem.why, "a daemon crash or an eviction would stop its VMs", problem.action),
         (None, Some(Resume { is_automatic: true, obstacle: Some(obstacle), .. })) => {

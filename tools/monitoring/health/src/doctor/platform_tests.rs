@@ -168,3 +168,15 @@ fn a_failover_time_that_outlasts_proxmox_ha_is_reported() {
         assert_eq!(warning.map(|finding| finding.advice.ends_with("failover=90s")), is_reported.then_some(true), "{failover_ms}");
     }
 }
+
+#[test]
+fn a_limit_for_resuming_is_kept_in_fstab_and_must_cover_a_crash() {
+    for (seconds, options, is_too_short) in [(600, " resume,_", false), (5, " resume,resume_within=5s,_", true)] {
+        let mut status = status();
+        status["resume"] = json!({ "within_seconds": seconds });
+        status["timing"]["wait"] = json!(16_000);
+        let (_root, scene) = scene(&[("etc/fstab", "")], status);
+        assert!(super::boot::boot_mount(&scene)[0].advice.contains(options), "{options}");
+        assert_eq!(super::cluster::resume(&scene)[0].advice == "mount with resume_within=42s", is_too_short);
+    }
+}
