@@ -139,7 +139,8 @@ fn the_offsite_copy_outlasts_the_loss_of_the_share_and_replaces_it() -> Result {
     lab.ok(&format!("backup restore {} 100 --at 1 --into VOLUME/test", mirror.display()))?;
     ensure!(fs::read(lab.path("test/images/100/disk.raw"))? == first_content);
 
-    lab.ok("protect VOLUME/images --forget --run")?;
+    lab.ok("protect VOLUME/images --forget")?;
+    lab.ok("protect VOLUME --run")?;
     ensure!(mirrored()? == 3);
     lab.finish()
 }
@@ -158,7 +159,8 @@ fn a_missing_export_and_a_new_directory_hold_the_command_back_too() -> Result {
     for change in ["--run".to_owned(), format!("--backup {} --run", other_share.display())] {
         lab.fails(&format!("protect VOLUME/images {change}"), "it was not started")?;
         ensure!(!has_run(), "{change}");
-        lab.run("protect VOLUME/images --forget --run")?;
+        lab.ok("protect VOLUME/images --forget")?;
+        lab.run("protect VOLUME --run")?;
         ensure!(has_run(), "{change}");
     }
     lab.finish()

@@ -43,7 +43,8 @@ fn belongs_to_nas(name: &str) -> bool {
 /// The repository is not at its path. Other hosts may have it mounted.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "{} {symptom}, so its share is probably not mounted on {}; mount it, or run 'luna backup init {}' there if it is new",
+    "{} {symptom}, so its share is probably not mounted on {}; mount it, copy its mirror back if it was lost, or run 'luna backup init {}' \
+     there if it is new and has no mirror",
     escaped(.path),
     rustix::system::uname().nodename().to_string_lossy(),
     paste::path(.path)
