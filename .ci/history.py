@@ -126,7 +126,7 @@ class History:
             date = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(oldest.passed_at))
             lines.append(f"== oldest pass: in run {oldest.passed_in_run} of {self.runs[-1].number}, on {date}: {test}")
         if len(passed) < len(self.tests):
-            lines.append(f"== {len(self.tests) - len(passed)} of {len(self.tests)} tests have never passed on this host")
+            lines.append(f"== {len(self.tests) - len(passed)} of {len(self.tests)} tests have not yet run and passed on this host")
         return lines
 
 

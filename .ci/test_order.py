@@ -72,7 +72,7 @@ class Storage(unittest.TestCase):
         history.note_pass("program new", 60)
         history.note_failure("program broken")
         report = "\n".join(history.report())
-        self.assertRegex(report, "oldest pass: in run 1 of 3, on .*: program old\n== 1 of 4 tests have never passed")
+        self.assertRegex(report, "oldest pass: in run 1 of 3, on .*: program old\n== 1 of 4 tests have not yet run")
         self.assertIn("    60  program new\n", report)
         self.assertTrue(report.endswith("ci: 1 passed, 1 failed"), report)
         history.begin_run("without time for the queue")
