@@ -681,7 +681,8 @@ impl World {
                 assert!(other.is_none(), "host {host} and host {other:?} switch off {who:?}\n{}", self.tail());
                 None
             }
-            (SwitchOff::Now, Some(at)) if self.now >= at + self.program_ms.unwrap_or(0) => {
+            // After the program, the fencer waits for the requests that the storage has already received.
+            (SwitchOff::Now, Some(at)) if self.now >= at + self.program_ms.unwrap_or(0) + self.timing.request_ms => {
                 Some(if self.rng.chance(self.faults.fail_percent) { Err("exit status: 1".to_owned()) } else { Ok(FenceMethod::Command) })
             }
             (SwitchOff::Now, Some(_)) => None,
