@@ -230,7 +230,6 @@ fn one_address_that_refuses_evicts_no_host_but_a_crash_does() -> Result {
     wait_until("the host is recovered", Duration::from_secs(60), || c.members(0) == Some(1))?;
     let events = c.luna(&["events", &c.hosts[0].dir.to_string_lossy()])?.out;
     ensure!(events.contains("connection refused"), "{events}");
-    c.remove_mount(1)?;
     c.finish()
 }
 

@@ -57,7 +57,8 @@ fn observe_status(observer: &mut Observer) -> Result {
     // The counters are for debugging, and may change. A busy host may report a problem; `dead_daemon` has the keys of one.
     status["counters"].as_object_mut().into_iter().for_each(|counters| counters.clear());
     status["problems"].as_array_mut().into_iter().for_each(Vec::clear);
-    let after_failures = json!({ "reason": sample["reason"], "members": sample["members"] });
+    let after_failures =
+        json!({ "reason": sample["reason"], "members": sample["members"], "discard_is_unsafe": sample["discard_is_unsafe"] });
     let standalone = Standalone { replayed_hosts: vec![String::new()], replayed_blocks: 0 };
     let standalone = json!(Status { standalone: Some(standalone), ..Status::default() });
     observer.record_keys("status DIR", &[status, after_failures, json!({ "standalone": standalone["standalone"] }), samples::resume()]);
