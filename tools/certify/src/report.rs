@@ -82,8 +82,11 @@ pub(crate) fn certificate(checks: &[Finding], hosts: usize, earlier: Certificate
     let kept: Vec<String> = earlier.failed.iter().filter(|name| !is_repeated(name)).cloned().collect();
     let hosts = if kept.is_empty() { hosts } else { hosts.max(earlier.hosts) };
     failed.extend(kept);
-    let discard = advice(checks).discard && !failed.iter().any(|name| name == Check::DISCARD.name);
-    Certificate { advice: Advice { discard, ..advice(checks) }, failed, hosts }
+    let mut certificate = Certificate { advice: advice(checks), failed, hosts };
+    if certificate.has_unsafe_discards() {
+        certificate.advice.discard = false;
+    }
+    certificate
 }
 
 #[cfg(test)]
