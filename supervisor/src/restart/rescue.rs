@@ -22,7 +22,7 @@ use std::os::fd::OwnedFd;
 use std::process::ExitStatus;
 use std::time::{Duration, Instant};
 
-/// For a daemon of an earlier release, which notes no [`Deadline`].
+/// Applies unless `resume_within` is set. It is the only limit for a daemon of an earlier release, which notes no [`Deadline`].
 const MAX_WAIT: Duration = Duration::from_secs(600);
 /// With `on_evict`, the VMs can run elsewhere. This covers a path failover and the lease.
 const MAX_WAIT_WITH_ON_EVICT: Duration = Duration::from_secs(120);
