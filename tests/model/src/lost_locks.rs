@@ -117,7 +117,8 @@ impl State {
     }
 
     fn relies_on_content(&self) -> bool {
-        self.is_used() || self.has_read && !self.is_incoming()
+        let relies_on_reads = self.has_read && !self.is_incoming();
+        self.is_used() || relies_on_reads
     }
 }
 

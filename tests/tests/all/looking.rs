@@ -168,7 +168,8 @@ fn look_during_silence(name: &str, outcomes: &[Outcome]) -> Result {
     has_ended.with_context(|| format!("{waiting:?}"))?;
     let is_wrong = |(_, outcome, output): &(_, Outcome, String)| {
         let names_the_gap = output.contains(&format!("{} is silent", lab.cluster.hosts[1].name)) && output.contains("not examined");
-        output.contains("Usage:") || *outcome == Skips && !names_the_gap
+        let skips_silently = *outcome == Skips && !names_the_gap;
+        output.contains("Usage:") || skips_silently
     };
     outputs.retain(is_wrong);
     ensure!(outputs.is_empty(), "{outputs:#?}");

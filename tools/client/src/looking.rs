@@ -71,6 +71,12 @@ fn lasting(dir: &Path, describe: fn(&Status) -> Option<String>) -> Option<String
     }
 }
 
+/// Describes the silent hosts, but only while a lock request is waiting.
+fn describe_blocking_silence(status: &Status) -> Option<String> {
+    let is_waiting = status.locks.as_ref().is_some_and(|locks| locks.waiting > 0);
+    if is_waiting { describe_silence(status) } else { None }
+}
+
 /// If this process only reports, it exits with status 1 once the mount on `dir` waits for a silent host. Meanwhile it could hold a directory
 /// in the kernel, and keep the start of a VM from reaching the daemon.
 pub fn give_up_when_blocked(dir: &Path) {
@@ -78,11 +84,10 @@ pub fn give_up_when_blocked(dir: &Path) {
         return;
     }
     let dir = dir.to_owned();
-    let is_blocked = |status: &Status| describe_silence(status).filter(|_| status.locks.as_ref().is_some_and(|locks| locks.waiting > 0));
     std::thread::spawn(move || {
         loop {
             std::thread::sleep(POLL_INTERVAL);
-            if let Some(silence) = lasting(&dir, is_blocked)
+            if let Some(silence) = lasting(&dir, describe_blocking_silence)
                 && MAY_GIVE_UP.load(Ordering::Relaxed)
             {
                 warn(format!("{silence}, so the files on {} were not examined; see 'luna status'", escaped(&dir)));

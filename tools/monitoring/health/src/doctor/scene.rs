@@ -140,8 +140,10 @@ pub(super) fn text(path: &Path) -> String {
 impl Scene {
     /// The mount, if a check may search it for `what`. Otherwise, the findings of that check.
     pub(super) fn mount_to_search(&self, what: &str) -> Result<&Mount, Vec<Finding>> {
-        let is_usable = self.status().state == HostState::Member && self.status().silent_luns.is_empty();
-        let mount = self.mount.as_ref().filter(|_| is_usable).ok_or_else(Vec::new)?;
+        if self.status().state != HostState::Member || !self.status().silent_luns.is_empty() {
+            return Err(Vec::new());
+        }
+        let mount = self.mount.as_ref().ok_or_else(Vec::new)?;
         let Some(silence) = looking::silent_hosts(&mount.dir) else { return Ok(mount) };
         let found = format!("{silence}, so the files were not examined");
         let why = format!("{what} would go unnoticed");
