@@ -12,7 +12,7 @@ use std::time::Duration;
 
 const INTEGRATIONS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../integrations");
 /// What a host still has after a reboot.
-const PERSISTENT: [&str; 5] = ["etc/libvirt", "var/lib/libvirt", "var/cache/libvirt", "var/log/libvirt", "usr/local/share"];
+const PERSISTENT: [&str; 6] = ["etc/libvirt", "var/lib/luna", "var/lib/libvirt", "var/cache/libvirt", "var/log/libvirt", "usr/local/share"];
 const MAX_WAIT: Duration = Duration::from_secs(240);
 
 /// How a [`Site`] is set up.
@@ -67,15 +67,9 @@ impl Site {
         };
         let mut site = Self { machines: Machines::start(layout.hosts + 1, &layer)?, layout, layer, system_disks: BTreeMap::new() };
         for (index, name) in layout.volumes.iter().enumerate() {
-            let lun = site.lun(index);
-            let address = lun.split('/').nth(2).context("an address")?;
-            site.sh(
-                layout.hosts,
-                &format!(
-                    "setsid -f luna serve {name}.img --create 1G --listen {address} --export lun >{name}.log 2>&1
-                     until ss -Hltn | grep -q {address}; do sleep 0.1; done; luna mkfs --label {name} --slots 4 --yes {lun} >/dev/null"
-                ),
-            )?;
+            site.sh(layout.hosts, &format!("truncate -s 1G {name}.img"))?;
+            site.serve(index)?;
+            site.sh(layout.hosts, &format!("luna mkfs --label {name} --slots 4 --yes {} >/dev/null", site.lun(index)))?;
         }
         (0..layout.hosts).try_for_each(|host| site.install(host))?;
         site.machines.start_libvirt_on(&site.machines.all[..layout.hosts])?;
@@ -95,7 +89,7 @@ impl Site {
         self.until(hosts[0], "luna ha /srv/vms --disable")?;
         for host in hosts {
             self.sh(host, "cat /run/luna/ha.log || true; for vm in $(virsh list --uuid); do virsh destroy $vm; done")?;
-            self.layout.volumes.iter().try_for_each(|name| self.sh(host, &format!("luna umount /srv/{name}")).map(drop))?;
+            self.sh(host, "for dir in $(cut -d ' ' -f 2 /etc/fstab); do luna umount $dir; done")?;
         }
         (0..self.layout.volumes.len())
             .try_for_each(|index| self.sh(self.layout.hosts, &format!("luna fsck -n {}", self.lun(index))).map(drop))?;
@@ -105,6 +99,18 @@ impl Site {
 
     fn lun(&self, index: usize) -> String {
         format!("nbd://10.77.0.{}:{}/lun", self.layout.hosts + 1, 10809 + index)
+    }
+
+    /// Starts the server of a LUN.
+    pub fn serve(&self, index: usize) -> Result {
+        let name = self.layout.volumes[index];
+        let lun = self.lun(index);
+        let address = lun.split('/').nth(2).context("an address")?;
+        let script = format!(
+            "setsid -f luna serve {name}.img --listen {address} --export lun >>{name}.log 2>&1
+             until ss -Hltn | grep -q {address}; do sleep 0.1; done"
+        );
+        self.sh(self.layout.hosts, &script).map(drop)
     }
 
     fn has_systemd(&self, host: usize) -> bool {
@@ -117,7 +123,7 @@ impl Site {
             self.machines.start_systemd(number)?;
         }
         let host = self.host(number);
-        host.sh("mount --make-rshared /; mkdir -p /etc/libvirt/hooks/qemu.d /usr/libexec/luna; ln -sf /usr/local/sbin/luna /usr/libexec/luna/stop-vms")?
+        host.sh("mount --make-rshared /; mkdir -p /etc/libvirt/hooks/qemu.d /usr/libexec/luna /var/lib/luna; ln -sf /usr/local/sbin/luna /usr/libexec/luna/stop-vms")?
             .ok("the installation")?;
         fs::copy(format!("{INTEGRATIONS}/libvirt/hook"), host.path("/etc/libvirt/hooks/qemu.d/luna"))?;
         let unit = fs::read_to_string(format!("{INTEGRATIONS}/systemd/luna-ha.service"))?;
@@ -199,8 +205,14 @@ impl Site {
         self.host(host).power_off()
     }
 
-    /// Boots a host that is off, with the files that libvirt had there.
+    /// Like [`Self::boot`], and starts the service.
     pub fn power_on(&mut self, host: usize) -> Result {
+        self.boot(host)?;
+        self.start_service(host)
+    }
+
+    /// Boots a host that is off, with the files that libvirt and Luna had there.
+    pub fn boot(&mut self, host: usize) -> Result {
         self.machines.power_on(host, &self.layer)?;
         let old = format!("/proc/{}/fd/{}/", std::process::id(), self.system_disks[&host].as_raw_fd());
         let new = self.host(host).path("/");
@@ -209,8 +221,7 @@ impl Site {
         tool("bash", &["-o", "pipefail", "-c", &copy])?;
         self.machines.net.heal(host)?;
         self.install(host)?;
-        self.machines.start_libvirt_on(std::slice::from_ref(self.host(host)))?;
-        self.start_service(host)
+        self.machines.start_libvirt_on(std::slice::from_ref(self.host(host)))
     }
 
     /// Drops or passes the packets from one LUN to a host.

@@ -1,5 +1,6 @@
 #!/bin/bash
-# A host loses all paths, and is fenced by reservation. The judging guest, and a guest on an attached image, come back on the other host.
+# A path outage of a minute restarts nothing. Then the host loses all paths for good, and is fenced by reservation.
+# The judging guest, and a guest on an attached image, come back on the other host.
 #   san.sh run -n 2 -s 2G cases/ha.sh
 # shellcheck disable=SC1091,SC2016,SC2317
 # shellcheck source=tests/san/guest/check
@@ -32,7 +33,6 @@ must luna mount /dev/san/h2 /mnt/h2 --name h2 -o $OPTIONS
 start_b
 must on b umount -il /mnt/h2
 must luna mount /dev/san/h1 /srv/vms --name h1 -o $OPTIONS
-must luna tune /srv/vms failover=30s
 start_a
 unshare -m bash -c 'umount -il /mnt/h2; exec luna ha --serve' >/out/ha-a.log 2>&1 &
 on b luna ha --serve >/out/ha-b.log 2>&1 &
@@ -58,7 +58,16 @@ must a define /run/small.xml
 must a start small
 must eventually has_written a
 
+first=$(judge a report)
+san cut h1 a
+san cut h1 b
+sleep 60
+san heal h1 a
+san heal h1 b
+is "the guest still runs on its host after a path outage of 60 s" "\[0\]" eventually runs_on h1 web
 before=$(judge a report)
+is "  and has not booted again" "\[0\]" test "$(field boot "$before")" = "$(field boot "$first")"
+is "  and no host was evicted" "\[1\]" bash -c 'luna events /mnt/h2 | grep -E "evicted|the VM"'
 san cut h1 a
 san cut h1 b
 is "the guest runs on the other host" "\[0\]" eventually runs_on h2 web

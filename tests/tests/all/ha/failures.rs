@@ -51,10 +51,13 @@ fn power_loss(layout: Layout) -> Result {
         let restarted = comes_back(site, 1, &last)?;
         site.until(1, "luna events /srv/vms | grep 'hostb restarted the VM web'")?;
         ensure!(site.sh(1, "luna ha /srv/vms || true")?.contains("hosta: failed at"));
+        site.sh(1, "luna events /srv/vms | grep 'hosta failed .*others wait'")?;
         site.power_on(0)?;
         site.until(0, IS_RETIRED)?;
         ensure!(web(site, 1).verdict()?.continues(&restarted)?.boot_id == restarted.boot_id);
-        let report = site.sh(0, "luna ha /srv/vms")?;
+        // For five minutes, a second failure would make the VM a suspect.
+        site.until(0, "luna ha /srv/vms | grep -E 'is a suspect|enough for'")?;
+        let report = site.sh(0, "luna ha /srv/vms || true")?;
         ensure!(report.contains("because hosta failed") && site.report(0)?["vms"][0]["state"] == "stopped");
         Ok(())
     })
@@ -62,13 +65,13 @@ fn power_loss(layout: Layout) -> Result {
 
 #[test]
 fn a_vm_comes_back_after_a_power_loss() -> Result {
-    power_loss(Layout { hosts: 3, ..Layout::default() })
+    power_loss(Layout { hosts: 3, failover: "default", ..Layout::default() })
 }
 
 #[test]
 #[ignore = "needs the older libvirt: make test-release"]
 fn two_hosts_with_the_older_libvirt_and_default_settings_suffice() -> Result {
-    power_loss(Layout { failover: "75s", has_older_libvirt: true, ..Layout::default() })
+    power_loss(Layout { failover: "default", has_older_libvirt: true, ..Layout::default() })
 }
 
 /// With `resume`, the old instance ends while its host can use the volume again.

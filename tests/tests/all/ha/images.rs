@@ -1,5 +1,6 @@
 //! A VM never starts from an image that it has left.
 
+use super::KILL_WEB;
 use anyhow::ensure;
 use luna_tests::Result;
 use luna_tests::ha::{Layout, Site, disk};
@@ -20,7 +21,7 @@ fn a_requested_start_bypasses_an_unsaved_overlay_only_by_force() -> Result {
         take_unsaved_snapshot(site)?;
         site.sh(0, "virsh destroy web; luna umount /srv/vms")?;
         site.power_off(0)?;
-        site.fails(1, "pkill -xf 'sleep 600'; luna ha /srv/vms web --start", "last had another image")?;
+        site.fails(1, "pkill -xf 'sleep 600'; luna ha /srv/vms web --start", "its latest writes are in /srv/vms/web.overlay")?;
         ensure!(site.sh(1, "luna ha /srv/vms web --start --force; virsh domblklist web")?.contains("web.raw"));
         Ok(())
     })
@@ -46,7 +47,7 @@ fn the_destination_of_a_migration_gets_no_definition_without_the_overlay() -> Re
 }
 
 #[test]
-fn a_vm_that_moves_to_other_storage_while_it_is_down_is_given_up() -> Result {
+fn a_vm_that_moves_to_other_storage_while_it_is_down_is_no_longer_covered() -> Result {
     Site::run(Layout::default(), |site| {
         site.define(0, "web", "")?;
         site.sh(0, "virsh start web; luna ha /srv/vms web --hosts hostc; kill -KILL $(cat /run/libvirt/qemu/web.pid)")?;
@@ -56,6 +57,34 @@ fn a_vm_that_moves_to_other_storage_while_it_is_down_is_given_up() -> Result {
             "cp /srv/vms/web.raw /tmp; sed 's|/srv/vms|/tmp|; s/directsync/writeback/; s/native/threads/' /srv/vms/web.def >local.xml",
         )?;
         site.sh(0, "virsh define local.xml; virsh start web")?;
-        site.until(1, "luna ha /srv/vms | grep 'No VM'")
+        site.until(1, "luna ha /srv/vms | grep '^web .* not covered'")?;
+        site.sh(0, KILL_WEB)?;
+        site.until(1, "luna ha /srv/vms | grep 'HA cannot restart it, because its disk /tmp/web.raw'")?;
+        site.fails(1, "luna status /srv/vms", "the VM web should be running")?;
+        site.sh(1, "luna ha /srv/vms web --forget | grep 'No VM'").map(drop)
+    })
+}
+
+#[test]
+fn no_way_leads_back_to_a_base_image() -> Result {
+    Site::run(Layout::default(), |site| {
+        for vm in ["cold", "web", "excluded"] {
+            site.define(0, vm, "")?;
+            site.sh(0, &format!("virsh start {vm}"))?;
+        }
+        site.sh(0, "luna ha /srv/vms excluded --exclude")?;
+        site.sh(0, "for vm in cold web excluded; do virsh snapshot-create-as $vm overlay --disk-only --no-metadata; done")?;
+        site.sh(0, "virsh destroy cold; virsh define /srv/vms/web.def")?;
+        site.fails(1, "virsh define /srv/vms/cold.def; virsh start cold", "its latest writes are in /srv/vms/cold.overlay")?;
+        site.until(1, "luna ha /srv/vms | grep 'if hosta failed, web would stay down, because its definition names /srv/vms/web.raw'")?;
+        site.sh(0, KILL_WEB)?;
+        site.until(1, "luna ha /srv/vms | grep '^web .* down'")?;
+        site.fails(0, "sleep 3; virsh start web", "its latest writes are in /srv/vms/web.overlay")?;
+        site.power_off(0)?;
+        site.until(1, "luna ha /srv/vms | grep 'hosta: failed at'")?;
+        site.fails(1, "luna ha /srv/vms excluded --include --start", "its latest writes are in /srv/vms/excluded.overlay")?;
+        // This is the remedy that the refusal names.
+        site.sh(1, "mv /srv/vms/web.overlay /srv/vms/discarded")?;
+        site.await_running(1, "web")
     })
 }

@@ -1,23 +1,22 @@
 //! What administrators do with virsh and `luna ha`, and what the report then says.
 
-use super::IS_RETIRED;
+use super::{IS_RETIRED, KILL_WEB};
 use anyhow::ensure;
 use luna_tests::Result;
 use luna_tests::ha::{Layout, Site, disk};
 
 const RECORDS: &str = "/srv/vms/.luna-protect/ha/vms";
 const HOOK: &str = "/etc/libvirt/hooks/qemu.d/luna";
-const KILL_WEB: &str = "kill -KILL $(cat /run/libvirt/qemu/web.pid)";
 
 fn plain_virsh(layout: Layout) -> Result {
     Site::run(layout, |site| {
         let migrate = if layout.has_older_libvirt { "virsh migrate --live --unsafe" } else { "virsh migrate --live" };
         site.define(0, "web", "")?;
         site.sh(0, "virsh start web")?;
-        site.fails(1, "virsh define /srv/vms/web.def; virsh start web", "web is running or starting on hosta")?;
+        site.fails(1, "virsh define /srv/vms/web.def; virsh start web", "it is running or starting on hosta")?;
         ensure!(site.sh(0, "stat -c %U /srv/vms/web.raw")? == "libvirt-qemu" || layout.has_older_libvirt);
         site.sh(0, "virsh desc web --config edited; virsh destroy web")?;
-        site.fails(1, "virsh start web", "this definition of web predates its last run on hosta")?;
+        site.fails(1, "virsh start web", "this definition predates its last run on hosta")?;
 
         // The destination has an old definition, and the migration brings none.
         site.sh(0, &format!("virsh start web; {migrate} web qemu+ssh://hostb/system"))?;
@@ -76,14 +75,14 @@ fn a_cold_move_keeps_the_settings_and_the_tpm_and_an_unsaved_overlay_is_not_bypa
         // That message may be about the TPM state, from before the snapshot.
         site.until(0, &format!("{drives} | grep -vFf drives"))?;
         site.power_off(1)?;
-        site.until(0, "grep 'last had another image' /run/luna/ha.log && luna ha /srv/vms | grep 'failed 3 times' && sleep 2")?;
+        site.until(0, "luna ha /srv/vms | grep 'its latest writes are in /srv/vms/web.overlay'")?;
         site.sh(
             0,
             "sed \"s/web.raw/web.overlay/; s/'raw'/'qcow2'/\" /srv/vms/web.def >right.xml; virsh define right.xml; virsh start web",
         )?;
 
         site.sh(0, &format!("rm /srv/vms/web.overlay; {KILL_WEB}"))?;
-        site.until(0, "luna ha /srv/vms | grep 'failed 3 times' && sleep 2")?;
+        site.until(0, "luna ha /srv/vms | grep 'hosta lacks /srv/vms/web.overlay'")?;
         site.sh(0, "virsh undefine web")?;
         site.until(0, "luna ha /srv/vms | grep '^web .* stopped'")
     })
@@ -97,7 +96,9 @@ fn a_vm_can_return_to_the_host_that_has_its_libvirt_snapshots() -> Result {
         site.await_running(1, "web")?;
         site.sh(1, "virsh snapshot-create-as web second --disk-only; virsh destroy web; virsh dumpxml web >/srv/vms/web.def")?;
         site.fails(0, "virsh start web", "predates its last run on hostb")?;
-        site.fails(0, "virsh desc web --config edited; virsh start web", "predates its last run on hostb")?;
+        site.until(0, &format!(r#"grep '"stale":\[\]' {RECORDS}/*"#))?;
+        site.fails(0, "virsh desc web --config edited; virsh start web", "its latest writes are in /srv/vms/web.second")?;
+        site.kill_service(1)?;
         site.sh(0, "virsh define /srv/vms/web.def; virsh start web; virsh snapshot-info web first")?;
         ensure!(site.sh(0, "luna ha /srv/vms web --exclude 2>&1")?.contains("hostb may have an outdated definition of web"));
         Ok(())
@@ -161,7 +162,7 @@ fn a_start_that_waits_for_the_record_sees_an_edit_that_is_saved_meanwhile() -> R
         site.until(0, "luna ha /srv/vms | grep '^web .* stopped'")?;
         site.sh(1, &format!("pkill -CONT {PREPARE}"))?;
         site.until(1, "grep ^status outcome")?;
-        ensure!(site.sh(1, "cat outcome")?.contains("this definition of web predates its last run on hosta"));
+        ensure!(site.sh(1, "cat outcome")?.contains("this definition predates its last run on hosta"));
         Ok(())
     })
 }
@@ -223,11 +224,11 @@ fn a_drain_follows_the_settings_and_a_crash_loop_is_reported() -> Result {
         site.sh(1, "luna ha /srv/vms web --hosts all; luna ha /srv/vms --drain hosta")?;
         ensure!(site.boots(2, "db1")? == 1 && site.boots(1, "web")? == 1);
 
-        site.sh(1, &format!("mv /srv/vms/web.raw /srv/vms/moved; {KILL_WEB}"))?;
-        site.until(0, "luna status /srv/vms | grep 'the VM web should be running.*failed 3 times.*web.raw'")?;
+        site.sh(1, &format!("mv /srv/vms/web.raw /srv/vms/moved; mkdir /srv/vms/web.raw; {KILL_WEB}"))?;
+        site.until(0, "luna status /srv/vms | grep 'the VM web should be running.*web.raw.*failed 3 times'")?;
         site.until(0, r#"luna status /srv/vms --metrics | grep '^luna_vm_down{vm="web".* 1'"#)?;
         site.sh(0, "! grep 'cannot start' /run/luna/ha.log")?;
-        site.sh(0, "luna ha /srv/vms web --stop; mv /srv/vms/moved /srv/vms/web.raw; luna ha /srv/vms --undrain hosta; luna ha /srv/vms")?;
+        site.sh(0, "luna ha /srv/vms web --stop; rmdir /srv/vms/web.raw; mv /srv/vms/moved /srv/vms/web.raw; luna ha /srv/vms --undrain hosta; luna ha /srv/vms")?;
         site.sh(0, "printf 'backup\\n[\"web.raw\"]\\n' >/srv/vms/.luna-restore")?;
         site.fails(0, "luna ha /srv/vms web --start", "its restore has not finished")?;
         site.sh(0, "rm /srv/vms/.luna-restore; luna ha /srv/vms web --start").map(drop)

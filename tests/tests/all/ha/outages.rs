@@ -137,8 +137,64 @@ fn a_host_that_loses_either_lun_of_a_vm_gives_it_up() -> Result {
             site.set_lun_link(host, volume, false)?;
             ensure!(site.boots(1 - host, "web")? == boots);
             site.set_lun_link(host, volume, true)?;
-            site.until(host, &format!("{IS_RETIRED} && luna ha /srv/vms"))?;
+            site.until(host, &format!("{IS_RETIRED} && luna ha /srv/vms | grep -E 'is a suspect|enough for'"))?;
         }
         Ok(())
+    })
+}
+
+/// The host hears nothing of its eviction, and the volume that it keeps has no HA.
+#[test]
+fn a_vm_with_two_volumes_is_killed_only_for_a_host_that_has_both() -> Result {
+    Site::run(Layout { volumes: &["vms", "data"], ..Layout::default() }, |site| {
+        site.sh(0, "truncate -s 16M /srv/data/web.raw")?;
+        site.define(0, "web", &disk("hdb", "/srv/data/web.raw"))?;
+        site.sh(0, "virsh start web")?;
+        ensure!(site.boots(0, "web")? == 1);
+        site.sh(0, "ip rule add to 10.77.0.2 blackhole")?;
+        (0..2).try_for_each(|host| site.set_lun_link(host, 0, false))?;
+        site.sh(0, &format!("sleep 45; {IS_SUSPENDED}"))?;
+        (0..2).try_for_each(|host| site.set_lun_link(host, 0, true))?;
+        has_survived(site)?;
+        site.set_lun_link(0, 0, false)?;
+        ensure!(site.boots(1, "web")? == 2);
+        site.sh(0, "grep 'killed web, because it has lost one volume' /run/luna/ha.log; ip rule del to 10.77.0.2 blackhole")?;
+        site.set_lun_link(0, 0, true)?;
+        site.until(0, IS_RETIRED)
+    })
+}
+
+#[test]
+fn with_quick_restarts_a_path_outage_and_an_outage_of_all_hosts_restart_no_vm() -> Result {
+    with_web(Layout { failover: "default", ..Layout::default() }, |site| {
+        site.sh(1, "luna ha /srv/vms | grep 'a dead host loses its VMs after 20 s'")?;
+        site.set_lun_link(0, 0, false)?;
+        site.fails(1, "sleep 30; luna ha /srv/vms", "unless it returns, it loses its VMs in about")?;
+        site.sh(1, "sleep 20")?;
+        site.set_lun_link(0, 0, true)?;
+        has_survived(site)?;
+        // The host without the VM returns first.
+        site.machines.net.cut(0)?;
+        isolate(site, &[1], 25)?;
+        site.sh(1, "sleep 20")?;
+        site.machines.net.heal(0)?;
+        has_survived(site)
+    })
+}
+
+#[test]
+fn neither_a_host_without_the_lun_nor_one_whose_libvirt_hangs_holds_up_a_restart() -> Result {
+    Site::run(Layout { hosts: 4, ..Layout::default() }, |site| {
+        site.sh(3, "luna umount /srv/vms; sed -i 's/,on_evict=[^ ]*//' /etc/fstab; mount /srv/vms; luna ha /srv/vms --drain hostd")?;
+        site.define(0, "web", "")?;
+        site.sh(0, "virsh start web")?;
+        site.await_running(0, "web")?;
+        site.until(2, "luna ha /srv/vms")?;
+        site.set_lun_link(3, 0, false)?;
+        site.sh(1, "pkill -STOP -x libvirtd; sleep 5")?;
+        site.power_off(0)?;
+        site.until(2, "test -e /run/libvirt/qemu/web.pid")?;
+        site.sh(1, "! grep 'starting web' /run/luna/ha.log; pkill -CONT -x libvirtd")?;
+        site.power_off(3)
     })
 }

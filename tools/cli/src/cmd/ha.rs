@@ -6,12 +6,17 @@ use anyhow::{Result, ensure};
 use clap::{ArgGroup, Args, ValueEnum};
 use luna_client::escape::escaped;
 use luna_client::{mounts, paste};
+use luna_ha::admin::Objections;
 use luna_ha::report::Report;
 use luna_ha::{Priority, Settings, Volume, admin, drain, hook, service, shutdown};
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
 const MAX_NAME_BYTES: usize = 64;
+const MIN_RATIO: f64 = 0.1;
+const MAX_RATIO: f64 = 20.0;
+/// The text of a VM continues on further lines after this many characters.
+const MAX_STATE_CHARS: usize = 100;
 const MAX_XML_BYTES: u64 = 16 << 20;
 const AFTER_HELP: &str = "\
 Without options, it shows the hosts and the VMs, and exits with 1 if a VM is down or might not come back after a failure.
@@ -29,6 +34,18 @@ enum PriorityArg {
     Low,
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+enum Switch {
+    On,
+    Off,
+}
+
+/// Returns percent.
+fn parse_ratio(text: &str) -> Result<u32, String> {
+    let ratio = text.trim().parse::<f64>().ok().filter(|ratio| (MIN_RATIO..=MAX_RATIO).contains(ratio));
+    ratio.map(|ratio| (ratio * 100.0).round() as u32).ok_or(format!("a ratio is a number from {MIN_RATIO} to {MAX_RATIO}, such as 1.5"))
+}
+
 fn parse_name(text: &str) -> Result<String, String> {
     let name = text.trim();
     let is_valid = (1..=MAX_NAME_BYTES).contains(&name.len()) && !name.contains(char::is_control);
@@ -36,12 +53,12 @@ fn parse_name(text: &str) -> Result<String, String> {
 }
 
 /// The arguments of `luna ha`.
-#[derive(Debug, Args)]
+#[derive(Clone, Debug, Args)]
 #[command(after_help = AFTER_HELP)]
 #[command(group(ArgGroup::new("of_volume").conflicts_with_all(["vm", "of_vm"])))]
-#[command(group(ArgGroup::new("of_vm").multiple(true).requires("vm")))]
+#[command(group(ArgGroup::new("of_vm").multiple(true).requires("dir")))]
 pub struct HaArgs {
-    /// The mount point [default: the only Luna mount]
+    /// The mount point, which can be left out if there is only one Luna mount
     dir: Option<PathBuf>,
     /// The name or UUID of a libvirt domain
     vm: Option<String>,
@@ -57,6 +74,12 @@ pub struct HaArgs {
     /// Let a drained host receive VMs again
     #[arg(long, value_name = "HOST", group = "of_volume")]
     undrain: Option<String>,
+    /// Restart the VMs of a host that is silent on both the LUN and the network after 20 s, instead of after the failover time [default: on]
+    #[arg(long, value_name = "on|off", hide_possible_values = true, conflicts_with_all = ["vm", "disable"])]
+    quick_restart: Option<Switch>,
+    /// Let the configured memory of the VMs on a host reach this multiple of its RAM, such as 1.5 [default: 1]
+    #[arg(long, value_name = "RATIO", conflicts_with_all = ["vm", "disable"], value_parser = parse_ratio)]
+    overcommit: Option<u32>,
     /// VMs with a higher priority get memory first, and start first [default: normal]
     #[arg(long, group = "of_vm")]
     priority: Option<PriorityArg>,
@@ -75,12 +98,15 @@ pub struct HaArgs {
     /// Start the VM on the best host, and wait until it runs
     #[arg(long, group = "of_vm", conflicts_with = "stop")]
     start: bool,
-    /// With --start, use the saved definition even if the VM last had other images; its writes to those are lost
+    /// With --start, ignore the memory of the hosts, and accept an image that the VM has left; its later writes are then lost
     #[arg(long, requires = "start")]
     force: bool,
     /// End the attempts to restart a VM that is down
     #[arg(long, group = "of_vm")]
     stop: bool,
+    /// Remove the record and the settings of a VM that is gone; its disks and definitions stay
+    #[arg(long, group = "of_vm", conflicts_with_all = ["start", "stop", "priority", "apart", "hosts", "exclude", "include"])]
+    forget: bool,
     /// Keep restarting VMs, for all mounts; this is luna-ha.service
     #[arg(long, exclusive = true)]
     serve: bool,
@@ -93,7 +119,26 @@ impl HaArgs {
     /// See [`crate::looking`].
     pub fn only_looks(&self) -> bool {
         let changes_volume = self.enable || self.disable || self.drain.is_some() || self.undrain.is_some();
-        !(changes_volume || self.changes_settings() || self.start || self.stop || self.serve)
+        !(changes_volume || self.changes_policy() || self.changes_vm() || self.serve)
+    }
+
+    fn changes_policy(&self) -> bool {
+        self.quick_restart.is_some() || self.overcommit.is_some()
+    }
+
+    fn changes_vm(&self) -> bool {
+        self.changes_settings() || self.start || self.stop || self.forget
+    }
+
+    /// A single word that leads to no Luna volume is a VM.
+    fn with_vm_alone(&self) -> Result<Self> {
+        let word = self.dir.as_ref().and_then(|dir| dir.to_str()).filter(|dir| !dir.contains('/') && ![".", ".."].contains(dir));
+        let is_about_volume = self.changes_policy() || !(self.only_looks() || self.changes_vm());
+        let is_vm = match word {
+            Some(word) if self.vm.is_none() && !is_about_volume => self.changes_vm() || mounts::holding(Path::new(word))?.is_none(),
+            _ => false,
+        };
+        Ok(if is_vm { Self { dir: None, vm: word.map(String::from), ..self.clone() } } else { self.clone() })
     }
 
     fn changes_settings(&self) -> bool {
@@ -118,8 +163,7 @@ impl HaArgs {
         }
     }
 
-    /// Returns whether there was a change.
-    fn apply(&self, volume: &Volume) -> Result<bool> {
+    fn apply(&self, volume: &Volume) -> Result<()> {
         if let Some(vm) = self.vm.as_ref().filter(|_| self.changes_settings()) {
             admin::configure(volume, vm, |settings| self.edit(settings))?;
         }
@@ -128,11 +172,17 @@ impl HaArgs {
             Self { disable: true, .. } => admin::disable(volume)?,
             Self { drain: Some(host), .. } => drain::drain(volume, host)?,
             Self { undrain: Some(host), .. } => drain::undrain(volume, host)?,
-            Self { vm: Some(vm), start: true, .. } => admin::start(volume, vm, self.force)?,
+            Self { vm: Some(vm), start: true, .. } => {
+                admin::start(volume, vm, if self.force { Objections::Override } else { Objections::Heed })?
+            }
+            Self { vm: Some(vm), forget: true, .. } => admin::forget(volume, vm)?,
             Self { vm: Some(vm), stop: true, .. } => admin::stop(volume, vm)?,
-            _ => return Ok(self.changes_settings()),
+            _ => {}
         }
-        Ok(true)
+        if self.changes_policy() {
+            admin::set_policy(volume, self.quick_restart.map(|switch| switch == Switch::On), self.overcommit)?;
+        }
+        Ok(())
     }
 }
 
@@ -144,14 +194,23 @@ fn print(dir: &Path, report: &Report) {
         println!("host     {}: {}", escaped(&host.name), host.text);
         host.problems.iter().for_each(|problem| println!("         {}", escaped(problem)));
     }
+    println!("timing   {}", escaped(&report.timing));
+    if report.overcommit_percent != 100 {
+        println!("memory   a host gives its VMs up to {}% of its RAM", report.overcommit_percent);
+    }
     println!("reserve  {}", escaped(report.reserve()));
     report.shortfalls.iter().skip(1).for_each(|shortfall| println!("         {}", escaped(shortfall)));
     if report.vms.is_empty() {
         return println!("\nNo VM is known yet. Each one is covered once it runs on a host that is ready.");
     }
     println!();
-    let rows =
-        report.vms.iter().map(|vm| [vm.name.as_str(), vm.host.as_deref().unwrap_or("-"), &vm.settings_text(), &vm.text].map(escaped));
+    let mut rows = Vec::new();
+    for vm in &report.vms {
+        let mut lines =
+            if vm.text.chars().count() > MAX_STATE_CHARS { vm.text.split("; ").collect() } else { vec![vm.text.as_str()] }.into_iter();
+        rows.push([&vm.name, vm.host.as_deref().unwrap_or("-"), &vm.settings_text(), lines.next().unwrap_or_default()].map(escaped));
+        rows.extend(lines.map(|line| ["", "", "", line].map(escaped)));
+    }
     table::print(["VM", "HOST", "SETTINGS", "STATE"].map(fitted), rows);
 }
 
@@ -161,13 +220,30 @@ pub fn run(args: &HaArgs) -> Result<()> {
     if args.serve {
         return service::serve();
     }
+    let args = &args.with_vm_alone()?;
+    if args.changes_vm() && args.vm.is_none() {
+        let advice = "name the VM after the mount point, as in 'luna ha /srv/vms web --start'\n";
+        clap::Error::raw(clap::error::ErrorKind::MissingRequiredArgument, advice).exit();
+    }
     let dir = args.dir.clone().map_or_else(|| mounts::chosen(None).map(|mount| mount.dir), Ok)?;
     mounts::holding(&dir)?.inspect(|mount| luna_client::looking::give_up_when_blocked(&mount.dir));
     let volume = Volume::holding(&dir)?;
-    volume.require_settled()?;
-    let is_change = args.apply(&volume)?;
+    let is_change = !args.only_looks();
+    if let Err(error) = if is_change { volume.require_changeable() } else { volume.require_settled() } {
+        if let Some(report) = Report::before_silence(&volume)
+            && !(is_change || args.json)
+        {
+            println!("This is the last state that this host has read.\n");
+            print(&dir, &report);
+        }
+        return Err(error);
+    }
+    args.apply(&volume)?;
     let mut report = Report::read(&volume)?;
-    if let Some(name) = args.vm.as_ref().filter(|_| report.is_enabled) {
+    if let Some(name) = &args.vm
+        && report.is_enabled
+        && !args.forget
+    {
         report.vms.retain(|vm| vm.name == *name || vm.uuid == *name);
         ensure!(!report.vms.is_empty(), "no VM called {} has run since HA was enabled; 'luna ha' lists those that have", escaped(name));
     }

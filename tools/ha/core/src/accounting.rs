@@ -1,6 +1,6 @@
 //! Brings a record into line with what libvirt has on one host. The hook and the service both do that, and repeating it changes nothing.
 
-use crate::record::{Actor, Cause, Failures, Profile, Record, Role};
+use crate::record::{Actor, Cause, Doubt, Failures, Profile, Record, Role};
 use crate::rules::Rule;
 use serde::{Deserialize, Serialize};
 
@@ -37,7 +37,7 @@ pub enum Run {
 pub struct Local {
     /// Whether it runs.
     pub run: Run,
-    /// `None` if libvirt does not know it, or its first disk is on another volume now.
+    /// `None` if libvirt does not know it.
     pub profile: Option<Profile>,
     /// A migration has brought its persistent definition along.
     pub has_migrated_definition: bool,
@@ -86,6 +86,7 @@ impl Record {
         }
         if let Some(profile) = local.profile.as_ref().filter(|_| self.is_current_on(host)) {
             self.profile = profile.clone();
+            self.is_undefined = false;
         }
         // A host with a claim may have installed the stored state already.
         let is_claimed = self.live_hosts(&actor.members).any(|other| other != host && self.is_starting_on(other));
@@ -107,6 +108,13 @@ impl Record {
         }
     }
 
+    /// A former home has discarded its saved memory, and keeps its definition for the sake of libvirt's snapshots.
+    pub fn note_retired(&mut self, host: &str) {
+        if self.home != host && !self.lists(host) {
+            self.stale.remove(host);
+        }
+    }
+
     /// The home has the current definition again.
     pub fn note_installed(&mut self, host: &str) {
         if self.home == host {
@@ -124,7 +132,9 @@ impl Record {
             let retires = self.is_covered() && !may_return;
             return if self.home == host { Some(Chore::Install) } else { retires.then_some(Chore::Retire) };
         }
-        let is_gone = self.home == host && local.profile.is_none() && self.instances.is_empty();
+        // A definition is also missing on a host that was installed anew.
+        let is_deliberate = self.is_undefined || self.has_other_manager() || !Rule::KeepRecord.applies();
+        let is_gone = self.home == host && local.profile.is_none() && self.instances.is_empty() && is_deliberate;
         let is_needed = self.is_covered() && (self.is_wanted || !self.stale.is_empty());
         (is_gone && !is_needed).then_some(Chore::Forget)
     }
@@ -142,6 +152,8 @@ impl Record {
             self.is_migrating = self.instances.keys().any(|host| self.role(host) == Some(&Role::Incoming));
             self.is_wanted = true;
             self.error = None;
+            self.doubt = None;
+            self.is_forced = false;
             if let Some(outage) = &mut self.outage {
                 outage.ended_ms.get_or_insert(actor.now_ms);
             }
@@ -168,7 +180,11 @@ impl Record {
                     self.complete_migration(&destination);
                 }
             }
-            Ending::Interrupted(cause) if self.is_wanted => self.interrupt(cause, actor),
+            Ending::Interrupted(cause) if self.is_wanted => {
+                // Only a host that has not rebooted knows another cause.
+                self.doubt.take_if(|doubt| *doubt == Doubt::Unmounted && cause != Cause::HostFailure);
+                self.interrupt(cause, actor);
+            }
             _ => {}
         }
     }

@@ -1,31 +1,8 @@
-//! The gate that every start passes, whether the service, a user or libvirt's autostart has asked for it.
+//! Lists a host in the record before a QEMU starts there, whether the service, a user or a migration has asked for it.
 
+use crate::check::{Facts, Firmware, Refusal, Starter, check};
 use crate::record::{Actor, Record, Role};
 use crate::rules::Rule;
-
-/// What libvirt is about to start.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct Start {
-    /// The destination of a live migration.
-    pub is_incoming: bool,
-    /// This host has a managed save of the VM.
-    pub has_saved_memory: bool,
-    /// The definition on this host differs from the stored one, and was written before it.
-    pub has_older_definition: bool,
-    /// This host keeps its definition even when the VM has left. That has the images of the last run, and no autostart.
-    pub is_kept: bool,
-}
-
-/// Why a VM must not start here. Each has the name of the other host.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Refusal {
-    /// It is running or starting there.
-    Active(String),
-    /// It has run there since this host got its definition.
-    OutdatedDefinition(String),
-    /// It has run there since this host saved its memory.
-    OutdatedMemory(String),
-}
 
 /// The result of [`Record::claim`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,7 +18,7 @@ pub enum Claim {
 impl Record {
     /// Reserves a VM that is down for the service of this host.
     pub fn claim(&mut self, actor: &Actor) -> Claim {
-        let is_due = self.is_down(&actor.members) && !self.is_held() && self.failures.delay_ms(actor.now_ms) == 0;
+        let is_due = self.is_due(&actor.members, actor.now_ms);
         if !is_due && Rule::RecheckPlan.applies() {
             return Claim::Needless;
         }
@@ -66,37 +43,28 @@ impl Record {
         has_claim
     }
 
-    /// Lists this host before its QEMU starts. Returns whether it needs the stored firmware state first.
-    pub fn admit(&mut self, actor: &Actor, start: Start) -> Result<bool, Refusal> {
-        if start.is_incoming {
-            if Rule::DistrustDestination.applies() {
-                self.stale.insert(actor.host.clone());
-            }
-            self.is_migrating = true;
-            self.list(actor, Role::Incoming);
-            return Ok(false);
+    /// Lists this host as the destination of a live migration, which brings the memory and the firmware state along.
+    pub fn admit_incoming(&mut self, actor: &Actor) {
+        if Rule::DistrustDestination.applies() {
+            self.stale.insert(actor.host.clone());
         }
-        if matches!(self.role(&actor.host), Some(Role::Starting { .. })) && self.is_current_on(&actor.host) {
-            return Ok(false);
+        self.is_migrating = true;
+        self.list(actor, Role::Incoming);
+    }
+
+    /// Lists this host if the start passes the [`check`].
+    pub fn admit(&mut self, actor: &Actor, starter: Starter, facts: &Facts) -> Result<Firmware, Refusal> {
+        let rival = self.live_hosts(&actor.members).find(|host| **host != actor.host).cloned();
+        let is_by_service = matches!(self.role(&actor.host), Some(Role::Starting { .. })) && self.is_current_on(&actor.host);
+        if is_by_service {
+            // The service has installed the definition, and has asked the rest of the check before its claim.
+            return check(Some(self), &actor.host, Starter::User, &Facts { has_older_definition: false, ..facts.clone() });
         }
-        let is_elsewhere = self.is_covered() && !self.home.is_empty() && !self.is_current_on(&actor.host);
-        let rival = self.live_hosts(&actor.members).find(|host| **host != actor.host);
-        if let Some(rival) = rival.filter(|_| self.is_covered() && Rule::RefuseSecondStart.applies()) {
-            return Err(Refusal::Active(rival.clone()));
-        }
-        let has_left = is_elsewhere && self.stale.contains(&actor.host) && !start.is_kept && Rule::RefuseFormerHome.applies();
-        // Even the home has an older one after a restore on another host.
-        let is_older = start.has_older_definition && self.is_covered() && !self.home.is_empty() && Rule::RefuseOlderDefinition.applies();
-        if has_left || is_older {
-            return Err(Refusal::OutdatedDefinition(self.home.clone()));
-        }
-        if is_elsewhere && start.has_saved_memory && Rule::RefuseSavedMemory.applies() {
-            return Err(Refusal::OutdatedMemory(self.home.clone()));
-        }
+        let firmware = check(Some(self), &actor.host, starter, &Facts { rival, ..facts.clone() })?;
         self.remove_failed(actor);
         self.failures = Default::default();
         self.begin_start(actor);
-        Ok(is_elsewhere && Rule::InstallFirmware.applies())
+        Ok(firmware)
     }
 
     /// The guest can write before libvirt reports its start, so the state of the former home is outdated from here on.

@@ -11,8 +11,8 @@ pub enum Contact {
     Connected,
     /// It would not learn of an eviction, or has been evicted.
     Isolated {
-        /// For longer than the failover time, while it had its lease on another volume.
-        is_outlasted: bool,
+        /// A host that can use this volume has asked for the disks of the VM on another one.
+        is_replaced: bool,
     },
 }
 
@@ -32,7 +32,7 @@ pub fn treatment(contacts: &[Contact], is_suspended: bool, has_rejoined: bool) -
     let is_isolated = contacts.iter().any(|contact| matches!(contact, Contact::Isolated { .. })) && Rule::Suspend.applies();
     let is_still_own = !has_rejoined && contacts.iter().all(|contact| *contact == Contact::Member);
     let stays_suspended = is_suspended && !is_still_own;
-    if contacts.contains(&Contact::Isolated { is_outlasted: true }) {
+    if contacts.contains(&Contact::Isolated { is_replaced: true }) {
         Treatment::Kill
     } else if is_isolated || stays_suspended {
         Treatment::Suspend

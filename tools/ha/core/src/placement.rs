@@ -1,5 +1,6 @@
 //! Chooses hosts for VMs. Restarts, drains and the failover reserve all use this one function of the records.
 
+use crate::check::Refusal;
 use crate::record::Record;
 use crate::rules::Rule;
 use serde::{Deserialize, Serialize};
@@ -14,6 +15,9 @@ pub struct Capacity {
     pub memory_bytes: u64,
     /// The IDs of the volumes that it can use.
     pub volumes: BTreeSet<String>,
+    /// What its [`check`](crate::check) has said in advance, by UUID. They are stored apart, because there can be many.
+    #[serde(skip)]
+    pub refusals: BTreeMap<String, Refusal>,
 }
 
 /// All that a plan depends on.
@@ -41,7 +45,21 @@ pub enum Hindrance {
     },
     /// No receiver is allowed to run it and has all its volumes.
     NoHost,
-    /// None of those has enough memory.
+    /// All of those refuse it.
+    Refused {
+        /// Its home, if that is one of them.
+        host: String,
+        /// The reason of that host.
+        refusal: Refusal,
+    },
+    /// HA does not cover it.
+    Uncovered,
+    /// A host has failed soon after starting it, and a second failure within this time would get it [held](Self::Held).
+    Suspect {
+        /// The rest of that time.
+        probation_ms: u64,
+    },
+    /// None of the others has enough memory.
     NoMemory {
         /// The one with the most.
         host: String,
@@ -66,7 +84,7 @@ pub enum Condition<'a> {
     Running(&'a str),
     /// On this host.
     Starting(&'a str),
-    /// It is not meant to run, or HA does not cover it.
+    /// It is not meant to run, or HA leaves it alone.
     Stopped,
     /// It should run, and this host is to start it.
     Down(Result<&'a str, Hindrance>),
@@ -90,7 +108,7 @@ impl<'a> Load<'a> {
     /// A host that its administrator has overcommitted still restarts its own VMs, unless it has taken over others since.
     fn has_room(&self, host: &str, record: &Record) -> bool {
         let had_room = record.home == host && self.last_takeover_ms <= Some(record.started_ms);
-        had_room || record.profile.memory_bytes <= self.free_bytes || !Rule::FitMemory.applies()
+        had_room || record.is_forced || record.profile.memory_bytes <= self.free_bytes || !Rule::FitMemory.applies()
     }
 }
 
@@ -107,10 +125,18 @@ impl Cluster {
         loads
     }
 
-    fn rank<'a>(&self, record: &Record, loads: &BTreeMap<&'a str, Load<'_>>) -> Result<Vec<&'a str>, Hindrance> {
+    fn rank<'a>(&self, uuid: &str, record: &Record, loads: &BTreeMap<&'a str, Load<'_>>) -> Result<Vec<&'a str>, Hindrance> {
         let is_allowed = |host: &str| record.settings.hosts.is_empty() || record.settings.hosts.contains(host);
         let has_volumes = |host: &str| record.profile.volumes.is_subset(&self.receivers[host].volumes);
         let mut hosts: Vec<&str> = loads.keys().copied().filter(|host| is_allowed(host) && has_volumes(host)).collect();
+        let refusal_of = |host: &str| if Rule::HeedRefusals.applies() { self.receivers[host].refusals.get(uuid) } else { None };
+        let refusers = hosts.extract_if(.., |host| refusal_of(host).is_some());
+        let refuser = refusers.min_by_key(|host| *host != record.home);
+        if let Some((host, refusal)) = refuser.zip(refuser.and_then(refusal_of))
+            && hosts.is_empty()
+        {
+            return Err(Hindrance::Refused { host: host.to_owned(), refusal: refusal.clone() });
+        }
         let largest = hosts.iter().copied().max_by_key(|host| loads[host].free_bytes).ok_or(Hindrance::NoHost)?;
         hosts.retain(|host| loads[host].has_room(host, record));
         hosts.sort_by_cached_key(|host| {
@@ -136,7 +162,7 @@ impl Cluster {
         vms.sort_by_key(|(_, vm)| (vm.settings.priority, !loads.contains_key(vm.home.as_str()), Reverse(vm.profile.memory_bytes)));
         let mut placements = Vec::new();
         for (uuid, record) in vms {
-            let hosts = self.rank(record, &loads);
+            let hosts = self.rank(uuid, record, &loads);
             if let Some(best) = hosts.iter().flatten().next() {
                 loads.entry(best).and_modify(|load| load.add(record, (*best != record.home).then_some(i64::MAX)));
             }
@@ -150,13 +176,26 @@ impl Cluster {
         self.place(|record| record.is_covered() && record.home == host && record.lists(host), Some(host))
     }
 
-    pub(crate) fn is_due(&self, record: &Record, now_ms: i64) -> bool {
-        record.is_down(&self.members) && !record.is_held() && record.failures.delay_ms(now_ms) == 0
+    /// Like [`Self::evacuation`], for a failure at this time.
+    pub fn failover(&self, host: &str, now_ms: i64) -> Vec<Placement<'_>> {
+        let mut placements = self.evacuation(host);
+        for placement in placements.iter_mut().filter(|placement| placement.hosts.is_ok()) {
+            if let Some(probation_ms) = self.records[placement.uuid].probation_ms(now_ms) {
+                placement.hosts = Err(Hindrance::Suspect { probation_ms });
+            }
+        }
+        placements
+    }
+
+    /// Whether this host could run a VM in addition to what it has.
+    pub fn could_take(&self, host: &str, uuid: &str) -> bool {
+        let record = self.records.get(uuid).filter(|record| record.is_covered() && record.is_wanted);
+        record.is_some_and(|record| self.rank(uuid, record, &self.loads()).is_ok_and(|hosts| hosts.contains(&host)))
     }
 
     /// That of each VM, by UUID.
     pub fn conditions(&self, now_ms: i64) -> BTreeMap<&str, Condition<'_>> {
-        let due = self.place(|record| self.is_due(record, now_ms), None).into_iter();
+        let due = self.place(|record| record.is_due(&self.members, now_ms), None).into_iter();
         let mut conditions: BTreeMap<_, _> = due.map(|vm| (vm.uuid, Condition::Down(vm.hosts.map(|hosts| hosts[0])))).collect();
         for (uuid, record) in &self.records {
             let failures = &record.failures;
@@ -164,6 +203,7 @@ impl Cluster {
                 Some(host) if record.is_starting_on(host) => Condition::Starting(host),
                 Some(host) => Condition::Running(host),
                 None if !record.is_down(&self.members) => Condition::Stopped,
+                None if !record.is_covered() => Condition::Down(Err(Hindrance::Uncovered)),
                 None if record.is_held() => Condition::Down(Err(Hindrance::Held(failures.lost_hosts.clone()))),
                 None => Condition::Down(Err(Hindrance::BackingOff { failures: failures.count, delay_ms: failures.delay_ms(now_ms) })),
             });

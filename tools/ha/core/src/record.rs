@@ -13,6 +13,15 @@ const MAX_LOST_HOSTS: usize = 2;
 const PROMPT_ATTEMPTS: u32 = 3;
 const MAX_DELAY_MS: u64 = 30 * MINUTE_MS;
 
+/// Changes when a host joins the cluster anew, or restarts its daemon.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Membership {
+    /// The slot of the host.
+    pub slot: u16,
+    /// Counts the mounts in that slot.
+    pub incarnation: u64,
+}
+
 /// The host that changes a record.
 #[derive(Clone, Debug)]
 pub struct Actor {
@@ -20,6 +29,8 @@ pub struct Actor {
     pub host: String,
     /// Its open files would survive a daemon crash or an eviction.
     pub can_resume: bool,
+    /// Its present mount.
+    pub membership: Membership,
     /// The hosts that have the volume mounted or are not recovered yet. They must be read under the lock of the record.
     pub members: BTreeSet<String>,
     /// The wall clock. Nothing but delays depends on it.
@@ -61,7 +72,7 @@ pub enum Obstacle {
     Transient,
     /// OpenStack has defined it.
     OtherManager,
-    /// The writable disk with this name is not on a Luna volume.
+    /// The writable disk with this name is not on a Luna volume, or is the first one and has left this volume.
     ForeignDisk(String),
     /// It has a device of its host. The same address may be something else on a host that the administrator has not named.
     HostDevice,
@@ -81,6 +92,9 @@ pub struct Profile {
     pub foreign_file: Option<String>,
     /// See [`Record::obstacle`].
     pub obstacle: Option<Obstacle>,
+    /// A hash of the definition, so that the other hosts check it again after an edit.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub definition: String,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -101,6 +115,24 @@ pub(crate) enum Role {
 pub(crate) struct Instance {
     pub(crate) role: Role,
     pub(crate) can_resume: bool,
+    /// The mount under which it was listed. Release 0.5.0 does not record it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) membership: Option<Membership>,
+}
+
+/// Why the record of a VM may no longer say what its user wants.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Doubt {
+    /// No host has stayed a member, so the VM may have failed over to another site.
+    ColdStart {
+        /// The last confirmation of that site from before.
+        confirmed_ms: i64,
+    },
+    /// The LUN has an earlier content, or is a copy.
+    Reverted,
+    /// Its host has unmounted the volume without recording how the VM ended.
+    Unmounted,
 }
 
 /// Why a VM went down.
@@ -146,8 +178,17 @@ pub struct Record {
     pub outage: Option<Outage>,
     /// Why the last attempt to restart it has failed, for people.
     pub error: Option<String>,
-    /// For each writable drive, a hash of the path of its image. It can be recorded even if the definition cannot be saved.
+    /// For each writable drive of its last run, a hash of the path of its image. It can be recorded even on a full volume.
     pub drives: BTreeMap<String, String>,
+    /// It ends when the VM runs, or with a command.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub doubt: Option<Doubt>,
+    /// `--start --force` applies until it runs.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_forced: bool,
+    /// The service of its home has seen the definition disappear.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_undefined: bool,
     /// By host.
     pub(crate) instances: BTreeMap<String, Instance>,
     /// The hosts that must not start it from what they have. Right after a migration, the home is one of them.
@@ -196,6 +237,11 @@ impl Record {
         !self.settings.is_excluded && self.obstacle().is_none()
     }
 
+    /// Whether somebody else decides where and when it runs.
+    pub fn has_other_manager(&self) -> bool {
+        matches!(self.obstacle(), Some(Obstacle::Transient | Obstacle::OtherManager))
+    }
+
     /// Whether its QEMU may exist on this host.
     pub fn lists(&self, host: &str) -> bool {
         self.instances.contains_key(host)
@@ -226,8 +272,34 @@ impl Record {
         self.instances.keys().filter(|host| members.contains(*host))
     }
 
-    pub(crate) fn is_down(&self, members: &BTreeSet<String>) -> bool {
-        self.is_wanted && self.is_covered() && self.live_hosts(members).next().is_none()
+    /// Whether it should run and does not, even if HA cannot restart it.
+    pub fn is_down(&self, members: &BTreeSet<String>) -> bool {
+        let is_left_alone = self.settings.is_excluded || self.has_other_manager();
+        self.is_wanted && !is_left_alone && self.live_hosts(members).next().is_none()
+    }
+
+    /// Whether a host should start it now.
+    pub(crate) fn is_due(&self, members: &BTreeSet<String>, now_ms: i64) -> bool {
+        self.is_down(members) && self.is_covered() && !self.is_held() && self.failures.delay_ms(now_ms) == 0
+    }
+
+    /// For how much longer a failure of its host would make it a suspect that is not restarted.
+    pub(crate) fn probation_ms(&self, now_ms: i64) -> Option<u64> {
+        let others = self.failures.lost_hosts.iter().filter(|host| **host != self.home).count();
+        let rest_ms = SUSPICION_MS.saturating_sub(self.started_ms.abs_diff(now_ms));
+        (others + 1 >= MAX_LOST_HOSTS && rest_ms > 0).then_some(rest_ms)
+    }
+
+    /// The mount of this host under which the VM has last run there.
+    pub fn membership_of(&self, host: &str) -> Option<Membership> {
+        self.instances.get(host).filter(|instance| instance.role == Role::Running)?.membership
+    }
+
+    /// A host has mounted the volume anew, and has no QEMU of the VM.
+    pub fn note_rebooted(&mut self, actor: &Actor, host: &str) {
+        if self.instances.remove(host).is_some() && self.home == host && self.is_wanted {
+            self.interrupt(Cause::HostFailure, actor);
+        }
     }
 
     pub(crate) fn is_held(&self) -> bool {
@@ -243,11 +315,12 @@ impl Record {
     }
 
     pub(crate) fn list(&mut self, actor: &Actor, role: Role) {
-        self.instances.insert(actor.host.clone(), Instance { role, can_resume: actor.can_resume });
+        self.instances.insert(actor.host.clone(), Instance { role, can_resume: actor.can_resume, membership: Some(actor.membership) });
     }
 
     pub(crate) fn move_home(&mut self, host: &str) {
         let former = std::mem::replace(&mut self.home, host.to_owned());
+        self.is_undefined = false;
         if former != host && !former.is_empty() {
             self.stale.insert(former);
         }
@@ -286,10 +359,13 @@ impl Record {
         }
     }
 
-    /// The user has undefined it on this host, or moved it to other storage. That gives up a VM that is down.
+    /// The user has undefined it on this host. That gives up a VM that is down.
     pub fn note_undefined(&mut self, host: &str) {
-        let is_down = self.instances.is_empty() && self.outage.as_ref().is_some_and(|outage| outage.ended_ms.is_none());
-        if is_down && self.is_current_on(host) {
+        if !self.is_current_on(host) {
+            return;
+        }
+        self.is_undefined = true;
+        if self.instances.is_empty() && self.outage.as_ref().is_some_and(|outage| outage.ended_ms.is_none()) {
             self.give_up();
         }
     }
@@ -304,6 +380,8 @@ impl Record {
         self.is_wanted = false;
         self.outage = None;
         self.error = None;
+        self.doubt = None;
+        self.is_forced = false;
         self.failures = Failures::default();
     }
 }

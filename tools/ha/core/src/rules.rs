@@ -23,6 +23,38 @@ rules! {
     RefuseSavedMemory,
     /// Nor from a definition that is older than the stored one.
     RefuseOlderDefinition,
+    /// Nor from memory that was saved before a disk last changed.
+    RefuseChangedDisk,
+    /// Nor on an image that it has left.
+    RefuseLeftImage,
+    /// Nor at a site from which it has failed over.
+    RefuseStandby,
+    /// The service does not start it on an image that it may have left.
+    RefuseUnexplainedDrive,
+    /// Nor on a host that has another domain with its name.
+    RefuseTakenName,
+    /// Nor on one that lacks a file.
+    RefuseMissingFile,
+    /// Nor on one that lacks a network.
+    RefuseMissingNetwork,
+    /// Nor after a cold start, until the other site has confirmed this one.
+    AwaitSite,
+    /// Nor on a LUN that was reverted or copied.
+    HoldReverted,
+    /// Nor after its host has unmounted the volume.
+    HoldUnmounted,
+    /// Placement leaves out the hosts that refuse a VM.
+    HeedRefusals,
+    /// A VM has left the image that a running QEMU has replaced.
+    NotePivot,
+    /// It has also left its backing files.
+    NoteBackingFiles,
+    /// It has not left an image that an edit has replaced.
+    AcceptEdit,
+    /// A definition that is merely missing ends no record.
+    KeepRecord,
+    /// Even the home, and a host without HA, get firmware state that was stored later than their own.
+    InstallLaterFirmware,
     /// Any host but the home gets the stored firmware state.
     InstallFirmware,
     /// The destination of a migration may have an old definition.
@@ -47,6 +79,12 @@ rules! {
     KillOusted,
     /// The service does not wait for a late host as an application would.
     Patience,
+    /// An absent host does not hold up the VMs of another one.
+    IgnoreBystander,
+    /// A host that answers on the network gets its whole failover time.
+    SparePathFailover,
+    /// So does one whose VMs no other host could take.
+    EvictOnlyForGain,
     /// A host that may resume gets the time for that.
     ResumeGrace,
     /// So does a host that may still be booting.

@@ -5,10 +5,12 @@
 use crate::placement::Cluster;
 use crate::record::{Cause, Record};
 use crate::rules::Rule;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// How often an idle service reads the records, and renews its presence.
 pub const RENEWAL_MS: u64 = 30_000;
+/// A host that is silent on both the LUN and the network for this long loses its VMs, if the policy asks for quick restarts.
+pub const QUICK_RESTART_MS: u64 = 20_000;
 /// The head start of each host over the next one.
 const RANK_DELAY_MS: u64 = 10_000;
 /// After a power loss of the site, the first host to boot must not take all VMs.
@@ -28,6 +30,36 @@ pub struct Peer {
     pub silent_ms: Option<u64>,
     /// It is late, or not recovered yet.
     pub is_absent: bool,
+    /// For how long it has not answered on the network.
+    pub mute_ms: u64,
+}
+
+impl Peer {
+    /// How much longer it may stay silent on both the LUN and the network, if the policy allows `patience_ms`.
+    ///
+    /// A host in a path failover still answers on the network, so its time does not run.
+    pub fn rest_ms(&self, patience_ms: u64) -> Option<u64> {
+        let mute_ms = if Rule::SparePathFailover.applies() { self.mute_ms } else { u64::MAX };
+        let silent_ms = self.silent_ms?.min(mute_ms);
+        (self.is_absent && silent_ms > 0).then(|| patience_ms.saturating_sub(silent_ms))
+    }
+}
+
+impl Cluster {
+    /// The hosts whose eviction would let this one restart a VM. For nothing less does it cut their failover time short.
+    pub fn replaceable_by(&self, host: &str) -> BTreeSet<String> {
+        let can_replace = |other: &&String| {
+            let takes_vm = self.evacuation(other).iter().any(|vm| vm.hosts.as_ref().is_ok_and(|hosts| hosts.contains(&host)));
+            takes_vm || !Rule::EvictOnlyForGain.applies()
+        };
+        self.members.iter().filter(|other| *other != host).filter(can_replace).cloned().collect()
+    }
+
+    /// Whether a VM is waiting for a host that could start it, now that only these are members.
+    pub fn has_work(&self, members: &BTreeSet<String>, now_ms: i64) -> bool {
+        let placements = self.place(|record| record.is_due(members, now_ms), None);
+        placements.iter().flat_map(|vm| &vm.hosts).flatten().any(|host| members.contains(*host))
+    }
 }
 
 #[derive(Debug)]
@@ -51,12 +83,15 @@ pub struct Scheduler {
 
 impl Scheduler {
     /// Begins a round, and returns whether the service may access the volume. A silent host can write no more after `fencing_ms`.
-    pub fn observe(&mut self, peers: &[Peer], fencing_ms: u64, monotonic_ms: u64) -> bool {
+    ///
+    /// An access can get an absent host evicted once its failover time is over, so only a VM that is down justifies one.
+    pub fn observe(&mut self, peers: &[Peer], has_work: bool, fencing_ms: u64, monotonic_ms: u64) -> bool {
         self.now_ms = monotonic_ms;
         self.joined_ms.get_or_insert(monotonic_ms);
         self.resume_grace_ms = fencing_ms + REJOIN_MS;
         self.heard_ms.extend(peers.iter().filter_map(|peer| Some((peer.name.clone(), monotonic_ms.saturating_sub(peer.silent_ms?)))));
-        let must_wait = peers.iter().any(|peer| peer.is_absent) && Rule::Patience.applies();
+        let is_justified = has_work && Rule::IgnoreBystander.applies();
+        let must_wait = peers.iter().any(|peer| peer.is_absent) && !is_justified && Rule::Patience.applies();
         if must_wait {
             self.waits.clear();
         }
@@ -92,7 +127,7 @@ impl Scheduler {
 
     /// The UUIDs of the VMs that this host is to claim now.
     pub fn starts(&mut self, cluster: &Cluster, host: &str, wall_clock_ms: i64) -> Vec<String> {
-        let placements = cluster.place(|record| cluster.is_due(record, wall_clock_ms) && !self.awaits_host(record), None);
+        let placements = cluster.place(|record| record.is_due(&cluster.members, wall_clock_ms) && !self.awaits_host(record), None);
         let mut earlier_waits = std::mem::take(&mut self.waits);
         let mut starts = Vec::new();
         if placements.is_empty() {

@@ -1,6 +1,7 @@
 //! The changes that `luna ha` makes.
 
 use crate::bookkeeping::{Entry, record_root};
+use crate::checking::Surroundings;
 use crate::report::{drop_dead_services, hindrance_text, why_uncovered};
 use crate::store::Survey;
 use crate::volume::Volume;
@@ -11,7 +12,8 @@ use luna_client::{paste, progress};
 use luna_control::ha::HaEvent;
 use luna_guests::Host;
 use luna_guests::domains::DomainCache;
-use luna_ha_core::{Actor, Condition, Record, Settings};
+use luna_ha_core::{Actor, Condition, Hindrance, Record, Refusal, Settings};
+use luna_replication::sites::Sites;
 use std::time::{Duration, Instant};
 
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -91,7 +93,7 @@ fn change(volume: &Volume, vm: &str, change: impl FnOnce(&mut Record, &Actor) ->
     if entry.record().profile.name.is_empty() {
         let profile = &mut entry.locked.record.profile;
         let stored = keeper.stored(&uuid).ok();
-        profile.memory_bytes = stored.as_ref().map_or(0, |stored| stored.memory_bytes);
+        profile.memory_bytes = stored.as_ref().map_or(0, |stored| stored.traits().memory_bytes);
         profile.name = stored.map_or_else(|| uuid.clone(), |stored| stored.name);
     }
     change(&mut entry.locked.record, &entry.actor)?;
@@ -114,33 +116,79 @@ pub fn configure(volume: &Volume, vm: &str, edit: impl FnOnce(&mut Settings)) ->
     change(volume, vm, apply).map(drop)
 }
 
+/// The hosts need a moment to check the new record, and meanwhile publish their earlier refusals.
+fn is_refused_here_too(volume: &Volume, uuid: &str, record: &Record, refusal: &Refusal) -> Result<bool> {
+    let domains = DomainCache::default().list(&Host::default())?;
+    let sites = Sites::read(&volume.root).ok();
+    let surroundings = Surroundings { volume, keeper: &volume.keeper()?, domains: &domains, sites: sites.as_ref() };
+    Ok(surroundings.refusal(uuid, record).as_ref() == Some(refusal))
+}
+
+/// What `--start` does about the reasons against a start.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Objections {
+    /// It fails.
+    Heed,
+    /// It ignores the memory of the hosts, and the images that the VM has left.
+    Override,
+}
+
 /// Has the best host start a VM, and waits for that.
-pub fn start(volume: &Volume, vm: &str, accepts_other_images: bool) -> Result<()> {
+pub fn start(volume: &Volume, vm: &str, objections: Objections) -> Result<()> {
     let shown = escaped(vm);
     let uuid = change(volume, vm, |record, actor| {
         ensure!(record.is_covered(), "HA does not cover {shown}, because {}; start it with virsh", why_uncovered(record));
-        if accepts_other_images && record.live_hosts(&actor.members).next().is_none() {
-            record.drives.clear();
-        }
         record.request_start(actor);
+        if objections == Objections::Override && record.live_hosts(&actor.members).next().is_none() {
+            // A host of release 0.5.0 goes by the drives.
+            record.drives.clear();
+            record.is_forced = true;
+        }
         Ok(())
     })?;
-    let deadline = Instant::now() + MAX_START_WAIT;
-    while Instant::now() < deadline {
+    let began = Instant::now();
+    while began.elapsed() < MAX_START_WAIT {
         let mut survey = volume.survey()?;
         drop_dead_services(&mut survey);
         let record = survey.cluster.records.get(&uuid).with_context(|| format!("{shown} was undefined meanwhile"))?;
         match &survey.cluster.conditions(now_ms())[uuid.as_str()] {
             Condition::Running(_) => return Ok(()),
             Condition::Stopped => bail!("{shown} was stopped meanwhile"),
+            Condition::Down(Err(Hindrance::Refused { refusal, .. }))
+                if began.elapsed() < MAX_ROLL_CALL && !is_refused_here_too(volume, &uuid, record, refusal)? => {}
             Condition::Down(Err(hindrance)) => {
-                let reasons = Vec::from_iter(record.error.clone().into_iter().chain([hindrance_text(record, hindrance)]));
+                let reasons = Vec::from_iter(record.error.clone().into_iter().chain([hindrance_text(volume, record, hindrance)]));
                 bail!("{shown} has not started: {}; HA keeps trying until you use --stop", escaped(reasons.join("; ")))
             }
-            Condition::Down(Ok(_)) | Condition::Starting(_) => std::thread::sleep(POLL_INTERVAL),
+            Condition::Down(Ok(_)) | Condition::Starting(_) => {}
         }
+        std::thread::sleep(POLL_INTERVAL);
     }
     bail!("{shown} has not started within {} s; see 'journalctl -u luna-ha' on the hosts", MAX_START_WAIT.as_secs())
+}
+
+/// Removes the record and the settings of a VM that does not run. Its definitions and its disks stay.
+pub fn forget(volume: &Volume, vm: &str) -> Result<()> {
+    let uuid = find(volume, &volume.survey()?, vm)?;
+    let keeper = volume.keeper()?;
+    let entry = Entry::lock(volume, &keeper, &uuid)?;
+    if let Some(host) = entry.record().live_hosts(&entry.actor.members).next() {
+        bail!("{} is running or starting on {host}; stop it first, or use --exclude", escaped(vm));
+    }
+    warn_of_former_hosts([entry.record()]);
+    entry.locked.remove()
+}
+
+/// Changes those parts of the policy that are given. The ratio is that of the configured memory of the VMs to the memory of a host.
+pub fn set_policy(volume: &Volume, has_quick_restart: Option<bool>, overcommit_percent: Option<u32>) -> Result<()> {
+    volume.survey()?;
+    volume.store.change_policy(|policy| {
+        policy.has_quick_restart = has_quick_restart.unwrap_or(policy.has_quick_restart);
+        policy.overcommit_percent = overcommit_percent.or(policy.overcommit_percent);
+    })?;
+    // The services need two rounds to apply it.
+    std::thread::sleep(3 * POLL_INTERVAL);
+    Ok(())
 }
 
 /// Ends the attempts to restart a VM that is down.

@@ -1,13 +1,13 @@
 //! Tells the record of a VM what this host has of it, and saves its state. The hook and the service share this, and it never calls libvirt.
 
-use crate::marks::{Mark, Membership};
+use crate::marks::Mark;
 use crate::store::LockedRecord;
 use crate::volume::{Volume, root_of};
 use crate::{libvirt, owners};
 use anyhow::{Context, Result};
 use luna_client::daemon;
-use luna_guests::domains::{Activity, Domain, Keeper, Saving};
-use luna_ha_core::{Actor, Chore, Ending, Local, Obstacle, Profile, Record, Run};
+use luna_guests::domains::{Activity, Domain, Keeper, Saving, drive_hashes};
+use luna_ha_core::{Actor, Chore, Images, Local, Obstacle, Profile, Record, Run};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
@@ -19,7 +19,7 @@ const MAX_ROUTINE_LOCK_WAIT: Duration = Duration::from_secs(1);
 
 /// The mount point of the volume that has the record of a domain: that of its first writable disk on Luna.
 pub(crate) fn record_root(domain: &Domain) -> Option<PathBuf> {
-    domain.writable_disks().find_map(|(_, path)| root_of(path?))
+    domain.writable_images().find_map(root_of)
 }
 
 /// One VM under the lock of its record.
@@ -29,7 +29,6 @@ pub(crate) struct Entry<'a> {
     uuid: &'a str,
     pub(crate) locked: LockedRecord<'a>,
     pub(crate) actor: Actor,
-    membership: Membership,
 }
 
 /// What is left to do.
@@ -39,13 +38,16 @@ pub(crate) struct Balance {
     pub(crate) saved: Result<()>,
 }
 
-pub(crate) fn obstacle(keeper: &Keeper, domain: &Domain) -> Option<Obstacle> {
-    let foreign = domain.writable_disks().find(|(_, path)| path.and_then(|path| root_of(&keeper.resolve(path))).is_none());
+/// A restart uses the persistent definition, so a disk that is only plugged in does not count.
+pub(crate) fn obstacle(volume: &Volume, keeper: &Keeper, domain: &Domain) -> Option<Obstacle> {
+    let foreign = domain.defined_disks.iter().find(|disk| disk.image().and_then(|image| root_of(&keeper.resolve(image))).is_none());
+    let is_here = record_root(domain).as_ref() == Some(&volume.root);
+    let departed = if is_here { None } else { domain.defined_disks.first() };
     let obstacles = [
-        domain.has_other_manager.then_some(Obstacle::OtherManager),
+        domain.traits().has_other_manager.then_some(Obstacle::OtherManager),
         domain.defined.is_none().then_some(Obstacle::Transient),
-        foreign.map(|(name, _)| Obstacle::ForeignDisk(name.to_owned())),
-        domain.has_host_device.then_some(Obstacle::HostDevice),
+        foreign.or(departed).map(|disk| Obstacle::ForeignDisk(disk.source.clone())),
+        domain.traits().has_host_device.then_some(Obstacle::HostDevice),
     ];
     obstacles.into_iter().flatten().next()
 }
@@ -53,8 +55,7 @@ pub(crate) fn obstacle(keeper: &Keeper, domain: &Domain) -> Option<Obstacle> {
 impl<'a> Entry<'a> {
     pub(crate) fn lock(volume: &'a Volume, keeper: &'a Keeper, uuid: &'a str) -> Result<Self> {
         let locked = volume.store.lock_record(uuid)?;
-        let (actor, membership) = volume.actor()?;
-        Ok(Self { volume, keeper, uuid, locked, actor, membership })
+        Ok(Self { volume, keeper, uuid, locked, actor: volume.actor()? })
     }
 
     pub(crate) fn record(&self) -> &Record {
@@ -62,7 +63,7 @@ impl<'a> Entry<'a> {
     }
 
     fn writable_images(&self, domain: Option<&Domain>) -> impl Iterator<Item = PathBuf> {
-        domain.into_iter().flat_map(Domain::writable_disks).filter_map(|(_, path)| Some(self.keeper.resolve(path?)))
+        domain.into_iter().flat_map(Domain::writable_images).map(|image| self.keeper.resolve(image))
     }
 
     pub(crate) fn profile(&self, domain: &Domain) -> Profile {
@@ -75,14 +76,18 @@ impl<'a> Entry<'a> {
         let roots = BTreeSet::from_iter(places.iter().filter_map(|(_, root)| root.as_ref()));
         let volumes: Option<BTreeSet<String>> = roots.into_iter().map(id_of).collect();
         let foreign_file = places.iter().find(|(_, root)| root.is_none()).map(|(path, _)| path.display().to_string());
-        let obstacle = obstacle(self.keeper, domain);
-        // A disk on a volume that this host has lost looks like a local one. Only a running domain proves the difference.
-        let is_doubtful =
-            matches!(obstacle, Some(Obstacle::ForeignDisk(_))) && domain.activity == Activity::Stopped && known.volumes.len() > 1;
-        let profile = Profile { name: domain.name.clone(), memory_bytes: domain.memory_bytes, ..known.clone() };
-        match volumes.filter(|_| !is_doubtful) {
-            Some(volumes) => Profile { volumes, foreign_file, obstacle, ..profile },
-            None => profile,
+        let obstacle = obstacle(self.volume, self.keeper, domain);
+        // A disk whose volume or bind mount is missing here looks like a local one. Only a running domain proves the difference.
+        let is_doubtful = matches!(obstacle, Some(Obstacle::ForeignDisk(_))) && domain.live_disks.is_none() && !known.name.is_empty();
+        let profile = Profile {
+            name: domain.name.clone(),
+            memory_bytes: domain.traits().memory_bytes,
+            definition: domain.definition_hash(),
+            ..known.clone()
+        };
+        match volumes {
+            Some(volumes) if !is_doubtful => Profile { volumes, foreign_file, obstacle, ..profile },
+            _ => profile,
         }
     }
 
@@ -90,12 +95,14 @@ impl<'a> Entry<'a> {
     pub(crate) fn new_mark(&self, domain: Option<&Domain>) -> Mark {
         let record = self.record();
         let root = self.volume.root.clone();
+        let name = domain.map_or(&record.profile.name, |domain| &domain.name);
         Mark {
-            name: domain.map_or(&record.profile.name, |domain| &domain.name).clone(),
+            name: name.clone(),
             created: SystemTime::now(),
+            log_bytes: libvirt::log_bytes(name),
             roots: self.writable_images(domain).filter_map(|image| root_of(&image)).chain([root.clone()]).collect(),
             root,
-            membership: self.membership,
+            membership: self.actor.membership,
             memory_bytes: record.profile.memory_bytes,
             owners: BTreeMap::new(),
             is_incoming: false,
@@ -117,7 +124,7 @@ impl<'a> Entry<'a> {
 
     /// Once the VM has arrived, a new definition may be just an edit of an outdated one.
     fn has_migrated_definition(&self, domain: &Domain, arrival: &Mark) -> bool {
-        let is_outdated = arrival.has_run && self.record().outdated_drive(&domain.defined_drives).is_some();
+        let is_outdated = arrival.has_run && self.record().outdated_drive(&drive_hashes(&domain.defined_disks)).is_some();
         domain.defined >= Some(arrival.created) && !is_outdated
     }
 
@@ -125,25 +132,28 @@ impl<'a> Entry<'a> {
     pub(crate) fn settle(&mut self, domain: Option<&Domain>) -> Result<Balance> {
         let marks = &self.volume.marks;
         let mark = marks.get(self.uuid);
-        let mut run = self.run(domain, mark.as_ref());
-        // Its first disk was moved to other storage, so this record must not restart it from the old one.
-        let has_left = domain.is_some_and(|domain| record_root(domain).as_ref() != Some(&self.volume.root));
-        if has_left && !matches!(run, Run::InTransition | Run::Ended(Ending::FailedStart)) {
-            run = Run::Ended(Ending::Deliberate);
-            self.locked.record.note_undefined(&self.actor.host);
-        }
-        let domain = domain.filter(|_| !has_left);
+        let run = self.run(domain, mark.as_ref());
         let arrival = mark.as_ref().filter(|mark| mark.is_incoming);
         let local = Local {
             run,
             profile: domain.map(|domain| self.profile(domain)),
             has_migrated_definition: domain.zip(arrival).is_some_and(|(domain, arrival)| self.has_migrated_definition(domain, arrival)),
-            has_rejoined: mark.as_ref().is_some_and(|mark| mark.membership != self.membership),
+            has_rejoined: mark.as_ref().is_some_and(|mark| mark.membership != self.actor.membership),
         };
         let duties = self.locked.record.account(&self.actor, &local);
-        let is_start_forced = run == Run::Absent && self.record().is_wanted && self.record().drives.is_empty();
-        if let Some(domain) = domain.filter(|_| duties.saves_firmware && !is_start_forced) {
-            self.locked.set_drives(domain.drives())?;
+        let has_run = match run {
+            Run::Running => true,
+            Run::Ended(_) => mark.as_ref().is_some_and(|mark| mark.has_run),
+            Run::Absent | Run::InTransition => false,
+        };
+        let mut noted = Ok(());
+        if let Some(domain) = domain
+            && let Some(disks) = &domain.live_disks
+            && has_run
+            && self.record().home == self.actor.host
+        {
+            noted = self.keeper.note_images(domain, Images::observe).context("cannot record its images");
+            self.locked.set_drives(drive_hashes(disks))?;
         }
         // QEMU writes the migrated UEFI variables to their file only when the guest continues.
         let has_variables = arrival.is_none() || domain.is_none_or(|domain| domain.activity != Activity::Paused);
@@ -160,7 +170,13 @@ impl<'a> Entry<'a> {
             let mut new = self.new_mark(domain);
             new.has_run = run == Run::Running;
             if let Some(old) = &mark {
-                new = Mark { created: old.created, is_incoming: old.is_incoming, has_run: old.has_run || new.has_run, ..new };
+                new = Mark {
+                    created: old.created,
+                    log_bytes: old.log_bytes,
+                    is_incoming: old.is_incoming,
+                    has_run: old.has_run || new.has_run,
+                    ..new
+                };
                 if run == Run::Running && self.record().outage.is_some() {
                     new.owners = owners::keep(self.writable_images(domain), &old.owners);
                 }
@@ -173,6 +189,6 @@ impl<'a> Entry<'a> {
         if matches!(run, Run::Ended(_)) {
             marks.remove(self.uuid);
         }
-        Ok(Balance { chore: duties.chore, saved })
+        Ok(Balance { chore: duties.chore, saved: saved.and(noted) })
     }
 }

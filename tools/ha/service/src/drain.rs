@@ -11,6 +11,8 @@ use luna_client::failure::one_line;
 use luna_client::processes::enumerate;
 use luna_client::progress::{self, Progress};
 use luna_control::ha::HaEvent;
+use luna_guests::Host;
+use luna_guests::domains::{Activity, DomainCache};
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
@@ -18,6 +20,7 @@ use std::time::{Duration, Instant};
 const MAX_MIGRATION_TIME: Duration = Duration::from_secs(3600);
 /// For the records to show a migration, and for a start to finish.
 const MAX_SETTLING_TIME: Duration = Duration::from_secs(30);
+const MAX_REPORT_DELAY: Duration = Duration::from_secs(5);
 
 /// Without `shared_filesystems`, libvirt wants `--unsafe`, and then takes the images away from QEMU unless it leaves their owners alone.
 fn is_unsafe_flag_harmless(volume: &Volume, uuid: &str) -> bool {
@@ -25,7 +28,7 @@ fn is_unsafe_flag_harmless(volume: &Volume, uuid: &str) -> bool {
     let mut settings = configuration.lines().map(|line| line.split('#').next().unwrap_or_default().replace([' ', '\t'], ""));
     let keeps_all_owners = settings.any(|setting| setting == "dynamic_ownership=0");
     let domain = volume.keeper().and_then(|keeper| keeper.stored(uuid));
-    domain.is_ok_and(|domain| domain.is_uncached && (keeps_all_owners || domain.keeps_owners))
+    domain.is_ok_and(|domain| domain.traits().is_uncached && (keeps_all_owners || domain.traits().keeps_owners))
 }
 
 fn migrate(volume: &Volume, survey: &Survey, uuid: &str, source: &str, destination: &str) -> Result<()> {
@@ -40,7 +43,35 @@ fn migrate(volume: &Volume, survey: &Survey, uuid: &str, source: &str, destinati
     libvirt::virsh(&arguments, MAX_MIGRATION_TIME).map(drop)
 }
 
-/// From now on, the host receives no VMs. Fails if one of its own has to stay.
+/// The service of the host needs a moment to notice that the last VM has left.
+fn require_no_other_vms(volume: &Volume, host: &str) -> Result<()> {
+    let deadline = Instant::now() + MAX_REPORT_DELAY;
+    loop {
+        let mut survey = volume.survey()?;
+        drop_dead_services(&mut survey);
+        let names = if host == volume.host {
+            let domains = DomainCache::default().list(&Host::default())?.into_values();
+            Some(domains.filter(|domain| domain.activity != Activity::Stopped).map(|domain| domain.name.clone()).collect())
+        } else {
+            survey.presences.remove(host).and_then(|presence| presence.other_vms)
+        };
+        let Some(names) = names else {
+            progress::warn(format!("no service on {host} reports its other VMs; check 'virsh list' there"));
+            return Ok(());
+        };
+        if names.is_empty() {
+            return Ok(());
+        }
+        let names = enumerate(names.iter().map(escaped).collect());
+        ensure!(
+            Instant::now() < deadline,
+            "{host} has no more VMs of this volume, but still runs {names}; drain it on their volumes too, or migrate or stop them"
+        );
+        std::thread::sleep(POLL_INTERVAL);
+    }
+}
+
+/// From now on, the host receives no VMs. Fails unless it then runs none at all.
 pub fn drain(volume: &Volume, host: &str) -> Result<()> {
     let survey = volume.survey()?;
     let is_known = survey.cluster.members.contains(host) || volume.status.lost.iter().any(|lost| lost.name == host);
@@ -63,7 +94,7 @@ pub fn drain(volume: &Volume, host: &str) -> Result<()> {
         if let Some(vm) = survey.cluster.evacuation(host).into_iter().find(|vm| is_movable(vm.uuid)) {
             let record = &survey.cluster.records[vm.uuid];
             let name = &record.profile.name;
-            let migrated = vm.hosts.map_err(|hindrance| anyhow!(hindrance_text(record, &hindrance))).and_then(|hosts| {
+            let migrated = vm.hosts.map_err(|hindrance| anyhow!(hindrance_text(volume, record, &hindrance))).and_then(|hosts| {
                 progress::notice(format!("migrating {name} to {}", hosts[0]));
                 migrate(volume, &survey, vm.uuid, host, hosts[0])
             });
@@ -78,7 +109,7 @@ pub fn drain(volume: &Volume, host: &str) -> Result<()> {
         }
         let left = Vec::from_iter(survey.cluster.records.iter().filter(|(_, record)| record.lists(host)));
         if left.is_empty() {
-            return Ok(());
+            return require_no_other_vms(volume, host);
         }
         let is_final = left.iter().all(|(uuid, record)| failed.contains(*uuid) || !record.is_covered());
         if is_final || last_migration.elapsed() > MAX_SETTLING_TIME {

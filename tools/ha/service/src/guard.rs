@@ -3,13 +3,14 @@
 //! Invariant: this waits neither for a volume nor for a daemon. A thread for each mount asks its daemon.
 
 use crate::libvirt;
-use crate::marks::{Mark, Marks, Membership};
+use crate::marks::{Mark, Marks};
+use crate::takeover::Demands;
 use anyhow::Result;
 use luna_client::absence::Absence;
 use luna_client::{daemon, failure, mounts, progress};
 use luna_control::Status;
 use luna_control::state::{HostState, Link, MemberState};
-use luna_ha_core::{Contact, Treatment, treatment};
+use luna_ha_core::{Contact, Membership, Treatment, treatment};
 use parking_lot::Mutex;
 use rustix::process::Signal;
 use std::collections::BTreeMap;
@@ -20,19 +21,15 @@ use std::time::{Duration, Instant};
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Until a daemon has reported the short limit of its volume.
 const DEFAULT_SHORT_LIMIT: Duration = Duration::from_secs(8);
-const ISOLATED: Contact = Contact::Isolated { is_outlasted: false };
+const ISOLATED: Contact = Contact::Isolated { is_replaced: false };
 
 /// The last news about a mount.
 #[derive(Clone, Copy)]
 struct News {
     time: Instant,
     contact: Contact,
-    /// When `contact` has last changed.
-    since: Instant,
     membership: Option<Membership>,
     short_limit: Duration,
-    /// Unlimited if no other host could take over.
-    failover: Duration,
 }
 
 /// Two hosts that are cut off together still hear each other, so a host must hear all.
@@ -47,9 +44,8 @@ fn contact_of(status: &Status) -> Contact {
 
 impl News {
     /// A daemon that has not answered for the short limit may have lost its lease.
-    fn current(self) -> Self {
-        let is_silent = self.time.elapsed() >= self.short_limit && self.contact != ISOLATED;
-        if is_silent { Self { contact: ISOLATED, since: self.time + self.short_limit, ..self } } else { self }
+    fn contact(self) -> Contact {
+        if self.time.elapsed() >= self.short_limit { ISOLATED } else { self.contact }
     }
 
     fn ask(mut self, root: &Path) -> Self {
@@ -59,30 +55,19 @@ impl News {
                 let own = status.slot.and_then(|slot| status.member(slot));
                 self.membership = own.map(|own| Membership { slot: own.slot, incarnation: own.incarnation });
                 self.short_limit = Duration::from_millis(status.timing.lease * 2 / 3).max(4 * POLL_INTERVAL);
-                self.failover = if status.members.len() > 1 { Duration::from_millis(status.timing.failover) } else { Duration::MAX };
                 contact_of(&status)
             }
             // After `umount --lazy`, or without its socket, a daemon keeps serving its VMs.
             Err(error) if Absence::of(&error) == Some(Absence::SocketLost) || is_unmounted() => Contact::Connected,
             Err(_) => return self,
         };
-        let last = self.current();
-        let time = Instant::now();
-        Self { time, contact, since: if contact == last.contact { last.since } else { time }, ..self }
+        Self { time: Instant::now(), contact, ..self }
     }
 }
 
 /// The thread exits when the result is dropped.
 fn watch(root: PathBuf) -> Arc<Mutex<News>> {
-    let time = Instant::now();
-    let mut news = News {
-        time,
-        contact: Contact::Connected,
-        since: time,
-        membership: None,
-        short_limit: DEFAULT_SHORT_LIMIT,
-        failover: Duration::MAX,
-    };
+    let mut news = News { time: Instant::now(), contact: Contact::Connected, membership: None, short_limit: DEFAULT_SHORT_LIMIT };
     let shared = Arc::new(Mutex::new(news));
     let weak = Arc::downgrade(&shared);
     std::thread::spawn(move || {
@@ -98,11 +83,14 @@ fn watch(root: PathBuf) -> Arc<Mutex<News>> {
 #[derive(Default)]
 pub(crate) struct Guard {
     mounts: BTreeMap<PathBuf, Arc<Mutex<News>>>,
+    /// For each VM that is cut off from one of several volumes, by UUID.
+    demands: BTreeMap<String, Demands>,
 }
 
 impl Guard {
     pub(crate) fn patrol(&mut self) {
         let mut earlier = std::mem::take(&mut self.mounts);
+        self.demands.retain(|uuid, _| Marks::of_all_volumes().any(|marks| marks.get(uuid).is_some()));
         for marks in Marks::of_all_volumes() {
             for (uuid, mark) in marks.all().into_iter().filter(|(uuid, mark)| mark.priority.is_some() || marks.is_suspended(uuid)) {
                 for root in &mark.roots {
@@ -114,15 +102,15 @@ impl Guard {
         }
     }
 
-    fn treat(&self, marks: &Marks, uuid: &str, mark: &Mark) -> Result<()> {
-        let all: BTreeMap<&PathBuf, News> = mark.roots.iter().map(|root| (root, self.mounts[root].lock().current())).collect();
-        let longest_lease = all.values().filter(|news| news.contact == Contact::Member).map(|news| news.since.elapsed()).max();
-        let contacts = all.values().map(|news| match news.contact {
-            Contact::Isolated { .. } => {
-                Contact::Isolated { is_outlasted: longest_lease.min(Some(news.since.elapsed())) > Some(news.failover) }
-            }
-            other => other,
-        });
+    fn treat(&mut self, marks: &Marks, uuid: &str, mark: &Mark) -> Result<()> {
+        let all: BTreeMap<&PathBuf, News> = mark.roots.iter().map(|root| (root, *self.mounts[root].lock())).collect();
+        let is_replaced = if all.len() > 1 && all.values().any(|news| news.contact() == ISOLATED) {
+            self.demands.entry(uuid.to_owned()).or_insert_with(|| Demands::watch(&mark.roots, uuid)).has_arrived()
+        } else {
+            self.demands.remove(uuid);
+            false
+        };
+        let contacts = all.values().map(|news| if news.contact() == ISOLATED { Contact::Isolated { is_replaced } } else { news.contact() });
         let is_suspended = marks.is_suspended(uuid);
         let has_rejoined = all.get(&mark.root).and_then(|news| news.membership) != Some(mark.membership);
         let name = &mark.name;
@@ -144,7 +132,9 @@ impl Guard {
             }
             Treatment::Kill => {
                 if libvirt::signal(name, uuid, Signal::KILL) && is_suspended {
-                    progress::notice(format!("killed {name}, because it has lost one volume and locks disks on another"));
+                    progress::notice(format!(
+                        "killed {name}, because it has lost one volume, and another host needs its disks on the other"
+                    ));
                     marks.set_suspended(uuid, false)?;
                 }
             }

@@ -1,17 +1,18 @@
-//! What libvirt's hook does for HA. It keeps the records right even while the service is not running.
+//! What libvirt's hook does: it checks each start, and keeps the records right even while the service is not running.
 
 use crate::bookkeeping::{Entry, obstacle, record_root};
+use crate::doubts::Return;
 use crate::libvirt;
-use crate::marks::{Mark, Marks};
+use crate::marks::{self, Mark, Marks};
 use crate::volume::Volume;
 use anyhow::Result;
 use luna_client::escape::escaped;
-use luna_client::{daemon, paste};
+use luna_client::{daemon, progress};
 use luna_guests::Host;
-use luna_guests::domains::{Activity, Domain, Replace};
-use luna_ha_core::{Record, Refusal, Start};
+use luna_guests::domains::{Activity, Domain, Explanation, Keeper, Replace, explain};
+use luna_ha_core::{Facts, Firmware, Images, Record, Refusal, Site, Starter, check};
+use luna_replication::sites::Sites;
 use std::fs::{self, File};
-use std::io::Read;
 use std::time::{Duration, Instant};
 
 /// The hidden command that the hook script runs.
@@ -19,102 +20,176 @@ pub const COMMAND: &str = "ha-hook";
 /// QEMU would wait for a restarting daemon too, whose supervisor gives up after this time.
 const MAX_DAEMON_WAIT: Duration = Duration::from_secs(600);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const STARTED: &str = "started";
 
-fn enabled_volume(domain: &Domain) -> Result<Option<Volume>> {
-    let Some(root) = record_root(domain) else { return Ok(None) };
-    let deadline = Instant::now() + MAX_DAEMON_WAIT;
-    let volume = loop {
-        match Volume::open(&root) {
-            Err(error) if error.is::<daemon::Restarting>() && Instant::now() < deadline => std::thread::sleep(POLL_INTERVAL),
-            opened => break opened?,
-        }
-    };
-    Ok(volume.store.policy()?.map(|_| volume))
+/// A start of a domain whose first disk is on a Luna volume.
+struct Start<'a> {
+    volume: Volume,
+    keeper: Keeper,
+    domain: &'a Domain,
+    has_ha: bool,
 }
 
-/// Whether [`prepare`] must be told that this domain is migrating.
+impl<'a> Start<'a> {
+    fn of(domain: &'a Domain) -> Result<Option<Self>> {
+        let Some(root) = record_root(domain) else { return Ok(None) };
+        let deadline = Instant::now() + MAX_DAEMON_WAIT;
+        let volume = loop {
+            match Volume::open(&root) {
+                Err(error) if error.is::<daemon::Restarting>() && Instant::now() < deadline => std::thread::sleep(POLL_INTERVAL),
+                opened => break opened?,
+            }
+        };
+        let has_ha = volume.store.policy().inspect_err(|error| progress::warn(error.to_string())).is_ok_and(|policy| policy.is_some());
+        let start = Self { keeper: volume.keeper()?, volume, domain, has_ha };
+        let has_other_manager = domain.defined.is_none() || domain.traits().has_other_manager;
+        Ok((!has_other_manager || start.is_recorded()).then_some(start))
+    }
+
+    /// Whether its record takes part in the start.
+    fn is_recorded(&self) -> bool {
+        let was_coverable = || self.volume.store.record(&self.domain.uuid).is_some_and(|record| record.obstacle().is_none());
+        self.has_ha && (obstacle(&self.volume, &self.keeper, self.domain).is_none() || was_coverable())
+    }
+
+    /// Luna writes nothing about any other domain.
+    fn is_protected(&self) -> bool {
+        self.has_ha || self.keeper.has_saved(&self.domain.uuid)
+    }
+
+    /// The replica directories are not worth the eviction of a silent host.
+    fn site(&self) -> Site {
+        let sites = self.volume.require_settled().and_then(|()| Sites::read(&self.volume.root));
+        sites.map_or(Site::Unknown, |sites| sites.of(self.domain.writable_images(), |image| self.keeper.resolve(image)))
+    }
+
+    fn facts(&self, site: Site) -> Facts {
+        let disks = self.domain.live_disks.as_ref().unwrap_or(&self.domain.defined_disks);
+        Facts { site, has_older_firmware: self.keeper.has_older_firmware(self.domain), ..self.keeper.facts(self.domain, disks) }
+    }
+
+    /// The domain starts even after an error, so neither step depends on the other.
+    fn begin(&self, firmware: Firmware) -> Result<()> {
+        let noted = if self.is_protected() { self.keeper.note_images(self.domain, Images::begin) } else { Ok(()) };
+        let replace = match firmware {
+            Firmware::Own => return noted,
+            Firmware::Latest => Replace::OutdatedUnlessDeleted,
+            Firmware::Stored => Replace::All,
+        };
+        self.keeper.install_firmware(self.domain, replace)?;
+        if firmware == Firmware::Latest {
+            progress::warn(
+                "it gets the later UEFI variables or TPM state from the volume; see /var/lib/luna/replaced for those of this host",
+            );
+        }
+        noted
+    }
+
+    fn admit_unrecorded(&self, starter: Starter) -> Result<Option<Refusal>> {
+        match check(None, &self.volume.host, starter, &self.facts(self.site())) {
+            Ok(firmware) => self.begin(firmware).map(|()| None),
+            Err(refusal) => Ok(Some(refusal)),
+        }
+    }
+
+    fn settled_entry(&self) -> Result<Entry<'_>> {
+        let mut entry = Entry::lock(&self.volume, &self.keeper, &self.domain.uuid)?;
+        entry.settle(Some(self.domain))?;
+        if entry.record().profile.name.is_empty() {
+            entry.locked.record.profile = entry.profile(self.domain);
+        }
+        Ok(entry)
+    }
+
+    fn admit(&self, starter: Starter) -> Result<Option<Refusal>> {
+        let Self { volume, domain, .. } = self;
+        let site = self.site();
+        let entry = self.settled_entry();
+        // Until this host has the lock, the home can still save an edit.
+        let facts = self.facts(site);
+        let admit = |record: &mut Record, actor| {
+            // libvirt may be quicker than the service.
+            if starter == Starter::Autostart {
+                Return::of(volume).inspect(|how| how.apply(record, &facts.site));
+            }
+            record.admit(actor, starter, &facts)
+        };
+        let mut entry = match entry {
+            Ok(entry) => entry,
+            // A record that cannot be changed may still forbid the start.
+            Err(error) => {
+                return admit(&mut volume.store.record(&domain.uuid).unwrap_or_default(), &volume.actor()?).err().map(Some).ok_or(error);
+            }
+        };
+        let actor = entry.actor.clone();
+        let firmware = match admit(&mut entry.locked.record, &actor) {
+            Ok(firmware) => firmware,
+            Err(refusal) => return Ok(Some(refusal)),
+        };
+        let marked = volume.marks.set(&domain.uuid, &entry.new_mark(Some(domain)));
+        let begun = self.begin(firmware);
+        entry.locked.commit().and(marked).and(begun).map(|()| None)
+    }
+
+    fn admit_incoming(&self) -> Result<()> {
+        let mut entry = self.settled_entry()?;
+        entry.locked.record.admit_incoming(&entry.actor);
+        let marked = self.volume.marks.set(&self.domain.uuid, &Mark { is_incoming: true, ..entry.new_mark(Some(self.domain)) });
+        let saved_memory = if entry.record().is_covered() { self.domain.saved_memory(&Host::default()) } else { None };
+        let discarded = saved_memory.map_or(Ok(()), fs::remove_file);
+        entry.locked.commit().and(marked).and(Ok(discarded?))
+    }
+
+    /// A user who starts the VM of a silent host waits for its recovery, as QEMU would. Returns whether it was silent.
+    fn await_verdict(&self, rival: &str) -> bool {
+        let absent =
+            || Volume::open(&self.volume.root).ok()?.status.members.into_iter().find(|host| host.name == rival && host.is_absent());
+        let Some(silent) = absent() else { return false };
+        let timing = &self.volume.status.timing;
+        let deadline = Instant::now() + Duration::from_millis(timing.failover + timing.wait);
+        self.volume.demand(&silent, self.domain.images());
+        while absent().is_some() && Instant::now() < deadline {
+            std::thread::sleep(POLL_INTERVAL);
+        }
+        true
+    }
+}
+
+/// Whether [`prepare`] must be told that this domain is migrating, because it would otherwise treat that as a start.
 pub fn gates(xml: &[u8]) -> Result<bool> {
     let domain = Domain::of_hook(&Host::default(), xml, Activity::Stopped)?;
-    let Some(volume) = enabled_volume(&domain)? else { return Ok(false) };
-    Ok(domain.defined.is_some() || volume.store.record(&domain.uuid).is_some_and(|record| record.obstacle().is_none()))
+    let has_saved_memory = domain.saved_memory(&Host::default()).is_some();
+    Ok(Start::of(&domain)?.is_some_and(|start| start.is_protected() || has_saved_memory || start.site() != Site::Only))
 }
 
 /// Returns the reason why the domain must not start.
 pub fn prepare(xml: &[u8], is_incoming: bool) -> Result<Option<String>> {
-    libvirt::note_hook_call();
     let domain = Domain::of_hook(&Host::default(), xml, Activity::Stopped)?;
-    let Some(volume) = enabled_volume(&domain)? else { return Ok(None) };
-    let mut refusal = admit(&volume, &domain, is_incoming)?;
-    if matches!(&refusal, Some(Refusal::Active(rival)) if await_verdict(&volume, &domain, rival)) {
-        refusal = admit(&volume, &domain, is_incoming)?;
-    }
-    let name = escaped(&domain.name);
-    let command = format!("luna ha {}", paste::path(&volume.root));
-    let advice = format!("start it with: {command} {} --start", paste::word(&domain.name));
-    Ok(refusal.map(|refusal| match refusal {
-        Refusal::Active(host) => format!("{name} is running or starting on {host}; see '{command}'"),
-        Refusal::OutdatedDefinition(host) if host == volume.host => format!("the volume has a later definition of {name}; {advice}"),
-        Refusal::OutdatedDefinition(host) => format!("this definition of {name} predates its last run on {host}; {advice}"),
-        Refusal::OutdatedMemory(host) => format!("the memory of {name} was saved before its last run on {host}; {advice}"),
+    let starter = libvirt::starter(&domain);
+    libvirt::note_hook_call();
+    let Some(start) = Start::of(&domain)? else { return Ok(None) };
+    let refusal = match (start.is_recorded(), is_incoming) {
+        (true, true) => start.admit_incoming().map(|()| None)?,
+        (false, true) => None,
+        (false, false) => start.admit_unrecorded(starter)?,
+        (true, false) => match start.admit(starter)? {
+            Some(Refusal::Active(rival)) if start.await_verdict(&rival) => start.admit(starter)?,
+            refusal => refusal,
+        },
+    };
+    Ok(refusal.map(|refusal| {
+        let Explanation { cause, remedy } = explain(&refusal, &domain.name, &start.volume.host, &start.volume.root);
+        format!("cannot start {}, because {cause}; {remedy}", escaped(&domain.name))
     }))
 }
 
-/// A user who starts the VM of a silent host waits for its recovery, as QEMU would. Returns whether it was silent.
-fn await_verdict(volume: &Volume, domain: &Domain, rival: &str) -> bool {
-    let is_absent =
-        || Volume::open(&volume.root).is_ok_and(|now| now.status.members.iter().any(|host| host.name == rival && host.is_absent()));
-    if !is_absent() {
-        return false;
+/// For a domain without a mark. libvirt must not wait for the volume here.
+fn note_images_if_possible(domain: &Domain) -> Result<()> {
+    let Some(volume) = record_root(domain).and_then(|root| Volume::open(&root).ok()) else { return Ok(()) };
+    if volume.require_settled().is_err() {
+        return Ok(());
     }
-    let deadline = Instant::now() + Duration::from_millis(volume.status.timing.failover + volume.status.timing.wait);
-    // The read makes this host count as waiting.
-    domain.images().for_each(|image| _ = File::open(image).and_then(|mut file| file.read(&mut [0])));
-    while is_absent() && Instant::now() < deadline {
-        std::thread::sleep(POLL_INTERVAL);
-    }
-    true
-}
-
-fn admit(volume: &Volume, domain: &Domain, is_incoming: bool) -> Result<Option<Refusal>> {
-    let keeper = volume.keeper()?;
-    let uuid = domain.uuid.as_str();
-    if obstacle(&keeper, domain).is_some() && volume.store.record(uuid).is_none_or(|record| record.obstacle().is_some()) {
-        return Ok(None);
-    }
-    let locked = Entry::lock(volume, &keeper, uuid);
-    let saved_memory = domain.saved_memory(&Host::default());
-    // Until this host has the lock, the home can still save an edit.
-    let has_older_definition = keeper.has_later_definition(domain).unwrap_or(false);
-    let is_kept = domain.has_snapshots(&Host::default()) && !domain.has_autostart(&Host::default());
-    let start_for = |record: &Record| Start {
-        is_incoming,
-        has_saved_memory: saved_memory.is_some(),
-        has_older_definition,
-        // Any edit makes a kept definition look new.
-        is_kept: is_kept && record.outdated_drive(&domain.drives()).is_none(),
-    };
-    let mut entry = match locked.and_then(|mut entry| entry.settle(Some(domain)).map(|_| entry)) {
-        Ok(entry) => entry,
-        // A record that cannot be changed may still forbid the start.
-        Err(error) => {
-            let mut record = volume.store.record(uuid).unwrap_or_default();
-            return record.admit(&volume.actor()?.0, start_for(&record)).err().map(Some).ok_or(error);
-        }
-    };
-    let start = start_for(entry.record());
-    let needs_firmware = match entry.locked.record.admit(&entry.actor, start) {
-        Ok(needs_firmware) => needs_firmware,
-        Err(refusal) => return Ok(Some(refusal)),
-    };
-    if entry.record().profile.name.is_empty() {
-        entry.locked.record.profile = entry.profile(domain);
-    }
-    // The domain starts even after an error, so none of these steps depends on another.
-    let marked = volume.marks.set(uuid, &Mark { is_incoming, ..entry.new_mark(Some(domain)) });
-    let replace = if needs_firmware { Replace::All } else { Replace::OutdatedUnlessDeleted };
-    let installed = if entry.record().is_covered() && !is_incoming { keeper.install_firmware(domain, replace) } else { Ok(()) };
-    let discarded = saved_memory.filter(|_| is_incoming && entry.record().is_covered()).map_or(Ok(()), fs::remove_file);
-    entry.locked.commit().and(marked).and(installed).and(Ok(discarded?)).map(|()| None)
+    Start::of(domain)?.filter(Start::is_protected).map_or(Ok(()), |start| start.keeper.note_images(domain, Images::observe))
 }
 
 /// Otherwise the service does it later, because libvirt must not wait for the volume here.
@@ -130,8 +205,12 @@ fn settle_if_possible(domain: &Domain, mark: &Mark) -> Result<()> {
 /// QEMU is running. On the destination of a migration, the guest has yet to arrive.
 pub fn started(xml: &[u8]) -> Result<()> {
     let domain = Domain::of_hook(&Host::default(), xml, Activity::Running)?;
-    let marks = Marks::of_all_volumes().filter_map(|marks| marks.get(&domain.uuid));
-    marks.filter(|mark| !mark.is_incoming).try_for_each(|mark| settle_if_possible(&domain, &mark))
+    let marks = Vec::from_iter(Marks::of_all_volumes().filter_map(|marks| marks.get(&domain.uuid)));
+    if marks.is_empty() {
+        File::create(marks::flag(&domain.uuid, STARTED))?;
+        return note_images_if_possible(&domain);
+    }
+    marks.iter().filter(|mark| !mark.is_incoming).try_for_each(|mark| settle_if_possible(&domain, mark))
 }
 
 /// QEMU has exited, or its start has failed.
@@ -142,6 +221,11 @@ pub fn release(xml: &[u8], reason: Option<&str>) -> Result<()> {
         let Some(mark) = marks.get(&domain.uuid) else { continue };
         marks.end(&domain.uuid, &mark, libvirt::ending(&mark, reason))?;
         ended.push(mark);
+    }
+    // The XML of a start that has failed or was refused says nothing about the images.
+    let has_run = fs::remove_file(marks::flag(&domain.uuid, STARTED)).is_ok();
+    if has_run && ended.is_empty() {
+        return note_images_if_possible(&domain);
     }
     ended.iter().try_for_each(|mark| settle_if_possible(&domain, mark))
 }

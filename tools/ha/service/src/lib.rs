@@ -8,6 +8,8 @@
 
 pub mod admin;
 mod bookkeeping;
+mod checking;
+mod doubts;
 pub mod drain;
 mod fixed_file;
 mod guard;
@@ -20,6 +22,7 @@ mod restart;
 pub mod service;
 pub mod shutdown;
 mod store;
+mod takeover;
 mod volume;
 
 pub use luna_ha_core::{Priority, Settings};

@@ -1,11 +1,12 @@
 //! The processes of libvirt on this host: whether it is ready, and what has become of a QEMU.
 
-use crate::marks::Mark;
+use crate::marks::{self, Mark};
 use crate::store::Lack;
 use anyhow::Result;
 use luna_client::system::is_shutting_down;
 use luna_guests::Host;
-use luna_ha_core::{Cause, Ending};
+use luna_guests::domains::Domain;
+use luna_ha_core::{Cause, Ending, Starter};
 use rustix::process::{Pid, Signal, kill_process};
 use std::fs::{self, File};
 use std::os::unix::fs::{FileExt, PermissionsExt};
@@ -17,8 +18,8 @@ const LAST_HOOK_CALL: &str = "/run/luna/ha/hook.called";
 const PID_FILES: [&str; 2] = ["/run/libvirtd.pid", "/run/virtqemud.pid"];
 pub(crate) const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 const LOG_TAIL_BYTES: u64 = 4096;
-/// File times come from a coarser clock.
-const CLOCK_TICK: Duration = Duration::from_millis(10);
+/// libvirt creates it before it starts the domains that have autostart, once in each boot of the host.
+const AUTOSTARTED: &str = "/run/libvirt/qemu/autostarted";
 
 pub(crate) fn virsh(arguments: &[&str], timeout: Duration) -> Result<String> {
     Host::default().virsh(arguments, timeout)
@@ -39,12 +40,22 @@ pub(crate) fn signal(name: &str, uuid: &str, signal: Signal) -> bool {
     process(name, uuid).is_some_and(|pid| kill_process(pid, signal).is_ok())
 }
 
+fn log_path(name: &str) -> String {
+    format!("/var/log/libvirt/qemu/{name}.log")
+}
+
+pub(crate) fn log_bytes(name: &str) -> u64 {
+    fs::metadata(log_path(name)).map_or(0, |log| log.len())
+}
+
 /// Before version 10.5, libvirt does not tell its hook the reason, but has just written it to the log of the domain.
 pub(crate) fn logged_reason(mark: &Mark) -> Option<String> {
-    let log = File::open(format!("/var/log/libvirt/qemu/{}.log", mark.name)).ok()?;
-    let metadata = log.metadata().ok().filter(|metadata| metadata.modified().is_ok_and(|time| time + CLOCK_TICK >= mark.created))?;
-    let mut tail = vec![0; metadata.len().min(LOG_TAIL_BYTES) as usize];
-    log.read_exact_at(&mut tail, metadata.len().saturating_sub(LOG_TAIL_BYTES)).ok()?;
+    let log = File::open(log_path(&mark.name)).ok()?;
+    let end = log.metadata().ok()?.len();
+    let is_rotated = end < mark.log_bytes;
+    let start = end.saturating_sub(LOG_TAIL_BYTES).max(if is_rotated { 0 } else { mark.log_bytes });
+    let mut tail = vec![0; (end - start) as usize];
+    log.read_exact_at(&mut tail, start).ok()?;
     let tail = String::from_utf8_lossy(&tail);
     let mut last_run = tail.lines().rev().take_while(|line| !line.contains(": starting up libvirt version"));
     last_run.find_map(|line| Some(line.split_once(": shutting down, reason=")?.1.to_owned()))
@@ -59,6 +70,14 @@ pub(crate) fn ending(mark: &Mark, reason: Option<&str>) -> Ending {
         Some("shutdown" | "destroyed" | "saved" | "from snapshot" | "from-snapshot") => Ending::Deliberate,
         _ => Ending::Interrupted(Cause::Crash),
     }
+}
+
+/// Tells who has asked for the start that libvirt is preparing. It must be called for each one.
+pub(crate) fn starter(domain: &Domain) -> Starter {
+    let is_first = File::create_new(marks::flag(&domain.uuid, "prepared")).is_ok();
+    let began = fs::metadata(AUTOSTARTED).and_then(|file| file.modified()).ok();
+    let was_listed = domain.autostart_since(&Host::default()).zip(began).is_some_and(|(since, began)| since <= began);
+    if is_first && was_listed { Starter::Autostart } else { Starter::User }
 }
 
 /// The UUIDs of the domains that are running or starting.

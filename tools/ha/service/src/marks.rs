@@ -4,11 +4,14 @@
 //! /run/luna/ha/VOLUME/UUID              this host may be listed; written under the lock of the record, and before the record
 //! /run/luna/ha/VOLUME/UUID.ended        how that QEMU has ended
 //! /run/luna/ha/VOLUME/UUID.suspended    the service may have stopped its threads
+//! /run/luna/ha/VOLUME/last.survey       what the service has last read on the volume
+//! /run/luna/ha/UUID.prepared            libvirt has tried to start this domain
+//! /run/luna/ha/UUID.started             its QEMU has been launched, and has not been released
 //! ```
 
 use anyhow::{Context, Result};
 use luna_client::escape::escaped;
-use luna_ha_core::{Ending, Priority};
+use luna_ha_core::{Ending, Membership, Priority};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, DirBuilder};
@@ -19,13 +22,6 @@ use std::time::SystemTime;
 pub(crate) const DIRECTORY: &str = "/run/luna/ha";
 const ENDED: &str = "ended";
 const SUSPENDED: &str = "suspended";
-
-/// Changes when a host joins the cluster anew, or restarts its daemon.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Membership {
-    pub(crate) slot: u16,
-    pub(crate) incarnation: u64,
-}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Owner {
@@ -38,6 +34,9 @@ pub(crate) struct Owner {
 pub(crate) struct Mark {
     pub(crate) name: String,
     pub(crate) created: SystemTime,
+    /// The length that libvirt's log of the domain had then.
+    #[serde(default)]
+    pub(crate) log_bytes: u64,
     /// The mount point of the volume with its record.
     pub(crate) root: PathBuf,
     /// Those of all its writable disks.
@@ -62,6 +61,12 @@ fn names(directory: &Path) -> impl Iterator<Item = String> + use<> {
     entries.filter_map(|entry| entry.file_name().into_string().ok()).filter(|name| !name.contains('.'))
 }
 
+/// An empty file about a domain, whatever its volume.
+pub(crate) fn flag(uuid: &str, extension: &str) -> PathBuf {
+    let _ = DirBuilder::new().recursive(true).mode(0o700).create(DIRECTORY);
+    Path::new(DIRECTORY).join(uuid).with_extension(extension)
+}
+
 impl Marks {
     pub(crate) fn of_volume(id: &str) -> Self {
         Self(Path::new(DIRECTORY).join(id))
@@ -75,11 +80,11 @@ impl Marks {
         self.0.join(uuid).with_extension(extension)
     }
 
-    fn read<T: DeserializeOwned>(&self, uuid: &str, extension: &str) -> Option<T> {
+    pub(crate) fn read<T: DeserializeOwned>(&self, uuid: &str, extension: &str) -> Option<T> {
         serde_json::from_slice(&fs::read(self.path(uuid, extension)).ok()?).ok()
     }
 
-    fn write(&self, uuid: &str, extension: &str, value: &impl Serialize) -> Result<()> {
+    pub(crate) fn write(&self, uuid: &str, extension: &str, value: &impl Serialize) -> Result<()> {
         let temporary = self.path(uuid, &rustix::thread::gettid().as_raw_nonzero().to_string());
         let write = || -> std::io::Result<()> {
             DirBuilder::new().recursive(true).mode(0o700).create(&self.0)?;

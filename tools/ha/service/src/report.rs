@@ -2,6 +2,7 @@
 //!
 //! Invariant: it follows from the records and the membership, so it is true even if no service is running.
 
+use crate::service::LastSurvey;
 use crate::store::{Lack, Survey};
 use crate::volume::Volume;
 use anyhow::Result;
@@ -10,13 +11,15 @@ use luna_client::local_time::{from_unix_ms, now_ms};
 use luna_client::paste;
 use luna_client::processes::enumerate;
 use luna_client::size::human;
-use luna_ha_core::{Cause, Condition, Hindrance, Obstacle, Outage, Priority, RENEWAL_MS, Record, Settings};
+use luna_guests::domains::{Explanation, explain};
+use luna_ha_core::{Cause, Condition, Hindrance, Obstacle, Outage, Priority, QUICK_RESTART_MS, RENEWAL_MS, Record, Settings};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::path::Path;
 
 /// A service renews nothing while a host is silent.
 const MAX_PRESENCE_AGE_MS: u64 = 4 * RENEWAL_MS;
+const MAX_NAMES: usize = 4;
 
 /// The state of a VM in one word.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -116,10 +119,30 @@ pub struct Report {
     pub vms: Vec<Vm>,
     /// A sentence for each host whose VMs would not all find a place if it failed.
     pub shortfalls: Vec<String>,
+    /// A host that is silent on both the LUN and the network loses its VMs after this time. `None` if it gets the whole failover time.
+    #[serde(default)]
+    pub quick_restart_ms: Option<u64>,
+    /// When the VMs of a silent host are restarted, for people.
+    #[serde(default)]
+    pub timing: String,
+    /// The configured memory that a host gives to VMs, in percent of what it has.
+    #[serde(default)]
+    pub overcommit_percent: u32,
 }
 
-pub(crate) fn hindrance_text(record: &Record, hindrance: &Hindrance) -> String {
+pub(crate) fn hindrance_text(volume: &Volume, record: &Record, hindrance: &Hindrance) -> String {
     match hindrance {
+        Hindrance::Refused { host, refusal } => {
+            let Explanation { cause, remedy } = explain(refusal, &record.profile.name, host, &volume.root);
+            format!("{cause}; {remedy}")
+        }
+        Hindrance::Uncovered => format!("HA cannot restart it, because {}; start it with virsh, or use --stop", why_uncovered(record)),
+        Hindrance::Suspect { probation_ms } => {
+            format!(
+                "a host has just failed soon after starting it, so it is a suspect for another {}",
+                approximate(probation_ms.div_ceil(1000))
+            )
+        }
         Hindrance::Held(hosts) => {
             format!("{} failed soon after starting it, so it waits for --start", enumerate(Vec::from_iter(hosts.clone())))
         }
@@ -130,7 +153,7 @@ pub(crate) fn hindrance_text(record: &Record, hindrance: &Hindrance) -> String {
         Hindrance::NoHost if record.profile.volumes.len() > 1 => "no host with all its volumes is ready for it".into(),
         Hindrance::NoHost => "no host is ready for it".into(),
         Hindrance::NoMemory { host, free_bytes } => {
-            format!("it needs {}, and {host} has {} free", human(record.profile.memory_bytes), human(*free_bytes))
+            format!("it needs {}, and {host} has {} free; see --overcommit", human(record.profile.memory_bytes), human(*free_bytes))
         }
     }
 }
@@ -140,6 +163,7 @@ pub(crate) fn why_uncovered(record: &Record) -> String {
         None => "it is excluded".into(),
         Some(Obstacle::Transient) => "it is a transient domain".into(),
         Some(Obstacle::OtherManager) => "OpenStack manages it".into(),
+        Some(Obstacle::ForeignDisk(disk)) if record.profile.foreign_file.is_none() => format!("its disk {disk} is on a volume without HA"),
         Some(Obstacle::ForeignDisk(disk)) => format!("its disk {disk} is not on a Luna volume"),
         Some(Obstacle::HostDevice) => "it has a device of its host; name the hosts that have the same one with --hosts".into(),
     }
@@ -179,15 +203,16 @@ fn down_text(volume: &Volume, record: &Record, prospect: &Result<&str, Hindrance
     let prospect = match prospect {
         Ok(host) if volume.status.members.iter().any(|member| member.name == record.home) => format!("{host} is to start it"),
         Ok(host) => format!("{host} is to start it, unless {} returns first", record.home),
-        Err(hindrance) => hindrance_text(record, hindrance),
+        Err(hindrance) => hindrance_text(volume, record, hindrance),
     };
-    Vec::from_iter([format!("down{duration}, since {cause}"), prospect].into_iter().chain(record.error.clone())).join("; ")
+    Vec::from_iter([format!("down{duration}, since {cause}")].into_iter().chain(record.error.clone()).chain([prospect])).join("; ")
 }
 
 fn describe_vm(volume: &Volume, uuid: &str, record: &Record, condition: &Condition<'_>) -> Vm {
     let restart = record.outage.as_ref().filter(|outage| outage.cause != Cause::Request);
     let restarted_ms = restart.and_then(|outage| outage.ended_ms);
     let (state, mut text) = match (condition, restart.zip(restarted_ms.and_then(from_unix_ms))) {
+        (Condition::Down(prospect), _) => (VmState::Down, down_text(volume, record, prospect)),
         _ if !record.is_covered() => (VmState::Uncovered, format!("not covered: {}", why_uncovered(record))),
         (Condition::Running(_), Some((outage, time))) => {
             (VmState::Running, format!("running; restarted at {time}, because {}", cause_text(outage)))
@@ -195,7 +220,6 @@ fn describe_vm(volume: &Volume, uuid: &str, record: &Record, condition: &Conditi
         (Condition::Running(_), None) => (VmState::Running, "running".into()),
         (Condition::Starting(_), _) => (VmState::Starting, "starting".into()),
         (Condition::Stopped, _) => (VmState::Stopped, "stopped".into()),
-        (Condition::Down(prospect), _) => (VmState::Down, down_text(volume, record, prospect)),
     };
     if let Some(file) = record.profile.foreign_file.as_ref().filter(|_| state == VmState::Running) {
         text += &format!("; the other hosts need {file} too");
@@ -251,12 +275,34 @@ fn shortfall_across_volumes(survey: &Survey, hosts: &[Host], host: &str) -> Opti
         .then(|| format!("if {host} failed, its VMs on all volumes would need {needed}, and the others have {free} free"))
 }
 
-fn shortfall(survey: &Survey, host: &str) -> Option<String> {
-    let placements = survey.cluster.evacuation(host).into_iter();
+fn shortfall(volume: &Volume, survey: &Survey, host: &str) -> Option<String> {
+    let placements = survey.cluster.failover(host, now_ms()).into_iter();
     let homeless = Vec::from_iter(placements.filter_map(|vm| Some((&survey.cluster.records[vm.uuid], vm.hosts.err()?))));
     let (first, hindrance) = homeless.first()?;
-    let others = if homeless.len() > 1 { format!("; so would {} more", homeless.len() - 1) } else { String::new() };
-    Some(format!("if {host} failed, {} would stay down, because {}{others}", first.profile.name, hindrance_text(first, hindrance)))
+    let names = Vec::from_iter(homeless.iter().skip(1).take(MAX_NAMES).map(|(record, _)| record.profile.name.clone()));
+    let others = match homeless.len() - 1 {
+        0 => String::new(),
+        1..=MAX_NAMES => format!("; so would {}", enumerate(names)),
+        count => format!("; so would {count} more"),
+    };
+    Some(format!("if {host} failed, {} would stay down, because {}{others}", first.profile.name, hindrance_text(volume, first, hindrance)))
+}
+
+fn timing_text(volume: &Volume, survey: &Survey) -> String {
+    let failover_s = volume.status.timing.failover / 1000;
+    let root = paste::path(&volume.root);
+    if let Some(quick_ms) = volume.quick_restart_ms(&survey.policy) {
+        return format!("a dead host loses its VMs after {} s, and one that has only lost the LUN after {failover_s} s", quick_ms / 1000);
+    }
+    let steps = [
+        (volume.status.setting("failover") != 0).then(|| format!("'luna tune {root} failover=default'")),
+        (!survey.policy.has_quick_restart).then(|| format!("'luna ha {root} --quick-restart on'")),
+    ];
+    let text = format!("a silent host loses its VMs after {failover_s} s");
+    if volume.status.timing.failover <= QUICK_RESTART_MS {
+        return text;
+    }
+    format!("{text}; to give a dead one only {} s, run {}", QUICK_RESTART_MS / 1000, enumerate(steps.into_iter().flatten().collect()))
 }
 
 /// A service plans with those too, so that a wrong clock cannot prevent a restart.
@@ -271,6 +317,34 @@ impl Report {
         let volume = &Volume::open(&volume.root)?;
         let Some(mut survey) = volume.store.survey(&volume.status, None)? else { return Ok(Self::default()) };
         drop_dead_services(&mut survey);
+        Ok(Self::of(volume, &survey))
+    }
+
+    /// What the service of this host has read before a host fell silent, with the time that this host has left.
+    pub fn before_silence(volume: &Volume) -> Option<Self> {
+        let mut report = LastSurvey::read(&volume.marks)?.report;
+        for member in volume.status.members.iter().filter(|member| member.is_absent()) {
+            let peer = volume.peer(member);
+            let quick_rest_ms = report.quick_restart_ms.and_then(|patience_ms| peer.rest_ms(patience_ms)).filter(|rest_ms| *rest_ms > 0);
+            let text = match peer.silent_ms {
+                None => "failed; it is being fenced and recovered".into(),
+                Some(silent_ms) => match quick_rest_ms.or(volume.status.timing.failover.checked_sub(silent_ms)) {
+                    Some(rest_ms) => format!(
+                        "silent for {} s; unless it returns, it loses its VMs in about {} s",
+                        silent_ms / 1000,
+                        rest_ms.div_ceil(1000)
+                    ),
+                    None => format!("silent for {} s; it keeps its VMs until another host needs its locks", silent_ms / 1000),
+                },
+            };
+            report.hosts.iter_mut().filter(|host| host.name == member.name).for_each(|host| host.text.clone_from(&text));
+            let own_vms = report.vms.iter_mut().filter(|vm| vm.host.as_ref() == Some(&member.name) && vm.state != VmState::Stopped);
+            own_vms.for_each(|vm| vm.text = format!("unknown, because {} is silent", member.name));
+        }
+        Some(report)
+    }
+
+    pub(crate) fn of(volume: &Volume, survey: &Survey) -> Self {
         let conditions = survey.cluster.conditions(now_ms());
         let mut vms = Vec::from_iter(
             survey.cluster.records.iter().map(|(uuid, record)| describe_vm(volume, uuid, record, &conditions[uuid.as_str()])),
@@ -284,16 +358,24 @@ impl Report {
             together.into_iter().for_each(|vm| vm.text += &format!("; shares its host with another VM of the group {group}"));
         }
         for uuid in &survey.damaged {
-            let name = volume.keeper()?.stored(uuid).map_or_else(|_| uuid.clone(), |domain| domain.name);
+            let name = volume.keeper().and_then(|keeper| keeper.stored(uuid)).map_or_else(|_| uuid.clone(), |domain| domain.name);
             let text = "its record is damaged; the host that runs it repairs that, and otherwise --start or --stop does".into();
             vms.push(Vm { name, state: VmState::Unknown, text, ..describe_vm(volume, uuid, &Record::default(), &Condition::Stopped) });
         }
         vms.sort_by(|left, right| left.name.cmp(&right.name));
-        let hosts = describe_hosts(volume, &survey);
+        let hosts = describe_hosts(volume, survey);
         let members = survey.cluster.members.iter();
         let shortfalls =
-            members.filter_map(|host| shortfall(&survey, host).or_else(|| shortfall_across_volumes(&survey, &hosts, host))).collect();
-        Ok(Self { is_enabled: true, hosts, vms, shortfalls })
+            members.filter_map(|host| shortfall(volume, survey, host).or_else(|| shortfall_across_volumes(survey, &hosts, host))).collect();
+        Self {
+            is_enabled: true,
+            hosts,
+            vms,
+            shortfalls,
+            quick_restart_ms: volume.quick_restart_ms(&survey.policy),
+            timing: timing_text(volume, survey),
+            overcommit_percent: survey.policy.overcommit_percent.unwrap_or(100),
+        }
     }
 
     /// Whether a VM is down, or might not come back after a failure.

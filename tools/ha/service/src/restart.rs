@@ -1,6 +1,7 @@
 //! Starts a VM that is down on this host.
 
 use crate::bookkeeping::Entry;
+use crate::checking::image_facts;
 use crate::libvirt::{self, QUERY_TIMEOUT};
 use crate::volume::Volume;
 use anyhow::{Result, ensure};
@@ -8,8 +9,8 @@ use luna_client::failure::one_line;
 use luna_client::progress;
 use luna_control::ha::HaEvent;
 use luna_guests::Host;
-use luna_guests::domains::{Domain, Keeper, Replace};
-use luna_ha_core::{Cause, Claim, Ending, Record};
+use luna_guests::domains::{Domain, Keeper, Replace, drive_hashes};
+use luna_ha_core::{Cause, Claim, Ending, Record, Starter, check};
 use std::time::Duration;
 
 /// Allocating and locking the memory of a large guest takes minutes.
@@ -21,9 +22,12 @@ pub(crate) fn shortened(message: &str) -> String {
     message[..message.floor_char_boundary(MAX_MESSAGE_BYTES)].replace(char::is_control, " ")
 }
 
-/// Returns the record if this host is to [`start`] the VM.
-pub(crate) fn claim(volume: &Volume, keeper: &Keeper, uuid: &str) -> Result<Option<Record>> {
+/// Returns the record if this host is to [`start`] the VM. `checked` is the one with which it has passed the check.
+pub(crate) fn claim(volume: &Volume, keeper: &Keeper, uuid: &str, checked: &Record) -> Result<Option<Record>> {
     let mut entry = Entry::lock(volume, keeper, uuid)?;
+    if entry.record() != checked {
+        return Ok(None);
+    }
     let claim = entry.locked.record.claim(&entry.actor);
     if claim == Claim::Granted {
         volume.marks.set(uuid, &entry.new_mark(None))?;
@@ -35,27 +39,25 @@ pub(crate) fn claim(volume: &Volume, keeper: &Keeper, uuid: &str) -> Result<Opti
     Ok((claim == Claim::Granted).then(|| entry.record().clone()))
 }
 
-/// Defines a VM that has run elsewhere, but never with an image that it has left. The guest would lose its writes to an overlay, and corrupt
-/// that by writing to the base.
-pub(crate) fn install_current(keeper: &Keeper, uuid: &str, record: &Record, present: Option<&Domain>) -> Result<Domain> {
-    let Some(drive) = record.outdated_drive(&keeper.stored(uuid)?.drives()) else { return keeper.install(uuid, present, Replace::All) };
-    let is_corrected = present.filter(|own| own.defined.is_some()).is_some_and(|own| {
-        record.outdated_drive(&own.defined_drives).is_none() && keeper.has_later_definition(own).is_ok_and(|has_later| !has_later)
-    });
+/// Defines a VM that has arrived by migration. If the stored definition names other images than its QEMU has, only the user can tell
+/// which are right.
+pub(crate) fn install_after_migration(keeper: &Keeper, uuid: &str, record: &Record, present: Option<&Domain>) -> Result<Domain> {
+    let other_drive = |domain: &Domain| record.outdated_drive(&drive_hashes(&domain.defined_disks));
+    let is_right =
+        |own: &Domain| own.defined.is_some() && other_drive(own).is_none() && matches!(keeper.has_later_definition(own), Ok(false));
+    let stored = keeper.stored(uuid)?;
+    let verdict = check(None, "", Starter::Service, &image_facts(keeper, &stored, &stored.defined_disks, record));
+    let Some(drive) = verdict.err().and(other_drive(&stored)) else { return keeper.install(uuid, present, Replace::All) };
     ensure!(
-        is_corrected,
-        "its drive {drive} last had another image than its saved definition says, as after an external snapshot or a restore; define it \
-         with the right one and start it with virsh, or accept the saved one with --start --force"
+        present.is_some_and(is_right),
+        "its drive {drive} last had another image than its saved definition says; define it with the right one"
     );
     keeper.install(uuid, present, Replace::Firmware)
 }
 
 fn install_and_start(volume: &Volume, uuid: &str, record: &Record, present: Option<&Domain>) -> Result<()> {
     let keeper = volume.keeper()?;
-    let domain = match record.is_current_on(&volume.host) {
-        true => keeper.install(uuid, present, Replace::Outdated)?,
-        false => install_current(&keeper, uuid, record, present)?,
-    };
+    let domain = keeper.install(uuid, present, if record.is_current_on(&volume.host) { Replace::Outdated } else { Replace::All })?;
     keeper.require_restored(&domain)?;
     if record.home != volume.host && domain.saved_memory(&Host::default()).is_some() {
         libvirt::virsh(&["managedsave-remove", uuid], QUERY_TIMEOUT)?;

@@ -5,6 +5,7 @@ use crate::marks::{self, Mark, Marks};
 use crate::store::Presence;
 use crate::volume::{self, Volume};
 use anyhow::Result;
+use luna_client::local_time::now_ms;
 use luna_client::{concurrent, progress, system};
 use luna_ha_core::Priority;
 use rustix::process::Signal;
@@ -68,7 +69,7 @@ pub fn withdraw() -> Result<()> {
     let _ = std::fs::remove_file(flag());
     for volume in volume::roots()?.iter().filter_map(|root| Volume::open(root).ok()) {
         if volume.require_settled().is_ok() && volume.has_policy() {
-            volume.store.write_presence(volume.membership.slot, &Presence::default())?;
+            volume.store.write_presence(volume.membership.slot, &Presence { time_ms: now_ms(), ..Presence::default() })?;
             volume.store.announce_change();
         }
     }

@@ -1,10 +1,11 @@
 //! `.luna-protect/ha` at the root of a volume. The definitions and the firmware state are in the store of [`luna_guests`] beside it.
 //!
 //! ```text
-//! policy        exists while HA is enabled
-//! vms/UUID      the record of a VM
-//! hosts/SLOT    the presence of a service
-//! changes       a random number that changes with any of them, so that a service polls only this file
+//! policy                 exists while HA is enabled
+//! vms/UUID               the record of a VM
+//! hosts/SLOT             the presence of a service
+//! hosts/SLOT.refusals    the VMs that this host would not start, if there are any
+//! changes                a random number that changes with any of them, so that a service polls only this file
 //! ```
 
 use crate::fixed_file::{self, Content, FixedFile};
@@ -29,6 +30,10 @@ pub(crate) struct Policy {
     /// The ID of the volume, so that a resignatured copy starts nothing.
     volume: String,
     pub(crate) drained: BTreeSet<String>,
+    /// A dead host does not get the whole failover time. Release 0.5.0 neither sets nor keeps this.
+    pub(crate) has_quick_restart: bool,
+    /// The configured memory that a host may give to VMs, in percent of what it has. `None` is 100.
+    pub(crate) overcommit_percent: Option<u32>,
 }
 
 /// What a host needs for HA, and does not have.
@@ -58,6 +63,9 @@ pub(crate) struct Presence {
     pub(crate) lacks: BTreeSet<Lack>,
     /// Sentences about its VMs, which need an administrator.
     pub(crate) troubles: Vec<String>,
+    pub(crate) has_refusals: bool,
+    /// The first few of its running domains that the records of this volume do not list. Release 0.5.0 does not say.
+    pub(crate) other_vms: Option<Vec<String>>,
 }
 
 impl Presence {
@@ -126,6 +134,10 @@ impl LockedRecord<'_> {
         if self.record == self.stored { Ok(()) } else { self.file.write(&self.record).map(|()| self.store.announce_change()) }
     }
 
+    pub(crate) fn remove(self) -> Result<()> {
+        self.file.remove().map(|()| self.store.announce_change())
+    }
+
     /// Stores the drives at once, ahead of the other changes, which must wait until the state of the VM has been saved.
     pub(crate) fn set_drives(&mut self, drives: BTreeMap<String, String>) -> Result<()> {
         if !self.stored.drives.is_empty() && self.stored.drives != drives {
@@ -138,13 +150,17 @@ impl LockedRecord<'_> {
 
     pub(crate) fn forget(mut self) -> Result<()> {
         self.record = self.record.only_settings();
-        if self.record == Record::default() { self.file.remove().map(|()| self.store.announce_change()) } else { self.commit() }
+        if self.record == Record::default() { self.remove() } else { self.commit() }
     }
+}
+
+fn refusals_name(slot: u16) -> String {
+    format!("{DIRECTORY}/hosts/{slot}.refusals")
 }
 
 #[derive(Clone)]
 pub(crate) struct Store {
-    jobs: JobStore,
+    pub(crate) jobs: JobStore,
     volume_id: String,
 }
 
@@ -176,7 +192,8 @@ impl Store {
     /// Records from before are outdated, unless only the policy was damaged.
     pub(crate) fn enable(&self, slots: u32) -> Result<()> {
         let _lock = self.jobs.try_lock(DIRECTORY)?.context("another command is enabling high availability")?;
-        match self.policy() {
+        let policy = self.policy();
+        match policy {
             Ok(Some(_)) => return Ok(()),
             Ok(None) if self.path("").exists() => fs::remove_dir_all(self.path(""))?,
             _ => {}
@@ -185,7 +202,7 @@ impl Store {
         // A host may first need its file when the volume is full.
         (0..slots).try_for_each(|slot| self.write_presence(slot as u16, &Presence::default()))?;
         fs::write(self.path("changes"), [0; 8])?;
-        self.change_policy(|_| {})
+        self.change_policy(|new| new.has_quick_restart |= policy.is_ok())
     }
 
     pub(crate) fn disable(&self) -> Result<()> {
@@ -211,8 +228,22 @@ impl Store {
         fs::read(self.path("changes")).unwrap_or_default()
     }
 
+    pub(crate) fn presence_path(&self, slot: u16) -> PathBuf {
+        self.path(&format!("hosts/{slot}"))
+    }
+
+    /// It may be that of an earlier mount.
+    pub(crate) fn presence(&self, slot: u16) -> Option<Presence> {
+        fixed_file::read(&self.presence_path(slot)).valid()
+    }
+
     pub(crate) fn write_presence(&self, slot: u16, presence: &Presence) -> Result<()> {
-        FixedFile::open(&self.path(&format!("hosts/{slot}")))?.write(presence)
+        FixedFile::open(&self.presence_path(slot))?.write(presence)
+    }
+
+    /// Unlike a presence, this needs free space. Without it, the others may plan with this host, which costs a restart some seconds.
+    pub(crate) fn write_refusals(&self, slot: u16, presence: &Presence) -> Result<()> {
+        self.jobs.write(&refusals_name(slot), &presence.capacity.refusals)
     }
 
     pub(crate) fn record(&self, uuid: &str) -> Option<Record> {
@@ -231,11 +262,16 @@ impl Store {
         let mut survey = Survey { policy, ..Survey::default() };
         for member in &status.members {
             survey.cluster.members.insert(member.name.clone());
-            let presence = fixed_file::read::<Presence>(&self.path(&format!("hosts/{}", member.slot))).valid();
-            let Some(presence) = presence.filter(|presence| presence.incarnation == member.incarnation) else { continue };
+            let Some(mut presence) = self.presence(member.slot).filter(|presence| presence.incarnation == member.incarnation) else {
+                continue;
+            };
+            if presence.has_refusals {
+                presence.capacity.refusals = self.jobs.read(&refusals_name(member.slot)).ok().flatten().unwrap_or_default();
+            }
             survey.update_receiver(&member.name, &presence);
             survey.presences.insert(member.name.clone(), presence);
         }
+        survey.cluster.receivers.retain(|host, _| !status.members.iter().any(|member| member.name == *host && member.is_absent()));
         let entries: Vec<DirEntry> =
             self.path("vms").read_dir().and_then(Iterator::collect).context("cannot list the records of the VMs")?;
         let entries = entries.into_iter().map(|entry| (entry.file_name().to_string_lossy().into_owned(), entry));

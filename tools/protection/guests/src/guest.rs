@@ -1,5 +1,6 @@
 //! What a configuration says about a guest, whatever its platform.
 
+use crate::libvirt::Traits;
 use luna_client::images::Format;
 use luna_client::vms::description::Layer;
 use serde::{Deserialize, Serialize};
@@ -50,13 +51,14 @@ impl fmt::Display for GuestId {
 }
 
 /// A disk of a guest. CD-ROMs, cloud-init drives and unused volumes are none.
-pub(crate) struct Disk {
+#[derive(Clone, Debug)]
+pub struct Disk {
     /// Such as `scsi0` or `vda`.
     pub(crate) label: String,
     /// As the configuration names it.
-    pub(crate) source: String,
+    pub source: String,
     /// Only the file name if this host does not know the storage, and `None` if the storage has no files.
-    pub(crate) path: Option<PathBuf>,
+    pub path: Option<PathBuf>,
     pub(crate) format: Format,
     /// The backing files that the definition names, with their absolute paths.
     pub(crate) backing: Vec<Layer>,
@@ -66,6 +68,24 @@ pub(crate) struct Disk {
     pub(crate) is_writable: bool,
     /// Other guests are meant to write to it too.
     pub(crate) is_shareable: bool,
+    /// The block copy that libvirt is running on it.
+    pub mirror: Option<Mirror>,
+}
+
+impl Disk {
+    /// Its image, if this host knows where that is.
+    pub fn image(&self) -> Option<&Path> {
+        self.path.as_deref().filter(|path| path.is_absolute())
+    }
+}
+
+/// A block copy to a file.
+#[derive(Clone, Debug)]
+pub struct Mirror {
+    /// That file.
+    pub destination: Layer,
+    /// It has finished its first pass.
+    pub is_ready: bool,
 }
 
 /// What is in a CD-ROM or floppy drive.
@@ -110,6 +130,8 @@ pub(crate) struct Guest {
     pub(crate) freeze_obstacle: Option<&'static str>,
     /// On this host.
     pub(crate) is_running: bool,
+    /// The default for Proxmox VE.
+    pub(crate) traits: Traits,
 }
 
 impl Guest {
@@ -126,6 +148,7 @@ impl Guest {
             notes: Vec::new(),
             freeze_obstacle: None,
             is_running: false,
+            traits: Traits::default(),
         }
     }
 

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use std::fs::File;
 use std::io::{self, Read, Seek, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant, SystemTime};
@@ -48,23 +49,10 @@ impl Default for Host {
 impl Host {
     /// Runs virsh, whatever its exit status. Kills it after `timeout`.
     pub(crate) fn run_virsh(&self, arguments: &[&str], timeout: Duration) -> Result<Output> {
-        let stdout = File::from(memfd_create("stdout", MemfdFlags::CLOEXEC)?);
-        let stderr = File::from(memfd_create("stderr", MemfdFlags::CLOEXEC)?);
         let mut command = Command::new(&self.virsh);
         // The administrator's default connection may lead to another host.
-        command.env("VIRSH_DEFAULT_CONNECT_URI", "qemu:///system").args(arguments);
-        command.stdin(Stdio::null()).stdout(stdout.try_clone()?).stderr(stderr.try_clone()?);
-        let mut child = command.spawn().context("cannot run virsh")?;
-        let start = Instant::now();
-        while start.elapsed() < timeout {
-            if let Some(status) = child.try_wait()? {
-                return Ok(Output { status, stdout: read_from_start(stdout)?, stderr: read_from_start(stderr)? });
-            }
-            std::thread::sleep(POLL_INTERVAL);
-        }
-        child.kill()?;
-        child.wait()?;
-        bail!("'virsh {}' has not finished within {} s", arguments.join(" "), timeout.as_secs())
+        command.env("VIRSH_DEFAULT_CONNECT_URI", "qemu:///system");
+        run(command, arguments, timeout)
     }
 
     /// Whether libvirt would resume this domain from saved memory.
@@ -87,9 +75,34 @@ impl Host {
     }
 }
 
+fn run(mut command: Command, arguments: &[&str], timeout: Duration) -> Result<Output> {
+    let stdout = File::from(memfd_create("stdout", MemfdFlags::CLOEXEC)?);
+    let stderr = File::from(memfd_create("stderr", MemfdFlags::CLOEXEC)?);
+    command.args(arguments).env("LC_ALL", "C.UTF-8").env_remove("LANGUAGE");
+    command.stdin(Stdio::null()).stdout(stdout.try_clone()?).stderr(stderr.try_clone()?);
+    let mut child = command.spawn().context("cannot run virsh, which is part of libvirt")?;
+    let start = Instant::now();
+    while start.elapsed() < timeout {
+        if let Some(status) = child.try_wait()? {
+            return Ok(Output { status, stdout: read_from_start(stdout)?, stderr: read_from_start(stderr)? });
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+    child.kill()?;
+    child.wait()?;
+    bail!("'virsh {}' has not finished within {} s", arguments.join(" "), timeout.as_secs())
+}
+
+/// Runs virsh on the user's own connection, for as long as it takes. It gets its own process group, so that Ctrl-C does not interrupt it.
+pub fn virsh_of_user(arguments: &[&str]) -> Result<String> {
+    let mut command = Command::new(Host::default().virsh);
+    command.arg("--quiet").process_group(0);
+    virsh_result(run(command, arguments, Duration::MAX)?)
+}
+
 pub(crate) fn virsh_result(output: Output) -> Result<String> {
     if !output.status.success() {
-        bail!("virsh has failed: {}", String::from_utf8_lossy(&output.stderr).trim().replace('\n', "; "));
+        bail!("virsh has failed: {}", String::from_utf8_lossy(&output.stderr).replace("error: ", "").trim().replace('\n', "; "));
     }
     Ok(String::from_utf8(output.stdout)?)
 }

@@ -26,7 +26,7 @@ pub mod watchdog;
 
 pub use drafts::Request;
 pub use freezing::Frozen;
-pub use host::Host;
+pub use host::{Host, virsh_of_user};
 use luna_client::images::defect::Defect;
 use luna_client::images::vm::{Role, VmFiles};
 pub use placement::Interest;

@@ -1,6 +1,8 @@
 //! The domains of libvirt. Their XML is read from libvirt's own files where possible, which saves a virsh process for each one.
+//!
+//! Invariant: only this file reads that XML, and only `recovery/domain.rs` edits it.
 
-use crate::guest::{Disk, Guest, GuestId, Medium, State};
+use crate::guest::{Disk, Guest, GuestId, Medium, Mirror, State};
 use crate::host::{Host, entries};
 use anyhow::{Context, Result, ensure};
 use luna_client::images::{Format, is_medium};
@@ -29,6 +31,57 @@ pub(crate) enum View {
     Live,
 }
 
+/// What libvirt has last noted about a domain.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Activity {
+    /// It has no process.
+    #[default]
+    Stopped,
+    /// It is starting, stopping or switching hosts.
+    InTransition,
+    /// Its processors run.
+    Running,
+    /// A user has paused it.
+    Paused,
+    /// An I/O error, a panic or a broken post-copy migration has paused it.
+    Stuck,
+}
+
+/// What the XML says beyond that which Proxmox VE has too.
+#[derive(Clone, Debug, Default)]
+pub struct Traits {
+    /// The short description of the domain.
+    pub title: Option<String>,
+    /// The most that the guest can use without a hot-plug.
+    pub memory_bytes: u64,
+    /// Only libvirt's status file says more than [`Activity::Stopped`].
+    pub activity: Activity,
+    /// OpenStack has defined it.
+    pub has_other_manager: bool,
+    /// It has a PCI, USB or SCSI device of the host.
+    pub has_host_device: bool,
+    /// All its writable disks bypass the page cache.
+    pub is_uncached: bool,
+    /// It forbids libvirt to change the owner of any of them.
+    pub keeps_owners: bool,
+    /// libvirt chooses a UEFI firmware for it.
+    pub(crate) selects_uefi: bool,
+    /// The programs, firmware, media and images without which it does not start.
+    pub(crate) required_files: Vec<PathBuf>,
+    /// The bridges and other interfaces of the host that it is connected to.
+    pub(crate) interfaces: Vec<String>,
+    /// The virtual networks of libvirt that it is connected to.
+    pub(crate) networks: Vec<String>,
+    /// Each storage pool with the volume that it takes from there.
+    pub(crate) pool_volumes: Vec<(String, String)>,
+}
+
+/// Escapes text for XML in the same way as libvirt.
+pub fn escape(text: &str) -> String {
+    text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('\'', "&apos;").replace('"', "&quot;")
+}
+
+/// Only direct children are searched, because `<backingStore>` and `<mirror>` have `<source>` elements of their own.
 pub(crate) fn child<'a, 'input>(node: Node<'a, 'input>, name: &str) -> Option<Node<'a, 'input>> {
     node.children().find(|child| child.has_tag_name(name))
 }
@@ -83,7 +136,70 @@ fn parse_disk(host: &Host, disk: Node<'_, '_>) -> Option<Disk> {
         is_optional: false,
         is_writable,
         is_shareable: child(disk, "shareable").is_some(),
+        mirror: child(disk, "mirror").and_then(parse_mirror),
     })
+}
+
+/// `None` for a block job that is no copy to a file.
+fn parse_mirror(mirror: Node<'_, '_>) -> Option<Mirror> {
+    if mirror.attribute("job") != Some("copy") {
+        return None;
+    }
+    let destination = Layer { path: mirror.attribute("file")?.into(), format: Format::named(mirror.attribute("format")?) };
+    Some(Mirror { destination, is_ready: mirror.attribute("ready") == Some("yes") })
+}
+
+fn activity(status: Node<'_, '_>) -> Activity {
+    match (status.attribute("state"), status.attribute("reason")) {
+        (Some("paused"), Some("ioerror" | "post-copy failed" | "watchdog" | "panicked")) | (Some("crashed"), _) => Activity::Stuck,
+        (Some("running"), Some("post-copy failed")) => Activity::Stuck,
+        (Some("running" | "pmsuspended"), _) => Activity::Running,
+        (Some("paused"), Some("starting up" | "migration" | "post-copy" | "shutdown")) => Activity::InTransition,
+        (Some("paused"), _) => Activity::Paused,
+        _ => Activity::InTransition,
+    }
+}
+
+fn parse_traits(host: &Host, domain: Node<'_, '_>) -> Traits {
+    let devices = child(domain, "devices").into_iter().flat_map(|devices| devices.children());
+    let drives = devices.clone().filter(|device| device.has_tag_name("disk"));
+    let disks = drives.clone().filter(|disk| child(*disk, "readonly").is_none());
+    let sources = drives.flat_map(|drive| drive.descendants()).filter(|node| node.has_tag_name("source"));
+    let is_required = |source: &Node<'_, '_>| {
+        let is_of_block_job = source.ancestors().any(|above| above.has_tag_name("mirror"));
+        source.attribute("startupPolicy") != Some("optional") && !is_of_block_job
+    };
+    let boot_files = child(domain, "os").into_iter().flat_map(|os| BOOT_FILES.map(|name| child(os, name))).flatten();
+    let programs = boot_files.chain(devices.clone().filter(|device| device.has_tag_name("emulator"))).filter_map(|node| node.text());
+    let connections = |kind: &str, attribute: &str| {
+        let interfaces = devices.clone().filter(|device| device.has_tag_name("interface") && device.attribute("type") == Some(kind));
+        Vec::from_iter(interfaces.filter_map(|interface| child(interface, "source")?.attribute(attribute)).map(str::to_owned))
+    };
+    let is_fixed_owner = |node: Node<'_, '_>| node.attribute("model") == Some("dac") && node.attribute("relabel") == Some("no");
+    let is_direct = |driver: Node<'_, '_>| matches!(driver.attribute("cache"), Some("none" | "directsync"));
+    let pool_volume = |source: Node<'_, '_>| Some((source.attribute("pool")?.to_owned(), source.attribute("volume")?.to_owned()));
+    let mut namespaces = domain.descendants().filter_map(|node| node.tag_name().namespace());
+    let text = |name| child(domain, name)?.text();
+    Traits {
+        title: text("title").map(str::to_owned),
+        // libvirt always writes KiB.
+        memory_bytes: text("memory").and_then(|kib| kib.parse::<u64>().ok()).unwrap_or(0).saturating_mul(1024),
+        activity: domain.parent_element().map_or(Activity::Stopped, activity),
+        has_other_manager: namespaces.any(|namespace| namespace.starts_with("http://openstack.org/xmlns/libvirt/nova/")),
+        has_host_device: devices.clone().any(|device| device.has_tag_name("hostdev") || device.attribute("type") == Some("hostdev")),
+        is_uncached: disks.clone().all(|disk| child(disk, "driver").is_some_and(is_direct)),
+        keeps_owners: disks.clone().all(|disk| disk.descendants().any(is_fixed_owner)),
+        selects_uefi: child(domain, "os").is_some_and(|os| os.attribute("firmware") == Some("efi")),
+        required_files: sources
+            .clone()
+            .filter(is_required)
+            .filter_map(|source| path_of(host, source))
+            .chain(programs.map(PathBuf::from))
+            .collect(),
+        interfaces: [connections("bridge", "bridge"), connections("direct", "dev")].concat(),
+        networks: connections("network", "network"),
+        pool_volumes: sources.filter_map(pool_volume).collect(),
+    }
 }
 
 fn add_firmware(guest: &mut Guest, os: Node<'_, '_>) {
@@ -112,10 +228,15 @@ fn add_tpm(host: &Host, guest: &mut Guest, backend: Node<'_, '_>) {
 
 /// `None` if this is not the XML of the domain `name`.
 pub(crate) fn parse(host: &Host, name: &str, text: &str) -> Option<Guest> {
+    parse_any(host, text).filter(|guest| matches!(&guest.id, GuestId::Libvirt(own) if own == name))
+}
+
+/// Reads a definition, or libvirt's status file of a running domain.
+pub(crate) fn parse_any(host: &Host, text: &str) -> Option<Guest> {
     let document = Document::parse(text).ok()?;
     let status = child(document.root(), "domstatus").unwrap_or(document.root());
     let domain = child(status, "domain")?;
-    child(domain, "name").filter(|node| node.text() == Some(name) && !name.contains('/'))?;
+    let name = child(domain, "name")?.text().filter(|name| !name.contains('/'))?;
     let devices = child(domain, "devices").into_iter().flat_map(|devices| devices.children());
     let drives = devices.clone().filter(|device| device.has_tag_name("disk"));
     let disks = drives.clone().filter_map(|disk| parse_disk(host, disk)).collect();
@@ -125,6 +246,7 @@ pub(crate) fn parse(host: &Host, name: &str, text: &str) -> Option<Guest> {
         freeze_obstacle: is_migrating.then_some("it is being migrated"),
         media: drives.filter_map(|drive| parse_medium(host, drive)).collect(),
         uuid: child(domain, "uuid").and_then(|uuid| uuid.text()).map(str::to_owned),
+        traits: parse_traits(host, domain),
         ..Guest::new(GuestId::Libvirt(name.to_owned()), format!("{}\n", &text[domain.range()]).as_bytes(), disks)
     };
     if let Some(os) = child(domain, "os") {

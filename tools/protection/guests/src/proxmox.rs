@@ -116,6 +116,7 @@ fn parse_disk(key: &str, list: &str, storages: &Storages) -> Option<Disk> {
         is_optional: bus == "mp" && option(list, "backup").is_none(),
         is_writable: option(list, "ro") != Some("1"),
         is_shareable: option(list, "shared") == Some("1"),
+        mirror: None,
     })
 }
 

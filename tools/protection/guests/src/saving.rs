@@ -7,6 +7,7 @@
 //! - A description outlives its definition, because a transient domain has none while it is stopped.
 //! - The hosts take turns under a lock, and read all that is outside the volume before they take it.
 
+use crate::domains::{Domain, Keeper};
 use crate::drafts::{Draft, Drafter, Request};
 use crate::firmware::{HostFile, NVRAM_SUFFIX};
 use crate::guest::{Guest, GuestId, INTERIM_EXTENSION};
@@ -26,6 +27,7 @@ use luna_client::vms::description::DescribedDisk;
 use luna_client::vms::{Catalog, Description, Inventory};
 use luna_client::{concurrent, progress};
 use luna_control::disks::HostUse;
+use luna_ha_core::{Images, Starter, check};
 use std::cell::{LazyCell, OnceCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -343,21 +345,33 @@ impl Saver<'_> {
         Ok(self.members.get_or_init(|| members))
     }
 
-    fn report(&self, guest: &Guest) -> Report {
+    /// Also notes the images of a running domain, whose snapshots libvirt reports to no hook.
+    fn report(&self, keeper: &Keeper, name: &str, guest: &Guest) -> Report {
         let is_transient = guest.is_running && !definition_file(self.host, &guest.id).exists();
-        Report { has_saved_memory: self.host.has_managed_save(&guest.id), is_transient, is_running: guest.is_running }
+        let refusal = match Domain::read(self.host, name) {
+            Ok(Some(domain)) if guest.is_running => {
+                // Without this, the check knows less, but nothing else fails.
+                let _ = keeper.note_images(&domain, Images::observe);
+                None
+            }
+            Ok(Some(domain)) => check(None, "", Starter::User, &keeper.facts(&domain, &domain.defined_disks)).err(),
+            _ => None,
+        };
+        Report { has_saved_memory: self.host.has_managed_save(&guest.id), is_transient, is_running: guest.is_running, refusal }
     }
 
     /// `defined` has the keys of all domains of this host, if all could be read.
     fn save_reports(&self, drafts: &[Draft], defined: Option<&BTreeSet<String>>, earlier: &[Description]) -> Result<()> {
         let members = self.members()?;
+        let keeper = Keeper::on(self.host, &self.volume.root, &members.own)?;
         Hosts::update(self.request.store, |hosts| {
             if let Some(defined) = defined {
                 hosts.withdraw(&members.own, defined);
                 hosts.retain(&earlier.iter().map(key_of).collect());
             }
-            for draft in drafts.iter().filter(|draft| matches!(draft.guest.id, GuestId::Libvirt(_))) {
-                hosts.add(key_of(&draft.description), members, self.report(&draft.guest));
+            for draft in drafts {
+                let GuestId::Libvirt(name) = &draft.guest.id else { continue };
+                hosts.add(key_of(&draft.description), members, self.report(&keeper, name, &draft.guest));
             }
         })
     }

@@ -173,6 +173,7 @@ impl Report {
         report.policies = policies.policies.iter().filter(applies).cloned().collect();
         let volume = if report.policies.is_empty() { String::new() } else { volume_of(&store.root)? };
         let unattended = if report.policies.is_empty() { Unattended::default() } else { Unattended::find(store, now_ms)? };
+        let guest_hosts = luna_guests::Hosts::read(store).unwrap_or_default();
         for (path, files) in &survey.vms {
             let mut vm = VmReport::new(store.relative(path), State::Protected);
             let description = survey.inventory.catalog.descriptions().get(path);
@@ -212,6 +213,7 @@ impl Report {
                 vm.add_reason(State::Unprotected, reason);
             }
             vm.notes.extend(description.into_iter().flat_map(|guest| luna_guests::firmware_notes(store, guest)));
+            vm.notes.extend(description.into_iter().flat_map(|guest| guest_hosts.warnings(store, guest)));
             report.vms.push(vm);
         }
         for policy in report.policies.iter().filter(|policy| store.absolute(&policy.directory).starts_with(directory)) {

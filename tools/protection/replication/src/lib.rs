@@ -30,6 +30,7 @@ pub mod restore;
 mod round;
 pub mod rules;
 pub mod send;
+pub mod sites;
 mod source_space;
 mod status;
 mod store;

@@ -3,9 +3,15 @@
 use super::world::{FAILOVER_S, GIB, Phase, World};
 use crate::*;
 
-pub(super) const ALL: [fn(); 15] = [
+pub(super) const ALL: [fn(); 21] = [
+    a_dead_host_loses_its_vms_after_twenty_seconds,
+    a_path_failover_keeps_its_patience,
+    a_host_whose_vms_nobody_can_take_keeps_its_patience,
+    a_bystander_without_the_lun_blocks_no_restart,
+    a_reinstalled_host_erases_no_record,
+    a_vm_that_has_lost_its_cover_is_still_reported,
     a_vm_that_leaves_the_cluster_is_not_restarted,
-    a_second_volume_that_keeps_its_lease_costs_the_suspended_vm,
+    a_suspended_vm_is_killed_only_when_another_host_asks_for_its_disks,
     an_outage_within_the_long_limit_restarts_nothing,
     a_daemon_that_resumes_keeps_its_vms,
     each_host_gets_its_own_vms_after_a_blackout,
@@ -21,12 +27,12 @@ pub(super) const ALL: [fn(); 15] = [
     an_excluded_vm_is_left_alone,
 ];
 
-fn lose(world: &mut World, host: usize) {
+pub(super) fn lose(world: &mut World, host: usize) {
     world.power_off(host);
     world.pass(FAILOVER_S + 25);
 }
 
-fn condition(world: &World, vm: usize) -> Condition<'_> {
+pub(super) fn condition(world: &World, vm: usize) -> Condition<'_> {
     world.cluster.conditions(world.now_s as i64 * 1000)[vm.to_string().as_str()].clone()
 }
 
@@ -92,6 +98,9 @@ fn a_vm_that_has_cost_two_hosts_waits() {
     let mut world = World::running(4, 1);
     for host in 0..3 {
         assert_eq!(world.runner(0), Some(host));
+        let is_suspect =
+            matches!(world.cluster.failover(&host.to_string(), world.now_s as i64 * 1000)[0].hosts, Err(Hindrance::Suspect { .. }));
+        assert_eq!(is_suspect, host == 2);
         lose(&mut world, host);
     }
     world.pass(900);
@@ -112,6 +121,10 @@ fn priorities_decide_the_order_and_who_gets_memory() {
     lose(&mut world, 0);
     assert!(world.vms[4].launches_s[1] < world.vms[2].launches_s[1]);
     assert_eq!(condition(&world, 0), Condition::Down(Err(shortage)));
+    world.change(1, 0, Record::request_start);
+    world.record(0).is_forced = true;
+    world.pass(6);
+    assert_eq!((world.runner(0), world.record(0).is_forced), (Some(1), false));
 }
 
 fn a_group_is_kept_apart_while_that_is_possible() {
@@ -180,7 +193,74 @@ fn a_vm_that_leaves_the_cluster_is_not_restarted() {
     assert_eq!(condition(&world, 0), Condition::Stopped);
 }
 
-fn a_second_volume_that_keeps_its_lease_costs_the_suspended_vm() {
-    let treatments = [false, true].map(|is_outlasted| treatment(&[Contact::Member, Contact::Isolated { is_outlasted }], true, false));
+fn a_suspended_vm_is_killed_only_when_another_host_asks_for_its_disks() {
+    let treatments = [false, true].map(|is_replaced| treatment(&[Contact::Member, Contact::Isolated { is_replaced }], true, false));
     assert_eq!(treatments, [Treatment::Suspend, Treatment::Kill]);
+}
+
+fn with_quick_restart(hosts: usize) -> World {
+    let mut world = World::running(hosts, 1);
+    world.has_quick_restart = true;
+    world
+}
+
+fn a_dead_host_loses_its_vms_after_twenty_seconds() {
+    let mut world = with_quick_restart(2);
+    world.isolate(0);
+    world.pass(19);
+    world.connect(0);
+    world.pass(1);
+    assert_eq!((world.runner(0), world.vms[0].attempts), (Some(0), 1));
+    world.power_off(0);
+    world.pass(26);
+    assert_eq!(world.runner(0), Some(1));
+}
+
+fn survives_a_minute(mut world: World) {
+    world.isolate(0);
+    world.pass(60);
+    world.connect(0);
+    world.pass(1);
+    assert_eq!((world.runner(0), world.vms[0].attempts), (Some(0), 1));
+}
+
+fn a_path_failover_keeps_its_patience() {
+    let mut world = with_quick_restart(2);
+    world.hosts[0].answers = true;
+    survives_a_minute(world);
+}
+
+fn a_host_whose_vms_nobody_can_take_keeps_its_patience() {
+    let mut world = with_quick_restart(2);
+    world.record(0).settings.hosts = ["0".into()].into();
+    survives_a_minute(world);
+}
+
+fn a_bystander_without_the_lun_blocks_no_restart() {
+    let mut world = World::running(3, 1);
+    world.hosts[2].answers = true;
+    world.isolate(2);
+    lose(&mut world, 0);
+    assert_eq!(world.runner(0), Some(1));
+}
+
+fn a_reinstalled_host_erases_no_record() {
+    let mut world = World::running(2, 1);
+    world.enter(0, 0, Phase::Ended(Ending::Deliberate));
+    world.pass(1);
+    world.power_off(0);
+    world.domain(0, 0).definition = None;
+    world.connect(0);
+    world.pass(5);
+    world.change(1, 0, Record::request_start);
+    world.pass(6);
+    assert_eq!(world.runner(0), Some(0));
+}
+
+fn a_vm_that_has_lost_its_cover_is_still_reported() {
+    let mut world = World::running(2, 1);
+    world.power_off(0);
+    world.record(0).profile.obstacle = Some(Obstacle::ForeignDisk("scratch".into()));
+    lose(&mut world, 0);
+    assert_eq!(condition(&world, 0), Condition::Down(Err(Hindrance::Uncovered)));
 }

@@ -2,6 +2,8 @@
 
 mod cases;
 mod events;
+mod facts;
+mod starts;
 mod world;
 
 use crate::rules::{ALL, OMITTED};
@@ -25,7 +27,7 @@ fn random_starts_stops_migrations_and_failures_keep_the_invariants() {
 
 #[test]
 fn each_case_ends_as_the_manual_says() {
-    cases::ALL.iter().for_each(|case| case());
+    cases::ALL.iter().chain(&starts::ALL).for_each(|case| case());
 }
 
 #[test]
@@ -34,7 +36,7 @@ fn every_mutant_is_found() {
     for rule in ALL {
         OMITTED.set(Some(*rule));
         println!("without {rule:?}:");
-        let passes_cases = cases::ALL.iter().all(|case| catch_unwind(case).is_ok());
+        let passes_cases = cases::ALL.iter().chain(&starts::ALL).all(|case| catch_unwind(case).is_ok());
         if passes_cases && (0..MAX_MUTANT_SEEDS).all(passes) {
             survivors.push(rule);
         }

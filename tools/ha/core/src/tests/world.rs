@@ -1,6 +1,7 @@
 //! Hosts with libvirt on one volume. Each step is one access under the lock of a record, or one action of libvirt.
 //!
-//! The disks have no locks here, so the records alone must keep a VM from running twice. States are version numbers.
+//! The disks have no locks here, so the records alone must keep a VM from running twice. States, images and
+//! times of files are version numbers.
 
 use crate::*;
 use std::collections::{BTreeMap, BTreeSet};
@@ -37,6 +38,14 @@ pub(super) struct Process {
     is_suspended: bool,
     has_migrated_definition: bool,
     is_automatic: bool,
+    pub(super) image: u64,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Lack {
+    Name,
+    File,
+    Network,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -47,6 +56,8 @@ pub(super) struct Domain {
     pub(super) saved_memory: Option<u64>,
     pub(super) process: Option<Process>,
     pub(super) fails_to_start: bool,
+    /// What keeps it from starting here, and can be seen in advance.
+    pub(super) lack: Option<Lack>,
 }
 
 #[derive(Default)]
@@ -54,6 +65,8 @@ pub(super) struct Host {
     pub(super) is_on: bool,
     pub(super) can_resume: bool,
     pub(super) silent_since_s: Option<u64>,
+    /// It has lost only the LUN, and has no `on_evict`.
+    pub(super) answers: bool,
     pub(super) service: Option<Scheduler>,
     pub(super) memory_bytes: u64,
     pub(super) domains: BTreeMap<usize, Domain>,
@@ -67,6 +80,7 @@ pub(super) struct Host {
 pub(super) struct Vm {
     pub(super) stored_definition: u64,
     pub(super) stored_firmware: u64,
+    pub(super) restored_firmware: u64,
     pub(super) disk: u64,
     /// The user has stopped it, and the hook has recorded that.
     pub(super) must_stay_off: bool,
@@ -74,6 +88,15 @@ pub(super) struct Vm {
     pub(super) must_run: bool,
     pub(super) launches_s: Vec<u64>,
     pub(super) attempts: u32,
+    /// The images that a running QEMU has left. `history` is what Luna knows of that.
+    pub(super) left_images: BTreeSet<u64>,
+    pub(super) history: Images,
+    /// Neither its definition nor its history can be written.
+    pub(super) is_store_full: bool,
+    /// What replication at this site knows.
+    pub(super) site: Site,
+    /// It runs at the other site, or the LUN has lost its latest writes.
+    pub(super) is_superseded: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -91,6 +114,13 @@ pub(super) struct World {
     pub(super) cluster: Cluster,
     pub(super) writes: Writes,
     pub(super) is_traced: bool,
+    pub(super) has_quick_restart: bool,
+    /// The times of the disks are of no use.
+    pub(super) has_wrong_clocks: bool,
+    /// The image that each version of a definition names, unless that is image 0.
+    pub(super) images: BTreeMap<u64, u64>,
+    /// The base of each overlay.
+    pub(super) bases: BTreeMap<u64, u64>,
     version: u64,
 }
 
@@ -125,7 +155,7 @@ impl World {
         self.cluster.records.entry(vm.to_string()).or_default()
     }
 
-    fn process(&self, host: usize, vm: usize) -> Option<&Process> {
+    pub(super) fn process(&self, host: usize, vm: usize) -> Option<&Process> {
         self.hosts[host].domains.get(&vm)?.process.as_ref()
     }
 
@@ -135,8 +165,14 @@ impl World {
 
     pub(super) fn enter(&mut self, host: usize, vm: usize, phase: Phase) {
         let incarnation = self.hosts[host].incarnation;
-        let new =
-            Process { phase, incarnation, is_suspended: false, has_migrated_definition: false, is_automatic: phase == Phase::Claimed };
+        let new = Process {
+            phase,
+            incarnation,
+            is_suspended: false,
+            has_migrated_definition: false,
+            is_automatic: phase == Phase::Claimed,
+            image: 0,
+        };
         self.domain(host, vm).process.get_or_insert(new).phase = phase;
         if self.is_traced {
             let Domain { definition, firmware, .. } = self.domain(host, vm);
@@ -164,7 +200,9 @@ impl World {
     pub(super) fn change<T>(&mut self, host: usize, vm: usize, change: impl FnOnce(&mut Record, &Actor) -> T) -> T {
         assert!(self.is_connected(host));
         let members = std::mem::take(&mut self.cluster.members);
-        let actor = Actor { host: host.to_string(), can_resume: self.hosts[host].can_resume, members, now_ms: self.now_s as i64 * 1000 };
+        let Host { can_resume, incarnation, .. } = self.hosts[host];
+        let membership = Membership { slot: host as u16, incarnation };
+        let actor = Actor { host: host.to_string(), can_resume, membership, members, now_ms: self.now_s as i64 * 1000 };
         let before = self.record(vm).clone();
         let result = change(self.record(vm), &actor);
         if before != *self.record(vm) {
@@ -210,6 +248,7 @@ impl World {
         let host = &mut self.hosts[number];
         host.is_on = true;
         host.is_awaited = false;
+        host.answers = false;
         host.silent_since_s = None;
         host.service.get_or_insert_default();
         if !rejoins {
@@ -234,18 +273,21 @@ impl World {
         if self.phase(host, vm) != Some(Phase::Requested) && self.record(vm).concerns(&host.to_string()) {
             self.account(host, vm);
         }
-        let domain = self.domain(host, vm).clone();
-        let start = Start {
-            is_incoming: phase != Phase::Prepared,
-            is_kept: false,
-            has_saved_memory: domain.saved_memory.is_some(),
-            has_older_definition: domain.definition < Some(self.vms[vm].stored_definition),
-        };
-        let Ok(needs_firmware) = self.change(host, vm, |record, actor| record.admit(actor, start)) else { return false };
-        if needs_firmware {
-            self.domain(host, vm).firmware = self.vms[vm].stored_firmware;
+        if phase == Phase::Prepared {
+            let definition = self.domain(host, vm).definition;
+            let facts = self.facts(host, vm, definition);
+            let Ok(firmware) = self.change(host, vm, |record, actor| record.admit(actor, Starter::User, &facts)) else { return false };
+            if firmware != Firmware::Own {
+                self.domain(host, vm).firmware = self.vms[vm].stored_firmware;
+            }
+            let drives = self.drives(self.image_of(definition));
+            if !self.vms[vm].is_store_full {
+                self.vms[vm].history.begin(&drives);
+            }
+        } else {
+            self.change(host, vm, Record::admit_incoming);
+            self.domain(host, vm).saved_memory = None;
         }
-        self.domain(host, vm).saved_memory.take_if(|_| start.is_incoming);
         self.enter(host, vm, phase);
         true
     }
@@ -267,9 +309,14 @@ impl World {
             has_rejoined: domain.process.as_ref().is_some_and(|process| process.incarnation != incarnation),
         };
         let duties = self.change(host, vm, |record, actor| record.account(actor, &local));
-        let Vm { stored_definition, stored_firmware, .. } = &mut self.vms[vm];
-        let definition = domain.definition.filter(|_| duties.saves_definition);
-        let firmware = Some(domain.firmware).filter(|_| duties.saves_firmware && local.profile.is_some());
+        if run == Run::Running && self.record(vm).home == host.to_string() {
+            self.observe_images(host, vm);
+        }
+        let Vm { stored_definition, stored_firmware, is_store_full, restored_firmware, .. } = &mut self.vms[vm];
+        let definition = domain.definition.filter(|_| duties.saves_definition && !*is_store_full);
+        // The store keeps what a restore has put there, unless the VM has run since.
+        let is_restored = run == Run::Absent && *stored_firmware == *restored_firmware && domain.firmware < *restored_firmware;
+        let firmware = Some(domain.firmware).filter(|_| duties.saves_firmware && local.profile.is_some() && !is_restored);
         for (stored, saved) in [(stored_definition, definition), (stored_firmware, firmware)] {
             let Some(saved) = saved.filter(|saved| saved != stored) else { continue };
             assert!(saved > *stored, "host {host} replaces the state of VM {vm} with an older one");
@@ -303,13 +350,19 @@ impl World {
     fn launch(&mut self, host: usize, number: usize) {
         let domain = self.domain(host, number).clone();
         self.vms[number].attempts += 1;
-        if domain.fails_to_start {
+        if domain.fails_to_start || domain.lack.is_some() {
             return self.enter(host, number, Phase::Ended(Ending::FailedStart));
         }
         assert!(self.record(number).lists(&host.to_string()), "VM {number} starts on a host that is not listed");
         let disk = self.new_version();
+        let image = self.image_of(domain.definition);
+        let is_forced = self.record(number).is_forced;
         let vm = &mut self.vms[number];
-        assert!(!(vm.must_stay_off && domain.process.unwrap().is_automatic), "VM {number} was stopped by the user");
+        let is_automatic = domain.process.unwrap().is_automatic;
+        assert!(!(vm.must_stay_off && is_automatic), "VM {number} was stopped by the user");
+        assert!(!(vm.is_superseded && is_automatic), "VM {number} is restarted from outdated disks");
+        assert!(!matches!(vm.site, Site::Standby(_)), "VM {number} starts at the standby site");
+        assert!(!vm.left_images.remove(&image) || is_forced, "VM {number} starts on an image that it has left");
         assert!(domain.definition >= Some(vm.stored_definition), "VM {number} starts from an outdated definition");
         assert!(domain.firmware >= vm.stored_firmware, "VM {number} starts with an outdated TPM");
         assert!(domain.saved_memory.is_none_or(|saved| saved == vm.disk), "VM {number} starts from outdated memory");
@@ -317,6 +370,7 @@ impl World {
         vm.launches_s.push(self.now_s);
         self.domain(host, number).saved_memory = None;
         self.enter(host, number, Phase::Launched);
+        self.domain(host, number).process.as_mut().unwrap().image = image;
     }
 
     fn finish_migration(&mut self, source: usize, host: usize, vm: usize, is_persistent: bool) {
@@ -326,6 +380,7 @@ impl World {
         let original = self.domain(source, vm).clone();
         let domain = self.domain(host, vm);
         domain.firmware = original.firmware;
+        domain.process.as_mut().unwrap().image = original.process.unwrap().image;
         if is_persistent {
             domain.definition = original.definition;
             domain.process.as_mut().unwrap().has_migrated_definition = true;
@@ -361,21 +416,36 @@ impl World {
     /// One round of a service, up to its plan.
     pub(super) fn serve(&mut self, host: usize) {
         let silence_s = |name: &String| self.hosts[name.parse::<usize>().unwrap()].silent_since_s.map_or(0, |since_s| self.now_s - since_s);
-        let peer =
-            |name: &String| Peer { name: name.clone(), silent_ms: Some(silence_s(name) * 1000), is_absent: silence_s(name) > LATE_S };
+        let mute_ms = |name: &String| if self.hosts[name.parse::<usize>().unwrap()].answers { 0 } else { silence_s(name) * 1000 };
+        let peer = |name: &String| Peer {
+            name: name.clone(),
+            silent_ms: Some(silence_s(name) * 1000),
+            is_absent: silence_s(name) > LATE_S,
+            mute_ms: mute_ms(name),
+        };
         let peers: Vec<Peer> = self.cluster.members.iter().map(peer).collect();
         let is_connected = self.is_connected(host);
-        let Some(scheduler) = self.hosts[host].service.as_mut().filter(|_| is_connected) else { return };
-        if !scheduler.observe(&peers, 16_400, self.now_s * 1000) {
+        if !is_connected || self.hosts[host].service.is_none() {
             return;
         }
-        if scheduler.take_renewal() || !self.cluster.receivers.contains_key(&host.to_string()) {
-            self.cluster
-                .receivers
-                .insert(host.to_string(), Capacity { memory_bytes: self.hosts[host].memory_bytes, volumes: BTreeSet::new() });
+        for peer in peers.iter().filter(|peer| self.has_quick_restart && peer.rest_ms(QUICK_RESTART_MS) == Some(0)) {
+            self.hosts[peer.name.parse::<usize>().unwrap()].is_awaited |=
+                self.cluster.replaceable_by(&host.to_string()).contains(&peer.name);
+        }
+        let has_work = peers.iter().any(|peer| peer.is_absent) && self.cluster.has_work(&self.cluster.members, self.now_s as i64 * 1000);
+        let scheduler = self.hosts[host].service.as_mut().unwrap();
+        if !scheduler.observe(&peers, has_work, 16_400, self.now_s * 1000) {
+            return;
+        }
+        let is_renewal = scheduler.take_renewal();
+        let capacity =
+            Capacity { memory_bytes: self.hosts[host].memory_bytes, volumes: BTreeSet::new(), refusals: self.refusals(host, is_renewal) };
+        if self.cluster.receivers.insert(host.to_string(), capacity.clone()) != Some(capacity) || is_renewal {
             self.writes.presence += 1;
         }
-        peers.iter().filter(|peer| peer.is_absent).for_each(|peer| self.hosts[peer.name.parse::<usize>().unwrap()].is_awaited = true);
+        if !Rule::Patience.applies() {
+            peers.iter().filter(|peer| peer.is_absent).for_each(|peer| self.hosts[peer.name.parse::<usize>().unwrap()].is_awaited = true);
+        }
         for vm in Vec::from_iter(self.hosts[host].domains.keys().copied()) {
             match self.account(host, vm) {
                 Some(Chore::Kill) => self.enter(host, vm, Phase::Ended(Ending::Interrupted(Cause::Crash))),
@@ -397,7 +467,8 @@ impl World {
 
     pub(super) fn claim(&mut self, host: usize) {
         for vm in std::mem::take(&mut self.hosts[host].plan) {
-            if self.is_connected(host) && self.phase(host, vm).is_none() && self.change(host, vm, Record::claim) == Claim::Granted {
+            let may_start = self.is_connected(host) && self.phase(host, vm).is_none() && self.refusal(host, vm).is_none();
+            if may_start && self.change(host, vm, Record::claim) == Claim::Granted {
                 self.enter(host, vm, Phase::Claimed);
             }
         }
@@ -410,13 +481,19 @@ impl World {
         for number in 0..self.hosts.len() {
             let host = &mut self.hosts[number];
             let silent_s = host.silent_since_s.map_or(0, |since_s| self.now_s - since_s);
-            let contact = if silent_s >= SHORT_LIMIT_S { Contact::Isolated { is_outlasted: false } } else { Contact::Member };
+            let contact =
+                if silent_s >= SHORT_LIMIT_S && !host.answers { Contact::Isolated { is_replaced: false } } else { Contact::Member };
             for process in host.domains.values_mut().filter_map(|domain| domain.process.as_mut()) {
                 let is_guest = matches!(process.phase, Phase::Launched | Phase::Running);
                 let has_rejoined = process.incarnation != host.incarnation;
                 process.is_suspended = is_guest && treatment(&[contact], process.is_suspended, has_rejoined) == Treatment::Suspend;
             }
-            if has_survivor && silent_s >= if host.is_awaited { LEASE_S } else { FAILOVER_S } {
+            let limit_s = match (host.is_awaited, host.answers) {
+                (true, _) => LEASE_S,
+                (false, false) => FAILOVER_S,
+                (false, true) => u64::MAX,
+            };
+            if has_survivor && silent_s >= limit_s {
                 self.evict(number);
             }
         }

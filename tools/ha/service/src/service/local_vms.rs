@@ -11,7 +11,7 @@ use luna_client::progress;
 use luna_control::ha::HaEvent;
 use luna_guests::Host;
 use luna_guests::domains::{Activity, Domain, DomainCache, Keeper};
-use luna_ha_core::{Chore, Ending, Record};
+use luna_ha_core::{Chore, Ending, Images, Record, Settings};
 use rustix::process::Signal;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -119,11 +119,27 @@ impl LocalVms {
     fn settle(&mut self, volume: &Volume, keeper: &Keeper, uuid: &str, was_defined: bool) -> Result<()> {
         let mut entry = Entry::lock(volume, keeper, uuid)?;
         let domain = self.cache.find(&Host::default(), uuid)?;
+        if let Some(domain) = domain.as_deref()
+            && let Some(successor) = successor(volume, domain, &entry)
+        {
+            // A start from an old definition is still checked against this history.
+            let _ = keeper.note_images(domain, Images::observe);
+            let settings = entry.record().settings.clone();
+            successor.change(uuid, |record, _| {
+                if record.settings == Settings::default() {
+                    record.settings = settings;
+                }
+                Ok(())
+            })?;
+            volume.marks.remove(uuid);
+            return entry.locked.remove();
+        }
         if was_defined && domain.is_none() {
             entry.locked.record.note_undefined(&volume.host);
         }
         let balance = entry.settle(domain.as_deref())?;
         if balance.chore == Some(Chore::Forget) {
+            keeper.forget_images(uuid);
             return entry.locked.forget();
         }
         let record = entry.record().clone();
@@ -134,7 +150,7 @@ impl LocalVms {
                 volume.tell(HaEvent::Killed, &domain.name);
             }
             (Some(Chore::Install), present) => {
-                restart::install_current(keeper, uuid, &record, present).context("cannot define it after its migration")?;
+                restart::install_after_migration(keeper, uuid, &record, present).context("cannot define it after its migration")?;
                 volume.change(uuid, |record, actor| {
                     record.note_installed(&actor.host);
                     Ok(())
@@ -145,6 +161,10 @@ impl LocalVms {
                 // A migration with `--undefinesource` may have done it meanwhile.
                 if self.cache.find(&Host::default(), uuid)?.is_some() {
                     retired?;
+                    volume.change(uuid, |record, actor| {
+                        record.note_retired(&actor.host);
+                        Ok(())
+                    })?;
                 } else {
                     progress::notice(format!("{} is no longer defined here, because it has moved to another host", domain.name));
                 }
@@ -153,6 +173,15 @@ impl LocalVms {
         }
         balance.saved
     }
+}
+
+/// The other volume with HA to which a running VM has moved.
+fn successor(volume: &Volume, domain: &Domain, entry: &Entry<'_>) -> Option<Volume> {
+    let root = record_root(domain).filter(|root| *root != volume.root)?;
+    let runs_only_here = matches!(domain.activity, Activity::Running | Activity::Paused)
+        && entry.record().live_hosts(&entry.actor.members).all(|host| *host == volume.host);
+    let other = Volume::open(&root).ok()?;
+    (runs_only_here && other.require_settled().is_ok() && matches!(other.store.policy(), Ok(Some(_)))).then_some(other)
 }
 
 impl Followed {

@@ -1,10 +1,13 @@
-//! `luna ha --serve`. The main thread guards the VMs, and one thread for each volume does all that can block.
+//! `luna ha --serve`. The main thread guards the VMs, and each volume has a worker and a thread that watches silent hosts.
 
+mod advance;
+mod haste;
 mod local_vms;
 mod presence;
 mod rounds;
 mod worker;
 
+pub(crate) use haste::LastSurvey;
 pub use rounds::pause;
 
 use crate::guard::Guard;
@@ -30,11 +33,17 @@ pub fn serve() -> Result<()> {
     locked.ok().context("the service is already running on this host; see 'systemctl status luna-ha'")?;
     let mut guard = Guard::default();
     let mut workers: BTreeMap<PathBuf, JoinHandle<()>> = BTreeMap::new();
+    let mut watchers: BTreeMap<PathBuf, JoinHandle<()>> = BTreeMap::new();
     loop {
         guard.patrol();
         workers.retain(|_, thread| !thread.is_finished());
+        watchers.retain(|_, thread| !thread.is_finished());
         for root in volume::roots()? {
-            workers.entry(root.clone()).or_insert_with(|| std::thread::spawn(move || worker::run(&root)));
+            workers.entry(root.clone()).or_insert_with(|| {
+                let own_root = root.clone();
+                std::thread::spawn(move || worker::run(&own_root))
+            });
+            watchers.entry(root.clone()).or_insert_with(|| std::thread::spawn(move || haste::run(&root)));
         }
         std::thread::sleep(PATROL_INTERVAL);
     }

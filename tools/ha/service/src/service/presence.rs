@@ -5,11 +5,11 @@ use crate::marks::Marks;
 use crate::restart::shortened;
 use crate::store::{Lack, Presence, Survey};
 use crate::volume::{self, Volume};
-use crate::{libvirt, shutdown};
+use crate::{doubts, libvirt, shutdown};
 use anyhow::Result;
 use luna_client::local_time::now_ms;
 use luna_guests::domains::Activity;
-use luna_ha_core::Capacity;
+use luna_ha_core::{Capacity, Refusal};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::thread::JoinHandle;
@@ -19,6 +19,7 @@ use std::time::{Duration, Instant};
 const RESERVED_BYTES: u64 = 1 << 30;
 const RESERVED_PERCENT: u64 = 3;
 const MAX_TROUBLES: usize = 6;
+const MAX_OTHER_VMS: usize = 6;
 /// An administrator is waiting for the result while something lacks.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -58,8 +59,26 @@ fn memory_for_vms() -> u64 {
 }
 
 impl Prober {
+    /// Asks libvirt now, so that this host claims no VM that it would then keep waiting.
+    pub(super) fn is_libvirt_answering(&mut self) -> bool {
+        let answers = libvirt::active_domains().is_ok();
+        if let Some(probe) = self.probe.as_mut()
+            && !answers
+        {
+            probe.lack = Some(Lack::Libvirt);
+        }
+        answers
+    }
+
     /// `None` until it knows whether libvirt works.
-    pub(super) fn presence(&mut self, volume: &Volume, survey: &Survey, local: &LocalVms, is_renewal: bool) -> Option<Presence> {
+    pub(super) fn presence(
+        &mut self,
+        volume: &Volume,
+        survey: &Survey,
+        local: &LocalVms,
+        refusals: BTreeMap<String, Refusal>,
+        is_renewal: bool,
+    ) -> Option<Presence> {
         if let Some(finished) = self.next_probe.take_if(|thread| thread.is_finished()) {
             self.probe = finished.join().ok();
         }
@@ -70,9 +89,12 @@ impl Prober {
         let active = local.domains.values().filter(|domain| domain.activity != Activity::Stopped);
         // The mark of a VM on another volume exists from its claim on.
         let elsewhere = BTreeMap::from_iter(Marks::of_all_volumes().filter(|marks| *marks != volume.marks).flat_map(|marks| marks.all()));
+        let is_listed = |uuid: &str| survey.cluster.records.get(uuid).is_some_and(|record| record.lists(&volume.host));
+        let unlisted = active.clone().filter(|domain| !is_listed(&domain.uuid)).map(|domain| shortened(&domain.name));
+        let available_bytes = memory_for_vms() / 100 * u64::from(survey.policy.overcommit_percent.unwrap_or(100));
         let unrecorded =
             active.filter(|domain| !survey.cluster.records.contains_key(&domain.uuid) && !elsewhere.contains_key(&domain.uuid));
-        let other_vms = unrecorded.map(|domain| domain.memory_bytes).chain(elsewhere.values().map(|mark| mark.memory_bytes));
+        let other_vms = unrecorded.map(|domain| domain.traits().memory_bytes).chain(elsewhere.values().map(|mark| mark.memory_bytes));
         let mount_lack = match volume.status.on_evict {
             None => Some(Lack::CurrentDaemon),
             Some(false) => Some(Lack::OnEvict),
@@ -83,8 +105,11 @@ impl Prober {
             incarnation: volume.membership.incarnation,
             time_ms: stored.map_or(0, |stored| stored.time_ms),
             address: rustix::system::uname().nodename().to_string_lossy().into_owned(),
+            has_refusals: !refusals.is_empty(),
+            other_vms: Some(unlisted.take(MAX_OTHER_VMS).collect()),
             capacity: Capacity {
-                memory_bytes: other_vms.fold(memory_for_vms(), u64::saturating_sub),
+                refusals,
+                memory_bytes: other_vms.fold(available_bytes, u64::saturating_sub),
                 volumes: probe.volumes.iter().chain([&volume.status.volume.id]).cloned().collect(),
             },
             covered_elsewhere_bytes: elsewhere.values().filter(|mark| mark.priority.is_some()).map(|mark| mark.memory_bytes).sum(),
@@ -96,14 +121,25 @@ impl Prober {
 }
 
 /// The plan of this round goes by the new presence, even if that cannot be written.
-pub(super) fn announce(volume: &Volume, survey: &mut Survey, presence: Presence, is_renewal: bool) -> Result<()> {
+pub(super) fn announce(volume: &Volume, survey: &mut Survey, mut presence: Presence, is_renewal: bool) -> Result<()> {
     survey.update_receiver(&volume.host, &presence);
-    let has_changed = survey.presences.get(&volume.host) != Some(&presence);
+    let slot = volume.membership.slot;
+    let stored = survey.presences.get(&volume.host);
+    let has_new_refusals = presence.has_refusals && stored.is_none_or(|stored| stored.capacity.refusals != presence.capacity.refusals);
+    let published = if has_new_refusals { volume.store.write_refusals(slot, &presence) } else { Ok(()) };
+    if published.is_err() {
+        presence.has_refusals = false;
+        presence.capacity.refusals.clear();
+        presence.troubles.insert(0, "it cannot record which VMs it would refuse; see 'journalctl -t luna-ha' there".into());
+    }
+    let has_changed = stored != Some(&presence);
     if has_changed || is_renewal {
-        volume.store.write_presence(volume.membership.slot, &Presence { time_ms: now_ms(), ..presence })?;
+        presence.time_ms = now_ms();
+        volume.store.write_presence(slot, &presence)?;
+        doubts::remember(volume, &presence);
     }
     if has_changed {
         volume.store.announce_change();
     }
-    Ok(())
+    published
 }

@@ -1,23 +1,24 @@
 //! The rounds of the service on one volume.
 //!
-//! Invariant: only the threads that start VMs can hasten the eviction of a silent host. This one stays away once a host is late, and the
-//! daemon does not count an access of it that was caught before.
+//! Invariant: this thread never hastens the eviction of a silent host. It stays away once a host is late unless a VM is down, and the
+//! daemon counts its accesses as background work.
 
+use super::advance::Checks;
+use super::haste::LastSurvey;
 use super::local_vms::LocalVms;
 use super::presence::{Prober, announce};
 use super::rounds;
-use crate::marks::Membership;
+use crate::doubts::{self, Return};
 use crate::store::{RecordCache, Survey};
 use crate::volume::{self, Volume};
-use crate::{libvirt, restart};
+use crate::{libvirt, restart, takeover};
 use anyhow::Result;
 use luna_client::failure::one_line;
 use luna_client::local_time::now_ms;
 use luna_client::{daemon, progress};
 use luna_control::command::Command;
-use luna_control::state::MemberState;
 use luna_guests::domains::Keeper;
-use luna_ha_core::{Peer, Rule, Scheduler};
+use luna_ha_core::{Ending, Membership, Rule, Scheduler, Site};
 use rustix::process::Signal;
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -39,6 +40,10 @@ struct Worker {
     survey: Option<(Survey, Keeper)>,
     local: LocalVms,
     prober: Prober,
+    checks: Checks,
+    /// The mount for which it has looked for a cold start.
+    examined: Option<Membership>,
+    demand: Option<JoinHandle<()>>,
     /// By UUID.
     starts: BTreeMap<String, JoinHandle<()>>,
 }
@@ -67,18 +72,19 @@ pub(super) fn run(root: &Path) {
     }
 }
 
-fn peers(volume: &Volume) -> Vec<Peer> {
-    let peer = |host: &luna_control::status::Member| Peer {
-        name: host.name.clone(),
-        silent_ms: (host.state == MemberState::Member).then(|| host.beat_age_ms.unwrap_or(0)),
-        is_absent: host.is_absent(),
-    };
-    volume.status.members.iter().map(peer).collect()
-}
-
 impl Worker {
+    /// Whether a VM is waiting for a restart, as far as is known without reading the volume.
+    fn has_work(&self, volume: &Volume) -> bool {
+        let Some((survey, _)) = &self.survey else { return self.epoch.is_none() && volume.require_changeable().is_ok() };
+        let has_crashed =
+            |(uuid, mark): (&String, _)| matches!(volume.marks.ending(uuid, mark), Some(Ending::Interrupted(_) | Ending::FailedStart));
+        !self.starts.is_empty() || survey.cluster.has_work(&volume.members(), now_ms()) || volume.marks.all().iter().any(has_crashed)
+    }
+
     fn round(&mut self, volume: &Volume, uptime: Duration) -> Result<()> {
-        if !volume.is_usable() || !self.scheduler.observe(&peers(volume), volume.status.timing.wait, uptime.as_millis() as u64) {
+        let peers = Vec::from_iter(volume.status.members.iter().map(|host| volume.peer(host)));
+        let has_work = volume.status.has_absent_member() && self.has_work(volume);
+        if !volume.is_usable() || !self.scheduler.observe(&peers, has_work, volume.status.timing.wait, uptime.as_millis() as u64) {
             return Ok(());
         }
         let has_new_daemon = self.membership != Some(volume.membership);
@@ -88,24 +94,64 @@ impl Worker {
         self.membership = Some(volume.membership);
         let is_renewal = self.scheduler.take_renewal() || has_new_daemon;
         self.refresh(volume, is_renewal)?;
+        if self.survey.is_none() {
+            return Ok(());
+        }
+        self.local.list(is_renewal)?;
+        if self.examined != Some(volume.membership) {
+            self.note_cold_start(volume)?;
+            self.examined = Some(volume.membership);
+        }
         let Some((survey, keeper)) = &mut self.survey else { return Ok(()) };
         self.starts.retain(|_, thread| !thread.is_finished());
-        self.local.list(is_renewal)?;
-        let Some(presence) = self.prober.presence(volume, survey, &self.local, is_renewal) else { return Ok(()) };
+        self.checks.update(volume, keeper, &self.local.domains, survey, is_renewal);
+        let Some(presence) = self.prober.presence(volume, survey, &self.local, self.checks.refusals(), is_renewal) else { return Ok(()) };
         // This comes first, so that the others leave a host that has just booted its own VMs.
         let announced = announce(volume, survey, presence, is_renewal);
+        if self.demand.as_ref().is_none_or(JoinHandle::is_finished) {
+            self.demand = takeover::demand(&volume.host, survey);
+        }
         // Nothing is hurt by a plan that is outdated, and the upkeep can take a while.
-        for uuid in self.scheduler.starts(&survey.cluster, &volume.host, now_ms()) {
-            if self.starts.contains_key(&uuid) || self.local.is_active(volume, &uuid) {
+        let mut planned = self.scheduler.starts(&survey.cluster, &volume.host, now_ms());
+        planned.retain(|uuid| !self.starts.contains_key(uuid) && !self.local.is_active(volume, uuid));
+        planned.retain(|uuid| self.checks.check(volume, keeper, &self.local.domains, uuid, &survey.cluster.records[uuid]));
+        if !planned.is_empty() && !self.prober.is_libvirt_answering() {
+            planned.clear();
+        }
+        for uuid in planned {
+            let Some(record) = self.local.note(&uuid, restart::claim(volume, keeper, &uuid, &survey.cluster.records[&uuid])).flatten()
+            else {
+                // The record may have changed without a notice.
+                self.epoch = None;
                 continue;
-            }
-            let Some(record) = self.local.note(&uuid, restart::claim(volume, keeper, &uuid)).flatten() else { continue };
+            };
             let present = self.local.domains.get(&uuid).cloned();
             let volume = volume.clone();
             self.starts.insert(uuid.clone(), std::thread::spawn(move || restart::start(&volume, &uuid, &record, present.as_deref())));
         }
         self.local.look_after(volume, keeper, survey, |uuid| self.starts.contains_key(uuid));
-        announced
+        let rebooted = if is_renewal { doubts::note_reboots(volume, keeper, survey) } else { Ok(()) };
+        announced.and(rebooted)
+    }
+
+    fn note_cold_start(&mut self, volume: &Volume) -> Result<()> {
+        let (Some((survey, keeper)), Some(how)) = (&self.survey, Return::of(volume)) else { return Ok(()) };
+        let surroundings = self.checks.surroundings(volume, keeper, &self.local.domains);
+        let mut awaits_site = false;
+        for (uuid, record) in survey.cluster.records.iter().filter(|(_, record)| record.is_covered()) {
+            let site = surroundings.next_definition(uuid, record).map_or(Site::Only, |domain| surroundings.site(&domain));
+            if how == Return::Reverted || site != Site::Only {
+                awaits_site |= record.is_wanted && !self.local.is_active(volume, uuid);
+                volume.change(uuid, |record, _| {
+                    how.apply(record, &site);
+                    Ok(())
+                })?;
+            }
+        }
+        if awaits_site {
+            doubts::hasten_replication(volume).unwrap_or_else(|error| progress::warn(one_line(&error)));
+        }
+        self.refresh(volume, true)
     }
 
     /// While HA is disabled, it reads the volume only after a membership record, such as the event of `luna ha --enable`.
@@ -120,12 +166,16 @@ impl Worker {
             return Ok(());
         }
         self.epoch = None;
+        if let Some((earlier, _)) = &self.survey {
+            doubts::note_unmounts(volume, earlier)?;
+        }
         let survey = volume.store.survey(&volume.status, Some(&mut self.records))?;
         // After an unmount, the empty mount point looks like a volume without HA.
         volume.actor()?;
         self.survey = survey.map(|survey| volume.keeper().map(|keeper| (survey, keeper))).transpose()?;
         self.epoch = Some(volume.status.epoch);
         self.last_change = last_change;
+        LastSurvey::write(volume, self.survey.as_ref().map(|(survey, _)| survey))?;
         if self.survey.is_none() {
             for (uuid, mark) in volume.marks.all() {
                 volume.marks.remove(&uuid);

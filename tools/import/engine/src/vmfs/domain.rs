@@ -1,8 +1,10 @@
-//! Parses a libvirt domain definition, to learn which image files a VM uses and whether a block copy is running.
+//! Learns from a libvirt domain which image files a VM uses and whether a block copy is running.
 
 use anyhow::{Context, Result};
-use roxmltree::{Document, Node};
-use std::path::{Path, PathBuf};
+use luna_client::images::Format;
+use luna_guests::Host;
+use luna_guests::domains;
+use std::path::Path;
 
 /// Which of the two files of a migrating disk the VM uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -17,63 +19,17 @@ pub(super) enum Use {
     Neither,
 }
 
-/// The identity and the file-backed disks of a domain.
-#[derive(Debug)]
-pub(super) struct Domain {
-    pub(super) name: Option<String>,
-    pub(super) title: Option<String>,
-    pub(super) uuid: Option<String>,
-    disks: Vec<DomainDisk>,
-}
-
-#[derive(Debug)]
-struct DomainDisk {
-    /// The active image, not one of its backing files.
-    source: PathBuf,
-    mirror: Option<Mirror>,
-}
-
-/// A block copy to a raw file.
-#[derive(Debug)]
-struct Mirror {
-    destination: PathBuf,
-    is_ready: bool,
-}
-
-/// Only direct children are searched, because `<backingStore>` and `<mirror>` have `<source>` elements of their own.
-fn child<'a, 'input>(parent: Node<'a, 'input>, name: &str) -> Option<Node<'a, 'input>> {
-    parent.children().find(|node| node.has_tag_name(name))
-}
-
-impl DomainDisk {
-    /// Returns `None` if the disk is not backed by a file.
-    fn parse(disk: Node<'_, '_>) -> Option<Self> {
-        let source = child(disk, "source")?.attribute("file")?;
-        Some(Self { source: source.into(), mirror: child(disk, "mirror").and_then(Mirror::parse) })
-    }
-}
-
-impl Mirror {
-    /// Returns `None` for any other kind of block job.
-    fn parse(mirror: Node<'_, '_>) -> Option<Self> {
-        let is_raw_copy = mirror.attribute("job") == Some("copy") && mirror.attribute("format") == Some("raw");
-        let destination = mirror.attribute("file").filter(|_| is_raw_copy)?;
-        Some(Self { destination: destination.into(), is_ready: mirror.attribute("ready") == Some("yes") })
-    }
-}
+/// A domain, as an import looks at it.
+pub(super) struct Domain(pub(super) domains::Domain);
 
 impl Domain {
     pub(super) fn parse(xml: &str) -> Result<Self> {
-        let document = Document::parse(xml).context("cannot parse the libvirt domain XML")?;
-        let devices = child(document.root_element(), "devices").into_iter().flat_map(|devices| devices.children());
-        let disks = devices.filter(|device| device.has_tag_name("disk")).filter_map(DomainDisk::parse).collect();
-        let text = |name| child(document.root_element(), name)?.text().map(String::from);
-        Ok(Self { name: text("name"), title: text("title"), uuid: text("uuid"), disks })
+        domains::Domain::parse(&Host::default(), xml.as_bytes()).map(Self).context("cannot parse the libvirt domain XML")
     }
 
-    /// The active image of each disk.
+    /// The active image of each drive.
     pub(super) fn sources(&self) -> impl Iterator<Item = &Path> {
-        self.disks.iter().map(|disk| disk.source.as_path())
+        self.0.disks().iter().filter_map(|disk| disk.path.as_deref()).chain(self.0.media())
     }
 
     /// Whether `file` is the active image of one of the disks.
@@ -82,9 +38,9 @@ impl Domain {
     }
 
     pub(super) fn use_of(&self, overlay: &Path, raw: &Path) -> Use {
-        let Some(disk) = self.disks.iter().find(|disk| disk.source == raw || disk.source == overlay) else { return Use::Neither };
-        match disk.mirror.as_ref().filter(|mirror| mirror.destination == raw) {
-            _ if disk.source == raw => Use::Raw,
+        let Some(disk) = self.0.disks().iter().find(|disk| [Some(raw), Some(overlay)].contains(&disk.image())) else { return Use::Neither };
+        match disk.mirror.as_ref().filter(|mirror| mirror.destination.path == raw && mirror.destination.format == Format::Raw) {
+            _ if disk.image() == Some(raw) => Use::Raw,
             Some(mirror) if mirror.is_ready => Use::Copied,
             Some(_) => Use::Copying,
             None => Use::Overlay,
@@ -100,6 +56,7 @@ mod tests {
     fn dump(source: &str, mirror: &str) -> String {
         format!(
             "<domain type='kvm' id='1'>
+  <name>web</name>
   <metadata>
     <disk><source file='/a&amp;b/web.raw'/></disk>
   </metadata>

@@ -126,20 +126,16 @@ impl<'a> Survey<'a> {
         let images = images.filter(|image| image.starts_with(&self.job.dir));
         let sources: Vec<_> = images.filter_map(|image| origin::read(&image).ok().flatten()).collect();
         // A copy of an image keeps its source, so a domain with another name is another VM.
-        let has_own_name = domain.name.as_ref().is_some_and(|name| names_for(self.vm).contains(name));
+        let has_own_name = names_for(self.vm).contains(&domain.0.name);
         if has_own_name && sources.iter().any(|source| origin::is_of_vm(source, &self.vm.source())) {
             return Owner::Same;
         }
         // The images of earlier releases have no source, but their definitions have the title and the UUID from VMware.
         let uuid = hardware::uuid(&self.vm.settings);
-        let has_other_uuid = domain.uuid.as_ref().zip(uuid.as_ref()).is_some_and(|(theirs, ours)| theirs != ours);
-        let has_other_title = domain.title.as_ref().is_some_and(|title| title.trim() != self.vm.name.trim());
-        match &domain.name {
-            Some(name) if !sources.is_empty() || has_other_uuid || has_other_title || !has_own_name => {
-                Owner::Other(format!("another VM, {name}"))
-            }
-            _ => Owner::Unknown,
-        }
+        let has_other_uuid = domain.0.given_uuid().zip(uuid.as_deref()).is_some_and(|(theirs, ours)| theirs != ours);
+        let has_other_title = domain.0.traits().title.as_ref().is_some_and(|title| title.trim() != self.vm.name.trim());
+        let is_other = !sources.is_empty() || has_other_uuid || has_other_title || !has_own_name;
+        if is_other { Owner::Other(format!("another VM, {}", domain.0.name)) } else { Owner::Unknown }
     }
 
     /// The owner of a VM name, which the migration record, the definition file and the libvirt domain share.

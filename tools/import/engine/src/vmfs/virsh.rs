@@ -1,33 +1,10 @@
 //! Runs virsh to query and control a VM.
 
 use super::domain::Domain;
-use anyhow::{Context, Result, ensure};
-use std::{
-    os::unix::process::CommandExt,
-    path::Path,
-    process::{Command, Stdio},
-};
-
-/// Escapes text for XML in the same way as libvirt.
-pub(super) fn escape(text: &str) -> String {
-    text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('\'', "&apos;").replace('"', "&quot;")
-}
-
-/// Runs virsh and returns its output. It runs in its own process group, so that Ctrl-C does not interrupt it.
-pub(super) fn run(words: &[&str]) -> Result<String> {
-    let output = Command::new("virsh")
-        .arg("--quiet")
-        .args(words)
-        .env("LC_ALL", "C.UTF-8")
-        .env_remove("LANGUAGE")
-        .stdin(Stdio::null())
-        .process_group(0)
-        .output();
-    let output = output.context("cannot run virsh, which is part of libvirt")?;
-    let errors = String::from_utf8_lossy(&output.stderr).replace("error: ", "");
-    ensure!(output.status.success(), "virsh {}: {}", words[0], errors.trim().replace('\n', "; "));
-    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
-}
+use anyhow::{Context, Result};
+pub(super) use luna_guests::domains::escape;
+pub(super) use luna_guests::virsh_of_user as run;
+use std::path::Path;
 
 /// The live definition of the VM, if it is running or paused on this host.
 pub(super) fn running(name: &str) -> Result<Option<Domain>> {

@@ -52,7 +52,7 @@ fn cluster(name: &str, images: u64) -> Mutex<Observations> {
     let vm =
         serde_json::json!({ "name": name, "uuid": name, "host": name, "state": "down", "text": name, "memory_bytes": 1, "settings": {} });
     let vms = vec![serde_json::from_value(vm).expect("a VM")];
-    readings.ha.report = luna_ha::report::Report { is_enabled: true, hosts: vec![], vms, shortfalls: vec![text()] };
+    readings.ha.report = luna_ha::report::Report { is_enabled: true, hosts: vec![], vms, shortfalls: vec![text()], ..Default::default() };
     seen.protection.set(readings.into(), Duration::MAX);
     Mutex::new(seen)
 }

@@ -1,33 +1,17 @@
 //! Reads a domain from libvirt's files.
 
-use crate::guest::{Guest, GuestId, State};
+use crate::guest::{Disk, Guest, GuestId, State};
 use crate::host::{Host, entries, modified, read_file};
-use crate::libvirt::{self, DEFINITIONS, STATES, child};
+use crate::libvirt::{self, Activity, DEFINITIONS, STATES, Traits};
 use crate::recovery::domain::default_nvram;
 use crate::store::directory::key;
 use anyhow::{Context, Result};
 use luna_client::escape::escaped;
 use luna_client::jobs::short_hash;
-use roxmltree::{Document, Node};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::SystemTime;
-
-/// What libvirt has last noted about a domain.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Activity {
-    /// It has no process.
-    Stopped,
-    /// It is starting, stopping or switching hosts.
-    InTransition,
-    /// Its processors run.
-    Running,
-    /// On request.
-    Paused,
-    /// An I/O error, a panic or a broken post-copy migration has paused it.
-    Stuck,
-}
 
 /// A domain as it would start, with the further disks that it has now.
 pub struct Domain {
@@ -35,34 +19,20 @@ pub struct Domain {
     pub name: String,
     /// Safe to use as a file name.
     pub uuid: String,
-    /// The most that the guest can use without a hot-plug.
-    pub memory_bytes: u64,
     /// Whether it runs.
     pub activity: Activity,
     /// When its definition was written. `None` for a transient domain.
     pub defined: Option<SystemTime>,
-    /// The [`Self::drives`] of that definition alone.
-    pub defined_drives: BTreeMap<String, String>,
-    /// OpenStack has defined it.
-    pub has_other_manager: bool,
-    /// It has a PCI, USB or SCSI device of the host.
-    pub has_host_device: bool,
-    /// All its writable disks bypass the page cache.
-    pub is_uncached: bool,
-    /// It forbids libvirt to change the owner of any of them.
-    pub keeps_owners: bool,
+    /// The writable disks of that definition, or those that a transient domain has.
+    pub defined_disks: Vec<Disk>,
+    /// The writable disks of its QEMU. `None` if there is none, and libvirt is not about to start one.
+    pub live_disks: Option<Vec<Disk>>,
     pub(super) guest: Guest,
 }
 
-fn activity(status: Node<'_, '_>) -> Activity {
-    match (status.attribute("state"), status.attribute("reason")) {
-        (Some("paused"), Some("ioerror" | "post-copy failed" | "watchdog" | "panicked")) | (Some("crashed"), _) => Activity::Stuck,
-        (Some("running"), Some("post-copy failed")) => Activity::Stuck,
-        (Some("running" | "pmsuspended"), _) => Activity::Running,
-        (Some("paused"), Some("starting up" | "migration" | "post-copy" | "shutdown")) => Activity::InTransition,
-        (Some("paused"), _) => Activity::Paused,
-        _ => Activity::InTransition,
-    }
+/// For each drive, a hash of the path of its image.
+pub fn drive_hashes(disks: &[Disk]) -> BTreeMap<String, String> {
+    disks.iter().filter_map(|disk| Some((disk.label.clone(), short_hash(&[&disk.path.as_ref()?.to_string_lossy()])))).collect()
 }
 
 fn file_of(host: &Host, directory: &str, name: &str) -> PathBuf {
@@ -70,34 +40,20 @@ fn file_of(host: &Host, directory: &str, name: &str) -> PathBuf {
 }
 
 impl Domain {
-    pub(super) fn parse(host: &Host, xml: &[u8]) -> Option<Self> {
-        let text = str::from_utf8(xml).ok()?;
-        let document = Document::parse(text).ok()?;
-        let status = child(document.root(), "domstatus");
-        let domain = child(status.unwrap_or(document.root()), "domain")?;
-        let name = child(domain, "name")?.text()?;
-        let mut guest = libvirt::parse(host, name, text)?;
-        let selects_uefi = child(domain, "os").is_some_and(|os| os.attribute("firmware") == Some("efi"));
-        if selects_uefi && !guest.states.iter().any(|state| matches!(state, State::Nvram(_))) {
-            guest.states.push(State::Nvram(default_nvram(host, name)));
+    /// `None` unless this is the XML of a domain.
+    pub fn parse(host: &Host, xml: &[u8]) -> Option<Self> {
+        let mut guest = libvirt::parse_any(host, str::from_utf8(xml).ok()?)?;
+        let name = guest.names().swap_remove(0);
+        if guest.traits.selects_uefi && !guest.states.iter().any(|state| matches!(state, State::Nvram(_))) {
+            guest.states.push(State::Nvram(default_nvram(host, &name)));
         }
-        let devices = child(domain, "devices").into_iter().flat_map(|devices| devices.children());
-        let disks = devices.clone().filter(|device| device.has_tag_name("disk") && child(*device, "readonly").is_none());
-        let is_fixed_owner = |node: Node<'_, '_>| node.attribute("model") == Some("dac") && node.attribute("relabel") == Some("no");
-        let is_direct = |driver: Node<'_, '_>| matches!(driver.attribute("cache"), Some("none" | "directsync"));
-        let mut namespaces = domain.descendants().filter_map(|node| node.tag_name().namespace());
         Some(Self {
-            name: name.to_owned(),
+            name,
             uuid: key(&guest.id, guest.uuid.as_deref()),
-            // libvirt always writes KiB.
-            memory_bytes: child(domain, "memory")?.text()?.parse::<u64>().ok()?.saturating_mul(1024),
-            activity: status.map_or(Activity::Stopped, activity),
+            activity: guest.traits.activity,
             defined: None,
-            defined_drives: BTreeMap::new(),
-            has_other_manager: namespaces.any(|namespace| namespace.starts_with("http://openstack.org/xmlns/libvirt/nova/")),
-            has_host_device: devices.clone().any(|device| device.has_tag_name("hostdev") || device.attribute("type") == Some("hostdev")),
-            is_uncached: disks.clone().all(|disk| child(disk, "driver").is_some_and(is_direct)),
-            keeps_owners: disks.clone().all(|disk| disk.descendants().any(is_fixed_owner)),
+            defined_disks: guest.disks.iter().filter(|disk| disk.is_writable).cloned().collect(),
+            live_disks: None,
             guest,
         })
     }
@@ -110,11 +66,12 @@ impl Domain {
     fn with_definition(host: &Host, name: &str, live: Option<Self>) -> Result<Option<Self>> {
         let path = file_of(host, DEFINITIONS, name);
         let defined = modified(&path);
+        let live = live.map(|live| Self { live_disks: Some(live.defined_disks.clone()), ..live });
         let Some(mut inactive) = Self::from_file(host, &path)? else { return Ok(live) };
-        inactive.defined_drives = inactive.drives();
         if let Some(live) = live {
             inactive.activity = live.activity;
-            inactive.memory_bytes = inactive.memory_bytes.max(live.memory_bytes);
+            inactive.guest.traits.memory_bytes = inactive.traits().memory_bytes.max(live.traits().memory_bytes);
+            inactive.live_disks = live.live_disks;
             libvirt::merge(&mut inactive.guest, live.guest);
         }
         Ok(Some(Self { defined, ..inactive }))
@@ -131,24 +88,40 @@ impl Domain {
         Self::with_definition(host, &live.name.clone(), Some(live))?.context("the domain is gone")
     }
 
-    /// The name of each writable disk, and its path if it has one.
-    pub fn writable_disks(&self) -> impl Iterator<Item = (&str, Option<&Path>)> {
-        let disks = self.guest.disks.iter().filter(|disk| disk.is_writable);
-        disks.map(|disk| (disk.source.as_str(), disk.path.as_deref().filter(|path| path.is_absolute())))
+    /// Those of its definition, but with the memory that it has now if that is more.
+    pub fn traits(&self) -> &Traits {
+        &self.guest.traits
     }
 
-    /// For each writable drive, a hash of the image that it has now.
-    pub fn drives(&self) -> BTreeMap<String, String> {
-        // The live disks come first, and must win.
-        let disks = self.guest.disks.iter().rev().filter(|disk| disk.is_writable);
-        disks.filter_map(|disk| Some((disk.label.clone(), short_hash(&[&disk.path.as_ref()?.to_string_lossy()])))).collect()
+    /// Changes with each edit of its definition.
+    pub fn definition_hash(&self) -> String {
+        short_hash(&[&String::from_utf8_lossy(&self.guest.configuration)])
+    }
+
+    /// The disks that it has now, and then the further ones of its definition.
+    pub fn disks(&self) -> &[Disk] {
+        &self.guest.disks
+    }
+
+    /// The images of the writable ones.
+    pub fn writable_images(&self) -> impl Iterator<Item = &Path> {
+        self.disks().iter().filter(|disk| disk.is_writable).filter_map(Disk::image)
+    }
+
+    /// What is in its CD-ROM and floppy drives.
+    pub fn media(&self) -> impl Iterator<Item = &Path> {
+        self.guest.media.iter().filter_map(|medium| medium.path.as_deref())
+    }
+
+    /// A definition that libvirt has not seen yet may have none.
+    pub fn given_uuid(&self) -> Option<&str> {
+        self.guest.uuid.as_deref()
     }
 
     /// All disks, backing files and media that the definition names.
     pub fn images(&self) -> impl Iterator<Item = &Path> {
         let disks = self.guest.disks.iter().flat_map(|disk| disk.path.iter().chain(disk.backing.iter().map(|layer| &layer.path)));
-        let media = self.guest.media.iter().flat_map(|medium| &medium.path);
-        disks.chain(media).map(PathBuf::as_path).filter(|path| path.is_absolute())
+        disks.map(PathBuf::as_path).chain(self.media()).filter(|path| path.is_absolute())
     }
 
     /// Whether libvirt has snapshots or checkpoints of it on this host.
@@ -157,9 +130,9 @@ impl Domain {
         directories.iter().any(|directory| entries(directory).is_ok_and(|files| !files.is_empty()))
     }
 
-    /// Whether libvirt starts it at boot.
-    pub fn has_autostart(&self, host: &Host) -> bool {
-        file_of(host, &format!("{DEFINITIONS}/autostart"), &self.name).is_symlink()
+    /// Since when libvirt is to start it at boot.
+    pub fn autostart_since(&self, host: &Host) -> Option<SystemTime> {
+        modified(&file_of(host, &format!("{DEFINITIONS}/autostart"), &self.name))
     }
 
     /// The file of its managed save, if it has one.

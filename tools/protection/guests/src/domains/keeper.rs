@@ -4,9 +4,10 @@
 //! - Installing writes nothing to the volume, so it also works on a full one.
 //! - What it replaces on the host is in the store, or is kept in [`REPLACED`].
 
-use super::domain::{Activity, Domain, file_times};
+use super::domain::{Domain, file_times};
 use crate::firmware::{Firmware, HostFile, original_of};
 use crate::host::{Host, entries, modified, read_file, replace};
+use crate::libvirt::Activity;
 use crate::platforms::Volume;
 use crate::recovery::installing::write_firmware;
 use crate::store::directory::{DEFINITION_SUFFIX, Directory, key_of, lock_within, version_name};
@@ -52,11 +53,18 @@ pub enum Replace {
 
 /// The store of one volume, as one host uses it.
 pub struct Keeper {
-    host: Host,
+    pub(super) host: Host,
     /// The name of this host in the cluster.
     member: String,
-    store: JobStore,
-    volume: Volume,
+    pub(super) store: JobStore,
+    pub(super) volume: Volume,
+}
+
+pub(super) struct FirmwareUpdate {
+    suffix: String,
+    path: PathBuf,
+    old: Option<Vec<u8>>,
+    new: Vec<u8>,
 }
 
 fn definition_of(domain: &Domain) -> Option<HostFile> {
@@ -67,7 +75,11 @@ fn definition_of(domain: &Domain) -> Option<HostFile> {
 impl Keeper {
     /// For the volume that is mounted on `root`.
     pub fn new(root: &Path, member: &str) -> Result<Self> {
-        Ok(Self { host: Host::default(), member: member.to_owned(), store: JobStore { root: root.to_owned() }, volume: Volume::new(root)? })
+        Self::on(&Host::default(), root, member)
+    }
+
+    pub(crate) fn on(host: &Host, root: &Path, member: &str) -> Result<Self> {
+        Ok(Self { host: host.clone(), member: member.to_owned(), store: JobStore { root: root.to_owned() }, volume: Volume::new(root)? })
     }
 
     /// Follows the symbolic links on the volume and on local file systems.
@@ -165,6 +177,11 @@ impl Keeper {
         Ok(())
     }
 
+    /// Whether HA or a protection policy has ever saved this domain.
+    pub fn has_saved(&self, uuid: &str) -> bool {
+        Directory::with_key(&self.store, uuid).path.exists()
+    }
+
     /// Whether the store has another definition, which was saved after this host got its own.
     pub fn has_later_definition(&self, domain: &Domain) -> Result<bool> {
         let history = self.history(&domain.uuid)?;
@@ -194,10 +211,11 @@ impl Keeper {
         write_firmware(&self.host.root.join(REPLACED).join(uuid).join(name), content)
     }
 
-    /// Gives a stopped domain the stored firmware state.
-    pub fn install_firmware(&self, domain: &Domain, replace: Replace) -> Result<()> {
+    /// The stored firmware state that would replace that of this host.
+    pub(super) fn firmware_updates(&self, domain: &Domain, replace: Replace) -> Result<Vec<FirmwareUpdate>> {
         let history = self.history(&domain.uuid)?;
         let own = self.read_firmware(domain)?;
+        let mut updates = Vec::new();
         for suffix in history.firmware_suffixes() {
             let present = own.iter().find(|file| file.suffix == suffix);
             let stays = match (replace, present) {
@@ -209,9 +227,22 @@ impl Keeper {
             let Some(path) = path.filter(|_| !stays) else { continue };
             let Some((content, _)) = history.current(suffix)? else { continue };
             if present.is_none_or(|file| file.content != content) {
-                present.map(|file| self.keep_replaced(&domain.uuid, suffix, &file.content)).transpose()?;
-                write_firmware(&path, &content)?;
+                updates.push(FirmwareUpdate {
+                    suffix: suffix.to_owned(),
+                    path,
+                    old: present.map(|file| file.content.clone()),
+                    new: content,
+                });
             }
+        }
+        Ok(updates)
+    }
+
+    /// Gives a stopped domain the stored firmware state.
+    pub fn install_firmware(&self, domain: &Domain, replace: Replace) -> Result<()> {
+        for FirmwareUpdate { suffix, path, old, new } in self.firmware_updates(domain, replace)? {
+            old.map(|old| self.keep_replaced(&domain.uuid, &suffix, &old)).transpose()?;
+            write_firmware(&path, &new)?;
         }
         Ok(())
     }
@@ -242,14 +273,15 @@ impl Keeper {
         Ok(domain)
     }
 
-    /// Discards the saved memory of a domain, and undefines it. One with snapshots or checkpoints of libvirt stays, or those would be lost.
+    /// Discards the saved memory of a domain, and undefines it. One with snapshots or checkpoints of libvirt only loses its autostart, or
+    /// those would be lost.
     pub fn retire(&self, domain: &Domain) -> Result<()> {
         let uuid = domain.uuid.as_str();
         if domain.saved_memory(&self.host).is_some() {
             self.host.ask_virsh(&["managedsave-remove", uuid])?;
         }
         if domain.has_snapshots(&self.host) {
-            return Ok(());
+            return self.host.ask_virsh(&["autostart", "--disable", uuid]).map(drop);
         }
         self.keep_replaced(uuid, DEFINITION_SUFFIX, &domain.guest.configuration)?;
         self.host.ask_virsh(&["undefine", "--keep-nvram", "--keep-tpm", uuid]).map(drop)

@@ -1,9 +1,15 @@
-//! The libvirt domains of this host for high availability, and their way into and out of the store.
+//! The libvirt domains of this host for the check before each start and for high availability, and their way into and out of the store.
 //!
 //! Invariant: only [`Keeper::install`] and [`Keeper::retire`] call libvirt, so its hook can use all the rest.
 
 mod domain;
+mod facts;
 mod keeper;
+mod refusals;
 
-pub use domain::{Activity, Domain, DomainCache};
+pub use crate::guest::{Disk, Mirror};
+pub use crate::libvirt::{Activity, Traits, escape};
+pub use domain::{Domain, DomainCache, drive_hashes};
+pub(crate) use facts::forget_images;
 pub use keeper::{Keeper, Replace, Saving};
+pub use refusals::{Explanation, explain};

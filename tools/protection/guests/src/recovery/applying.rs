@@ -8,6 +8,7 @@ use super::planning::Recovery;
 use super::relocation::random_uuid;
 use super::stored::describe;
 use super::stored_state::stored_state;
+use crate::domains::forget_images;
 use crate::firmware::Firmware;
 use crate::guest::GuestId;
 use crate::host::{read_file, replace};
@@ -219,6 +220,9 @@ impl Recovery {
         let is_other_guest = standing == Standing::Different && adapted.subject.is_none();
         if !is_set_back || is_other_guest || request.kind == Kind::Registration {
             return Ok(());
+        }
+        if standing != Standing::Different {
+            forget_images(&store, &key(&guest.id, guest.uuid.as_deref()));
         }
         let _lock = lock(&store)?;
         let mut history = self.history(&store, adapted)?;

@@ -2,7 +2,7 @@
 
 use super::relocation::{Edited, Relocation, Target};
 use crate::host::Host;
-use crate::libvirt::{BOOT_FILES, DEVICE_LINKS, child, path_of, source_name};
+use crate::libvirt::{BOOT_FILES, DEVICE_LINKS, child, escape, path_of, source_name};
 use anyhow::{Context, Result};
 use roxmltree::{Document, Node};
 use std::ops::Range;
@@ -17,10 +17,6 @@ const PRIVATE_BACKENDS: [&str; 6] = ["pty", "null", "vc", "spicevmc", "spiceport
 /// Where libvirt keeps the UEFI variables if the definition does not say.
 pub(crate) fn default_nvram(host: &Host, name: &str) -> PathBuf {
     host.root.join(format!("var/lib/libvirt/qemu/nvram/{name}_VARS.fd"))
-}
-
-fn escape(text: &str) -> String {
-    [("&", "&amp;"), ("<", "&lt;"), (">", "&gt;"), ("'", "&apos;")].iter().fold(text.to_owned(), |text, (from, to)| text.replace(from, to))
 }
 
 /// Replacements of byte ranges. One that lies within another is dropped.

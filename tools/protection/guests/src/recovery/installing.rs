@@ -67,11 +67,8 @@ impl Host {
 
     /// A domain does not start with a volume that its storage pool has not listed yet.
     pub(crate) fn refresh_pools(&self, guest: &Guest) -> Result<()> {
-        let Some(domain) = str::from_utf8(&guest.configuration).ok().and_then(|text| roxmltree::Document::parse(text).ok()) else {
-            return Ok(());
-        };
         let virsh = |arguments: &[&str]| self.virsh(arguments, DEFINE_TIMEOUT);
-        for (pool, volume) in domain.descendants().filter_map(|source| source.attribute("pool").zip(source.attribute("volume"))) {
+        for (pool, volume) in &guest.traits.pool_volumes {
             let refreshed = virsh(&["vol-path", "--pool", pool, "--vol", volume]).or_else(|_| virsh(&["pool-refresh", "--pool", pool]));
             refreshed.with_context(|| format!("cannot refresh the storage pool {}, which {} needs", escaped(pool), guest.id))?;
         }

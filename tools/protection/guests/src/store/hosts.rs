@@ -1,10 +1,12 @@
 //! Which hosts have defined each libvirt domain. libvirt cannot tell one host about another, so each reports its own.
 
 use super::directory::{Directory, key_of};
+use crate::domains::{Explanation, explain};
 use anyhow::{Context, Result};
 use luna_client::daemon;
 use luna_client::jobs::JobStore;
 use luna_client::vms::Description;
+use luna_ha_core::Refusal;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -26,13 +28,16 @@ impl Members {
 }
 
 /// What one host has said about one domain.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Report {
     pub(crate) is_running: bool,
     pub(crate) has_saved_memory: bool,
     /// Its manager defines it only while it runs, so it still counts when it has vanished.
     pub(crate) is_transient: bool,
+    /// Why the host must not start it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) refusal: Option<Refusal>,
 }
 
 /// By the key of the domain, and then by host. Of a domain without an entry, nothing is known.
@@ -71,6 +76,15 @@ impl Hosts {
     /// Whether one of them has a managed save of it.
     pub fn have_saved_memory(&self, guest: &Description) -> bool {
         self.of(&key_of(guest)).into_iter().flatten().any(|(_, report)| report.has_saved_memory)
+    }
+
+    /// A sentence for each host on which a start would damage this guest.
+    pub fn warnings(&self, store: &JobStore, guest: &Description) -> Vec<String> {
+        let warning = |(host, report): (&String, &Report)| {
+            let Explanation { cause, remedy } = explain(report.refusal.as_ref()?, guest.name(), host, &store.root);
+            Some(format!("{host} must not start it: {cause}; {remedy}"))
+        };
+        self.of(&key_of(guest)).into_iter().flatten().filter_map(warning).collect()
     }
 
     pub(crate) fn is_undefined(&self, key: &str) -> bool {

@@ -1,0 +1,99 @@
+//! After a cold start, a VM waits if it may be running elsewhere. The runbooks run as `docs/disaster-recovery.md` prints them.
+
+use anyhow::{Context, ensure};
+use luna_tests::ha::{Layout, Site};
+use luna_tests::{Result, recipe};
+
+const A: usize = 0;
+const B: usize = 1;
+const IS_OFF: &str = "test ! -e /run/libvirt/qemu/vm100.pid";
+const WAITS: &str = "luna ha /srv/vms | grep 'all hosts were down, so it may have failed over'";
+
+/// Runs the commands for libvirt of one step, and returns how many have failed.
+fn follow(site: &Site, host: usize, heading: &str, words: &str) -> Result<usize> {
+    let blocks = recipe::blocks("docs/disaster-recovery.md")?;
+    let block = blocks.iter().find(|block| block.heading == heading && block.text.contains(words)).context(words.to_owned())?;
+    let commands = block.text.lines().filter(|line| line.starts_with("virsh ") || line.starts_with("luna "));
+    Ok(commands.filter(|line| site.sh(host, &line.replace("luna-a1", "hosta")).is_err()).count())
+}
+
+/// Site B is the second host, with a volume of its own. The VM runs at site A, and has a recovery point.
+fn with_two_sites(test: impl FnOnce(&mut Site) -> Result) -> Result {
+    Site::run(Layout { volumes: &["vms", "far"], ..Layout::default() }, |site| {
+        site.sh(B, "luna umount /srv/vms; luna umount /srv/far; sed -i '/ .srv.vms /d; s,/srv/far,/srv/vms,' /etc/fstab; mount -a")?;
+        site.sh(B, "luna ha /srv/vms --enable")?;
+        [A, B].into_iter().try_for_each(|host| site.sh(host, "mkdir -p /srv/vms/replica /srv/vms/images").map(drop))?;
+        site.define(A, "vm100", "")?;
+        site.sh(A, "cd /srv/vms; mkdir images/100; mv vm100.raw images/100; sed -i s,vm100.raw,images/100/vm100.raw, vm100.def")?;
+        site.sh(A, "virsh define /srv/vms/vm100.def; virsh start vm100; virsh autostart vm100")?;
+        site.sh(A, "luna protect /srv/vms/images --replicate hostb:/srv/vms/replica --every 1h --run")?;
+        site.await_running(A, "vm100")?;
+        site.power_off(A)?;
+        test(site)
+    })
+}
+
+#[test]
+fn the_failback_runbook_never_runs_the_vm_at_both_sites() -> Result {
+    with_two_sites(|site| {
+        site.sh(B, "luna replica failover /srv/vms/replica --register; virsh start vm100")?;
+        site.await_running(B, "vm100")?;
+        // Site A boots before anybody could disable its autostart.
+        site.power_on(A)?;
+        site.until(A, WAITS)?;
+        site.sh(A, IS_OFF)?;
+        ensure!(follow(site, A, "When site A returns", "virsh autostart")? == 1, "only 'virsh destroy' has nothing to do");
+        site.sh(A, "luna protect /srv/vms/images --run || true")?;
+        site.until(A, "luna ha /srv/vms | grep 'it has failed over to the other site'")?;
+        site.fails(A, "virsh start vm100", "it has failed over to the other site")?;
+        ensure!(follow(site, A, "When site A returns", "--stop")? + follow(site, B, "When site A returns", "--replicate")? == 0);
+        site.sh(B, "luna protect /srv/vms/images --run")?;
+
+        // The small guest ignores the request to shut down.
+        ensure!(follow(site, B, "Planned failover", "virsh shutdown")? == 0);
+        site.sh(B, "virsh destroy vm100; sha256sum /srv/vms/images/100/vm100.raw >sum")?;
+        ensure!(follow(site, B, "Planned failover", "handover")? + follow(site, A, "Planned failover", "--replace")? == 0);
+        ensure!(site.sh(A, &format!("sleep 5; {IS_OFF}; sha256sum /srv/vms/images/100/vm100.raw"))? == site.sh(B, "cat sum")?);
+        site.sh(A, "! grep 'starting vm100' /run/luna/ha.log; virsh start vm100")?;
+        site.await_running(A, "vm100")?;
+        site.fails(B, "luna ha /srv/vms vm100 --start", "it has failed over to the other site")
+    })
+}
+
+#[test]
+fn a_site_that_is_still_primary_starts_its_vm_once_the_other_one_confirms_that() -> Result {
+    with_two_sites(|site| {
+        site.power_on(A)?;
+        site.until(A, WAITS)?;
+        // Without HA's request, the next recovery point would not be due for an hour.
+        site.sh(A, &format!("{IS_OFF}; luna protect /srv/vms/images --run"))?;
+        site.await_running(A, "vm100")
+    })
+}
+
+#[test]
+fn a_reverted_or_copied_lun_starts_no_vm_by_itself() -> Result {
+    const STORAGE: usize = 1;
+    Site::run(Layout { hosts: 1, ..Layout::default() }, |site| {
+        site.define(0, "web", "")?;
+        site.sh(0, "virsh start web")?;
+        site.await_running(0, "web")?;
+        site.sh(STORAGE, "pkill -STOP -f '^luna serve'; cp vms.img snapshot.img; pkill -CONT -f '^luna serve'")?;
+        site.sh(0, "touch copied")?;
+        site.until(0, "test /srv/vms/.luna-protect/ha/hosts/0 -nt copied && test /var/lib/luna/ha/* -nt copied")?;
+        // The first time, only the host remembers what it has written. The second time, only the LUN says that it is a copy.
+        for is_declared in [false, true] {
+            site.sh(0, if is_declared { "pkill -KILL -xf 'luna ha --serve'; rm -r /var/lib/luna/ha" } else { "true" })?;
+            site.power_off(0)?;
+            site.sh(STORAGE, "pkill -KILL -f '^luna serve'; sleep 1; cp snapshot.img vms.img")?;
+            site.serve(0)?;
+            if is_declared {
+                site.sh(STORAGE, "luna resignature --original --force --yes nbd://10.77.0.2:10809/lun")?;
+            }
+            site.power_on(0)?;
+            site.until(0, "luna ha /srv/vms | grep 'the LUN was reverted or copied'")?;
+            site.sh(0, "! grep 'starting web' /run/luna/ha.log; luna ha /srv/vms web --start")?;
+        }
+        Ok(())
+    })
+}

@@ -1,0 +1,95 @@
+//! The check before each start: what the reserve promises, and what it guards without HA.
+
+use super::KILL_WEB;
+use anyhow::ensure;
+use luna_tests::Result;
+use luna_tests::ha::{Layout, Site};
+
+const TPM: &str = "<tpm model='tpm-tis'><backend type='emulator' version='2.0'/></tpm>";
+
+fn expect_shortfall(site: &Site, cause: &str) -> Result {
+    site.until(0, &format!("luna ha /srv/vms | grep 'if hosta failed, web would stay down, because {cause}'"))
+}
+
+#[test]
+fn the_reserve_counts_only_hosts_that_can_start_the_vm() -> Result {
+    Site::run(Layout::default(), |site| {
+        site.sh(0, "truncate -s 1M /tmp/install.iso")?;
+        site.define(0, "web", "<disk type='file' device='cdrom'><source file='/tmp/install.iso'/><target dev='hdc'/><readonly/></disk>")?;
+        site.sh(0, "virsh start web")?;
+        expect_shortfall(site, "hostb lacks /tmp/install.iso")?;
+        site.sh(1, "truncate -s 1M /tmp/install.iso")?;
+        site.until(0, "luna ha /srv/vms")?;
+
+        site.sh(1, "sed '/<uuid>/d' /srv/vms/web.def >namesake.xml; virsh define namesake.xml")?;
+        expect_shortfall(site, "hostb has another VM with its name")?;
+        site.sh(1, "virsh undefine web")?;
+        site.until(0, "luna ha /srv/vms")?;
+
+        for (kind, name) in [("bridge", "br7"), ("network", "lab")] {
+            site.sh(0, &format!("virsh attach-interface web {kind} {name} --config"))?;
+            expect_shortfall(site, &format!("hostb lacks the network {name}"))?;
+            site.sh(0, &format!("virsh detach-interface web {kind} --config"))?;
+        }
+
+        // An edit for the next boot is no image that the VM has left.
+        site.sh(0, "cp /srv/vms/web.raw /srv/vms/next.raw; sed s/web.raw/next.raw/ /srv/vms/web.def >next.xml; virsh define next.xml")?;
+        site.until(0, "grep -q next.raw /srv/vms/.luna-protect/guests/*/definition.* && luna ha /srv/vms")?;
+        site.power_off(0)?;
+        site.await_running(1, "web")?;
+        site.sh(1, "virsh domblklist web | grep next.raw").map(drop)
+    })
+}
+
+#[test]
+fn memory_is_overcommitted_by_the_policy_or_by_force() -> Result {
+    Site::run(Layout { hosts: 1, ..Layout::default() }, |site| {
+        site.define(0, "web", "")?;
+        site.sh(0, "virsh start web; virsh destroy web")?;
+        let all_bytes = site.report(0)?["hosts"][0]["free_bytes"].as_u64().unwrap_or(0);
+        site.sh(0, "luna ha /srv/vms --overcommit 0.1")?;
+        site.until(0, &format!("luna ha /srv/vms --json | grep '\"free_bytes\": *{}'", all_bytes / 10))?;
+        // The record now belongs to a host that is gone, because a home always has room for its own VM.
+        site.sh(0, &format!("virsh setmaxmem web {}K --config", all_bytes / 8 / 1024))?;
+        site.until(0, "luna ha /srv/vms --json | grep -E '\"memory_bytes\": *[0-9]{9}'")?;
+        site.kill_service(0)?;
+        site.sh(0, "virsh undefine web; luna umount /srv/vms; sed -i 's/_netdev/&,name=other/' /etc/fstab; mount /srv/vms")?;
+        site.start_service(0)?;
+        site.until(0, "luna ha /srv/vms | grep 'other: ready'")?;
+        site.fails(0, "cd /; luna ha web --start", "see --overcommit")?;
+        site.sh(0, "cd /; luna ha web --start --force").map(drop)
+    })
+}
+
+#[test]
+fn without_ha_a_protected_vm_starts_from_nothing_outdated() -> Result {
+    Site::run(Layout::default(), |site| {
+        site.sh(0, "luna ha /srv/vms --disable")?;
+        site.define(0, "web", TPM)?;
+        site.sh(0, "virsh start web; luna protect /srv/vms --snapshots daily=1 --run || true")?;
+        site.sh(0, "virsh managedsave web; virsh start web; virsh managedsave web")?;
+
+        // It runs on the other host, which gets the TPM state instead of a blank one.
+        site.sh(1, "virsh define /srv/vms/web.def; virsh start web; ! grep manufacturing /var/log/swtpm/libvirt/qemu/web-swtpm.log")?;
+        site.until(1, "test /srv/vms/web.raw -nt /run/libvirt/qemu/web.pid")?;
+        site.sh(1, "virsh destroy web")?;
+        site.fails(0, "virsh start web", "its saved memory on hosta is older than /srv/vms/web.raw")?;
+        site.sh(0, "luna protect /srv/vms --run || true")?;
+        site.until(1, "luna protect /srv/vms | grep 'hosta must not start it'")?;
+
+        // A migration brings its own memory along.
+        site.sh(1, "virsh start web; virsh migrate --live web qemu+ssh://hosta/system")?;
+        site.sh(0, "virsh managedsave web; virsh start web; virsh managedsave web; sleep 1")?;
+        site.sh(1, "qemu-io -f raw -c 'write 1M 4k' /srv/vms/web.raw")?;
+        site.fails(0, "virsh start web", "virsh managedsave-remove web")?;
+
+        site.sh(0, "virsh managedsave-remove web; virsh start web; virsh snapshot-create-as web overlay --disk-only --no-metadata")?;
+        site.sh(0, &format!("virsh define /srv/vms/web.def; {KILL_WEB}"))?;
+        site.until(0, "test ! -e /run/libvirt/qemu/web.xml && grep overlay /srv/vms/.luna-protect/images/*")?;
+        for host in [0, 1, 1] {
+            site.fails(host, "virsh start web", "its latest writes are in /srv/vms/web.overlay")?;
+        }
+        ensure!(site.sh(1, "shred -n 1 /srv/vms/.luna-protect/images/*; virsh start web")?.contains("started"));
+        Ok(())
+    })
+}

@@ -1,0 +1,69 @@
+//! Asks [`check`] about a start by the service: in advance for the reserve, and again before each claim.
+
+use crate::volume::{Volume, root_of};
+use luna_guests::domains::{Disk, Domain, Keeper, drive_hashes};
+use luna_ha_core::{Facts, Record, Refusal, Site, Starter, check};
+use luna_replication::sites::Sites;
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
+
+/// What this host has, apart from the VM in question.
+pub(crate) struct Surroundings<'a> {
+    pub(crate) volume: &'a Volume,
+    pub(crate) keeper: &'a Keeper,
+    /// By UUID.
+    pub(crate) domains: &'a BTreeMap<String, Arc<Domain>>,
+    /// `None` if they cannot be read.
+    pub(crate) sites: Option<&'a Sites>,
+}
+
+/// Adds what the record knows about the drives. That is more than the history if a host had a full volume, or an earlier release.
+pub(crate) fn image_facts(keeper: &Keeper, domain: &Domain, disks: &[Disk], record: &Record) -> Facts {
+    let has_missed_run = record.drives != keeper.last_drives(&domain.uuid);
+    Facts {
+        unexplained_drive: if has_missed_run { record.outdated_drive(&drive_hashes(disks)) } else { None },
+        ..keeper.facts(domain, disks)
+    }
+}
+
+impl Surroundings<'_> {
+    /// The definition that [`Keeper::install`] would leave.
+    pub(crate) fn next_definition(&self, uuid: &str, record: &Record) -> Option<Arc<Domain>> {
+        let is_current = |own: &&Arc<Domain>| {
+            own.defined.is_some() && record.is_current_on(&self.volume.host) && !self.keeper.has_later_definition(own).unwrap_or(false)
+        };
+        self.domains.get(uuid).filter(is_current).cloned().or_else(|| self.keeper.stored(uuid).ok().map(Arc::new))
+    }
+
+    pub(crate) fn site(&self, domain: &Domain) -> Site {
+        self.sites.map_or(Site::Unknown, |sites| sites.of(domain.writable_images(), |image| self.keeper.resolve(image)))
+    }
+
+    fn facts(&self, domain: &Domain, record: &Record) -> Facts {
+        let keeper = self.keeper;
+        let is_running = record.live_hosts(&self.volume.members()).next().is_some();
+        // A look at an image that a QEMU is writing to costs its host a message.
+        let is_open = |disk: &Disk| {
+            let hashes = drive_hashes(std::slice::from_ref(disk));
+            is_running && hashes.iter().any(|(drive, hash)| record.drives.get(drive) == Some(hash))
+        };
+        let (open, closed): (Vec<Disk>, Vec<Disk>) = domain.defined_disks.iter().cloned().partition(is_open);
+        let is_known = |path: &Path| open.iter().any(|disk| disk.image() == Some(path));
+        // Below a mount point that is not mounted yet, there may be an outdated file with the same name.
+        let unshared = domain.defined_disks.iter().find(|disk| disk.image().and_then(root_of).is_none());
+        Facts {
+            is_name_taken: self.domains.values().any(|other| other.name == domain.name && other.uuid != domain.uuid),
+            missing_file: unshared.map(|disk| disk.source.clone()).or_else(|| keeper.missing_file(domain, is_known)),
+            missing_network: keeper.missing_network(domain),
+            site: self.site(domain),
+            ..image_facts(keeper, domain, &closed, record)
+        }
+    }
+
+    /// Why the service of this host would not start a VM.
+    pub(crate) fn refusal(&self, uuid: &str, record: &Record) -> Option<Refusal> {
+        let Some(domain) = self.next_definition(uuid, record) else { return Some(Refusal::NoDefinition) };
+        check(Some(record), &self.volume.host, Starter::Service, &self.facts(&domain, record)).err()
+    }
+}

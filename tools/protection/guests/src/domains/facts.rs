@@ -1,0 +1,131 @@
+//! Gathers the facts for [`luna_ha_core::check`], and keeps the history of the images of each domain in `.luna-protect/images/UUID`.
+//!
+//! Invariants:
+//! - What cannot be read is left out, so no error here refuses a start.
+//! - Only the host that runs a domain writes its history, so that needs no lock.
+
+use super::domain::Domain;
+use super::keeper::{Keeper, Replace};
+use crate::guest::Disk;
+use crate::host::modified;
+use crate::libvirt::DEVICE_LINKS;
+use anyhow::Result;
+use luna_client::jobs::{JobStore, short_hash};
+use luna_client::vms::Place;
+use luna_ha_core::{Chain, Change, Facts, Images};
+use std::collections::BTreeMap;
+use std::fs::{self, DirBuilder};
+use std::os::unix::fs::DirBuilderExt;
+use std::path::Path;
+use std::time::SystemTime;
+
+const DIRECTORY: &str = "images";
+/// Local files get their times from a coarser clock.
+const CLOCK_TICK_MS: i64 = 50;
+/// The daemon learns of the writes to an attached image up to a second later.
+const MAX_ATTACHED_DELAY_MS: i64 = 2000;
+
+fn file_name(uuid: &str) -> String {
+    format!("{DIRECTORY}/{uuid}")
+}
+
+fn unix_ms(time: SystemTime) -> Option<i64> {
+    time.duration_since(SystemTime::UNIX_EPOCH).ok()?.as_millis().try_into().ok()
+}
+
+fn text(path: &Path) -> String {
+    path.to_string_lossy().into_owned()
+}
+
+fn chains(disks: &[Disk]) -> BTreeMap<String, Chain> {
+    let backing_files = |disk: &Disk| disk.backing.iter().map(|layer| text(&layer.path)).collect();
+    disks
+        .iter()
+        .filter_map(|disk| Some((disk.label.clone(), Chain { image: text(disk.image()?), backing_files: backing_files(disk) })))
+        .collect()
+}
+
+/// For a domain that is gone, or that a recovery has set back on purpose.
+pub(crate) fn forget_images(store: &JobStore, uuid: &str) {
+    let _ = fs::remove_file(store.path(&file_name(uuid)));
+}
+
+impl Keeper {
+    fn images(&self, uuid: &str) -> Images {
+        self.store.read(&file_name(uuid)).ok().flatten().unwrap_or_default()
+    }
+
+    /// A file system that could hang is not asked.
+    fn is_missing(&self, path: &Path) -> bool {
+        let resolved = self.volume.resolver.resolve(path);
+        resolved.place != Place::Foreign && matches!(resolved.path.try_exists(), Ok(false))
+    }
+
+    /// Applies [`Images::begin`] or [`Images::observe`] with the live disks of a domain.
+    pub fn note_images(&self, domain: &Domain, note: fn(&mut Images, &BTreeMap<String, Chain>)) -> Result<()> {
+        let Some(disks) = &domain.live_disks else { return Ok(()) };
+        let before = self.images(&domain.uuid);
+        let mut images = before.clone();
+        note(&mut images, &chains(disks));
+        if images == before {
+            return Ok(());
+        }
+        images.left.retain(|image, _| !self.is_missing(Path::new(image)));
+        DirBuilder::new().recursive(true).mode(0o700).create(self.store.path(DIRECTORY))?;
+        self.store.write(&file_name(&domain.uuid), &images)
+    }
+
+    /// Deletes the history of a domain.
+    pub fn forget_images(&self, uuid: &str) {
+        forget_images(&self.store, uuid);
+    }
+
+    /// The [`drive_hashes`](super::drive_hashes) of the last run that the history knows.
+    pub fn last_drives(&self, uuid: &str) -> BTreeMap<String, String> {
+        self.images(uuid).drives.into_iter().map(|(drive, image)| (drive, short_hash(&[&image]))).collect()
+    }
+
+    /// What a start with these writable disks could damage.
+    pub fn facts(&self, domain: &Domain, disks: &[Disk]) -> Facts {
+        let resolved = |path: &Path| text(&self.resolve(path));
+        let left = self.images(&domain.uuid).left.into_iter();
+        // Another file system may be another Luna volume. If it hangs, so would the start.
+        let left = left.filter(|(_, successor)| Path::new(successor).exists());
+        let saved_memory_ms = domain.saved_memory(&self.host).and_then(|file| unix_ms(modified(&file)?));
+        let last_write = |disk: &Disk| {
+            let delay_ms = if Path::new(&disk.source).starts_with(DEVICE_LINKS) { MAX_ATTACHED_DELAY_MS } else { CLOCK_TICK_MS };
+            let metadata = disk.image()?.metadata().ok().filter(|metadata| metadata.is_file())?;
+            Some(Change { time_ms: unix_ms(metadata.modified().ok()?)? - delay_ms, image: text(disk.image()?) })
+        };
+        let private_disks = disks.iter().filter(|disk| !disk.is_shareable);
+        Facts {
+            images: disks.iter().filter_map(Disk::image).map(resolved).collect(),
+            left_images: left.map(|(image, successor)| (resolved(Path::new(&image)), successor)).collect(),
+            has_older_definition: self.has_later_definition(domain).unwrap_or(false),
+            last_change: saved_memory_ms.and_then(|_| private_disks.filter_map(last_write).max()),
+            saved_memory_ms,
+            ..Facts::default()
+        }
+    }
+
+    /// See [`Facts::has_older_firmware`]. What this host has saved and then deleted does not count.
+    pub fn has_older_firmware(&self, domain: &Domain) -> bool {
+        self.firmware_updates(domain, Replace::OutdatedUnlessDeleted).is_ok_and(|updates| !updates.is_empty())
+    }
+
+    /// A file of the definition that this host lacks. It does not look for those that are known to exist.
+    pub fn missing_file(&self, domain: &Domain, is_known: impl Fn(&Path) -> bool) -> Option<String> {
+        let mut files = domain.traits().required_files.iter().filter(|path| path.is_absolute() && !is_known(path));
+        files.find(|path| self.is_missing(path)).map(|path| text(path))
+    }
+
+    /// An interface that this host lacks, or a network of libvirt that is not active on it.
+    pub fn missing_network(&self, domain: &Domain) -> Option<String> {
+        // sysfs may show another network namespace.
+        let table = fs::read_to_string("/proc/thread-self/net/dev").ok()?;
+        let has_interface = |name: &str| table.lines().filter_map(|line| line.split_once(':')).any(|(own, _)| own.trim() == name);
+        let is_active = |name: &str| self.host.root.join(format!("run/libvirt/network/{name}.xml")).exists();
+        let traits = domain.traits();
+        traits.interfaces.iter().find(|name| !has_interface(name)).or(traits.networks.iter().find(|name| !is_active(name))).cloned()
+    }
+}

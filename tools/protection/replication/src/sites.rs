@@ -1,0 +1,75 @@
+//! Which site may run the VM of an image, as far as the replica directories of a volume know.
+
+use super::catalog::read_state;
+use super::register::registered;
+use super::status::Status;
+use super::store::Store;
+use crate::rules::primary::{Member, Role};
+use anyhow::Result;
+use luna_client::images::vm::FileId;
+use luna_ha_core::Site;
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+/// The replicated images of a volume.
+pub struct Sites(BTreeMap<PathBuf, Site>);
+
+struct Set {
+    /// When it last changed its primary site.
+    since_ms: i64,
+    disks: Vec<Member>,
+    site: Site,
+}
+
+/// The disks are those that this site has sent or restored. Another VM may have the paths of a set that it has only received.
+fn read_set(directory: &Path) -> Result<Option<Set>> {
+    let store = Store::open(directory)?;
+    let Some(mut state) = read_state(&store, &[])? else { return Ok(None) };
+    let role = state.role(&store.volume);
+    if state.disks.is_empty() && role != Role::Replica {
+        state.disks = state.known_paths.iter().map(|path| Member { path: path.clone(), id: None }).collect();
+    }
+    let standby = || Site::Standby(directory.to_string_lossy().into_owned());
+    let site = match (role, state.confirmed_ms) {
+        _ if state.is_restoring => standby(),
+        // The other site has no recovery point of this epoch.
+        (Role::Primary, None) => Site::Only,
+        (Role::Primary, Some(first_ms)) => Site::Primary { confirmed_ms: Status::read(&store)?.delivered_ms.unwrap_or(first_ms) },
+        (Role::Replica | Role::Superseded, _) => standby(),
+    };
+    Ok(Some(Set { since_ms: state.successor.unwrap_or(state.primary).since_ms, disks: state.disks, site }))
+}
+
+impl Sites {
+    /// For the volume that is mounted on `root`. A set that cannot be read is left out, because nothing says whose it is.
+    pub fn read(root: &Path) -> Result<Self> {
+        let mut sets = Vec::from_iter(registered(root)?.iter().filter_map(|directory| read_set(directory).ok()?));
+        // A disk that has moved to another set also stays in the earlier one.
+        sets.sort_by_key(|set| set.since_ms);
+        let mut images = BTreeMap::new();
+        for Set { disks, site, .. } in sets {
+            for disk in disks {
+                let path = root.join(&disk.path);
+                let is_other_file = || disk.id.is_some_and(|id| FileId::of(&path).is_ok_and(|now| now != id));
+                if !(matches!(site, Site::Standby(_)) && is_other_file()) {
+                    images.insert(path, site.clone());
+                }
+            }
+        }
+        Ok(Self(images))
+    }
+
+    /// The least favorable answer for any image of a VM. `resolve` follows symbolic links, and is called only where that may help.
+    pub fn of<'a>(&self, images: impl Iterator<Item = &'a Path>, resolve: impl Fn(&Path) -> PathBuf) -> Site {
+        if self.0.is_empty() {
+            return Site::Only;
+        }
+        let sites = images.filter_map(|image| self.0.get(image).or_else(|| self.0.get(&resolve(image))));
+        let rank = |site: &&Site| match site {
+            Site::Standby(_) | Site::Unknown => i64::MIN,
+            Site::Primary { confirmed_ms } => *confirmed_ms,
+            Site::Only => i64::MAX,
+        };
+        sites.min_by_key(rank).cloned().unwrap_or(Site::Only)
+    }
+}
