@@ -7,15 +7,23 @@ use super::space::SpaceReader;
 use crate::snapshots::attribute::read_recent;
 use anyhow::{Context, Result};
 use luna_format::BLOCK_U64;
+use rustix::io::Errno;
 use serde::{Deserialize, de::DeserializeOwned};
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+/// Each version that the daemon frees during a count can make it start again.
+const MAX_RESTARTS: u32 = 8;
+
+/// Reads an attribute of a file.
+type ReadAttribute<'a> = &'a dyn Fn(&Path, &str) -> Result<Vec<u8>>;
+
 /// Leads from a file to a version that may have no name.
 #[derive(Clone, Copy)]
 struct Route<'a> {
     spaces: &'a SpaceReader,
+    read: ReadAttribute<'a>,
     file: &'a Path,
     /// How often it goes to the origin first.
     ancestors: u32,
@@ -46,9 +54,13 @@ struct Counts {
     swept: u64,
 }
 
-impl Route<'_> {
+impl<'a> Route<'a> {
+    fn to_file(spaces: &'a SpaceReader, file: &'a Path) -> Self {
+        Self { spaces, read: &read_recent, file, ancestors: 0, last_step: "self" }
+    }
+
     fn ask<T: DeserializeOwned>(self, question: &str) -> Result<T> {
-        let reply = self.spaces.ask(&format!(":{}:{}:{question}", self.ancestors, self.last_step), |name| read_recent(self.file, name))?;
+        let reply = self.spaces.ask(&format!(":{}:{}:{question}", self.ancestors, self.last_step), |name| (self.read)(self.file, name))?;
         serde_json::from_slice(&reply).context("cannot parse the daemon's reply")
     }
 
@@ -82,7 +94,7 @@ impl<'a> Version<'a> {
 /// The inode number of the version from which `inode` inherits blocks. `inode` is the ancestor of `file` that lies this many generations
 /// back. `None` if it has no origin, or is no longer that ancestor.
 pub fn origin_of(spaces: &SpaceReader, file: &Path, generations: u32, inode: u64) -> Result<Option<u64>> {
-    let shape: Shape = Route { spaces, file, ancestors: generations, last_step: "self" }.ask("shape")?;
+    let shape: Shape = Route { ancestors: generations, ..Route::to_file(spaces, file) }.ask("shape")?;
     Ok((shape.inode == inode && shape.origin != 0).then_some(shape.origin))
 }
 
@@ -95,7 +107,7 @@ struct Chain {
 
 /// [`reclaimable_bytes`] with one request. `None` unless these inodes are exactly the chain of the image, and the daemon can count it.
 pub fn reclaimable_in_chain(spaces: &SpaceReader, image: &Path, mut inodes: Vec<u64>) -> Option<u64> {
-    let mut chain: Chain = Route { spaces, file: image, ancestors: 0, last_step: "self" }.ask("chain").ok()?;
+    let mut chain: Chain = Route::to_file(spaces, image).ask("chain").ok()?;
     chain.snapshots.sort_unstable();
     inodes.sort_unstable();
     (chain.snapshots == inodes).then_some(chain.freed_blocks * BLOCK_U64)
@@ -107,10 +119,30 @@ type Versions<'a> = BTreeMap<u64, Version<'a>>;
 /// The bytes that deleting all `files` frees. `remaining` are relatives that stay, such as their image. They are needed only where a
 /// snapshot loses several children and keeps one.
 pub fn reclaimable_bytes(spaces: &SpaceReader, files: &[PathBuf], remaining: &[PathBuf]) -> Result<u64> {
+    count_with_restarts(spaces, &read_recent, files, remaining)
+}
+
+fn count_with_restarts(spaces: &SpaceReader, read: ReadAttribute<'_>, files: &[PathBuf], remaining: &[PathBuf]) -> Result<u64> {
+    for _ in 0..MAX_RESTARTS {
+        match count(spaces, read, files, remaining) {
+            Err(error) if has_lost_relative(&error) => {}
+            result => return result,
+        }
+    }
+    count(spaces, read, files, remaining)
+}
+
+/// Whether the shapes that a count has read are out of date. The daemon replies with `EINVAL` if a route no longer leads to a version, and with
+/// `ESTALE` if it frees the version while it answers.
+fn has_lost_relative(error: &anyhow::Error) -> bool {
+    matches!(error.downcast_ref().copied(), Some(Errno::INVAL | Errno::STALE))
+}
+
+fn count(spaces: &SpaceReader, read: ReadAttribute<'_>, files: &[PathBuf], remaining: &[PathBuf]) -> Result<u64> {
     let mut volumes = BTreeMap::<u64, Versions<'_>>::new();
     for (paths, is_deleted) in [(remaining, false), (files, true)] {
         for file in paths {
-            let mut version = Version::read(Route { spaces, file, ancestors: 0, last_step: "self" })?;
+            let mut version = Version::read(Route { read, ..Route::to_file(spaces, file) })?;
             version.shape.is_deleted = is_deleted;
             volumes.entry(file.metadata()?.dev()).or_default().insert(version.shape.inode, version);
         }
@@ -153,4 +185,51 @@ fn merge_into_heirs(versions: &Versions<'_>) -> Result<u64> {
         }
     }
     Ok(blocks)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+    use std::cell::Cell;
+
+    const OWNED_BLOCKS: u64 = 100;
+
+    /// Counts a snapshot whose only child is a deleted image. That is gone once the snapshot's shape was read `shapes_with_child` times, and
+    /// each question about it fails with `errno`. Also returns how often the count has begun.
+    fn count_beside_deleted_image(shapes_with_child: u32, errno: Errno) -> (Result<u64>, u32) {
+        let shapes = Cell::new(0);
+        let daemon = |_: &Path, name: &str| {
+            let reply = match name.split(':').collect::<Vec<_>>()[2..] {
+                ["self", "shape", ..] => {
+                    let children = u64::from(shapes.replace(shapes.get() + 1) < shapes_with_child);
+                    let successor = 8 * children;
+                    json!({
+                        "inode": 7, "origin": 0, "children": children, "successor": successor,
+                        "own_from": 0, "is_deleted": false, "overhead_blocks": 1
+                    })
+                }
+                ["self", ..] => json!({ "owned": OWNED_BLOCKS, "swept": 0 }),
+                _ => return Err(errno).context("cannot read the snapshot"),
+            };
+            Ok(serde_json::to_vec(&reply)?)
+        };
+        (count_with_restarts(&SpaceReader::quick(), &daemon, &[std::env::temp_dir()], &[]), shapes.get())
+    }
+
+    #[test]
+    fn a_count_starts_again_if_a_relative_is_freed_meanwhile() {
+        for errno in [Errno::INVAL, Errno::STALE] {
+            let (bytes, counts) = count_beside_deleted_image(1, errno);
+            assert_eq!((bytes.expect("a figure"), counts), (OWNED_BLOCKS * BLOCK_U64, 2));
+        }
+    }
+
+    #[test]
+    fn restarts_are_bounded_and_other_errors_cause_none() {
+        for (errno, expected_counts) in [(Errno::INVAL, MAX_RESTARTS + 1), (Errno::IO, 1)] {
+            let (bytes, counts) = count_beside_deleted_image(u32::MAX, errno);
+            assert_eq!((bytes.expect_err("no figure").downcast_ref(), counts), (Some(&errno), expected_counts));
+        }
+    }
 }
