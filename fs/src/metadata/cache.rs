@@ -100,12 +100,12 @@ pub struct DirtyBlock {
 }
 
 /// A run of free blocks that must not be allocated yet: the freeing transaction is not durable (rule R9), or the run is
-/// being discarded or zeroed.
+/// being discarded, zeroed or filled.
 #[derive(Clone, Copy, Debug)]
 pub struct PendingFree {
     /// Length in blocks.
     pub len: u64,
-    /// Journal batch of the freeing transaction. `MAX` while the run is being zeroed.
+    /// Journal batch of the freeing transaction. `MAX` while the run is being zeroed or filled.
     pub sequence: Sequence,
     /// A discard of the run is in flight.
     pub discarding: bool,

@@ -38,6 +38,12 @@ pub struct Staged {
     pub base: u64,
 }
 
+/// A data block that must have its content on the LUN before the transaction that allocates it commits (`alloc::filled_block`).
+pub(crate) struct BlockToFill {
+    pub(crate) block: BlockNo,
+    pub(crate) content: Box<Block>,
+}
+
 /// Long operations end a transaction once it has changed this many blocks. The limit is soft: the last step may exceed it.
 pub const MAX_CHANGED_BLOCKS: usize = 48;
 
@@ -148,6 +154,10 @@ pub struct Tx<'a> {
     pub(crate) unneeded: Vec<Name>,
     /// If the operation stops because a block is missing, the driver may read these with it. The operation has their locks.
     pub(crate) ahead: Vec<Fetch>,
+    /// Instead of committing this run, the driver writes the block and runs the operation again.
+    pub(crate) block_to_fill: Option<BlockToFill>,
+    /// The block that the driver has written for the previous run. It is still free.
+    pub(crate) filled_block: Option<BlockNo>,
 }
 
 impl<'a> Tx<'a> {
@@ -185,6 +195,8 @@ impl<'a> Tx<'a> {
             removed_quota: 0,
             unneeded: Vec::new(),
             ahead: Vec::new(),
+            block_to_fill: None,
+            filled_block: None,
         }
     }
 

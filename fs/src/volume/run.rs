@@ -8,6 +8,8 @@
 //! - While an operation waits for a lock, it holds only locks that sort before it. Otherwise two hosts can deadlock.
 //! - An operation waits without a limit for an allocation group only after it has run without that group, and has asked for it again,
 //!   or after it has passed over several others.
+//! - A block that is filled before it is allocated is pending free, and its group stays locked, from the run that chooses it until the
+//!   run that allocates it. Otherwise the write could overwrite data of another file.
 //! - No thread waits or does I/O under the metadata mutex.
 //! - A transaction is in the open journal batch before another thread can see its changes. Otherwise a later batch
 //!   could depend on changes that a crash has lost.
@@ -18,13 +20,13 @@ use super::retention::state::Shortage;
 use super::space_wait::Wanted;
 use super::ticket::Ticket;
 use crate::error::{Fetch, FsError, Step, Stop};
-use crate::metadata::alloc::add_pending_free;
+use crate::metadata::alloc::{add_pending_free, remove_pending_free};
 use crate::metadata::cache::{MetadataCache, PendingFree, needs_writeback};
-use crate::metadata::transaction::{LockModes, Staged, Tx};
+use crate::metadata::transaction::{BlockToFill, LockModes, Staged, Tx};
 use crate::metadata::{lock_names, quota};
 use luna_dlm::{Hold, Mode, Name, Urgency};
 use luna_format::inode::Inode;
-use luna_format::{Block, HEADER_BYTES, Kind, Stamp};
+use luna_format::{BLOCK_U64, Block, HEADER_BYTES, Kind, Stamp};
 use luna_journal::{Image, JournalError, Sequence};
 use luna_lun::Durability;
 use luna_sys::lane;
@@ -76,6 +78,13 @@ type Held = BTreeMap<Name, (Mode, Hold)>;
 
 /// An operation whose result goes to its caller another way.
 type Body<'a> = &'a mut dyn FnMut(&mut Tx<'_>) -> Step<()>;
+
+/// How a run has ended that was not stopped.
+enum Outcome {
+    Committed(Sequence),
+    /// Nothing is committed, and the block is pending free.
+    MustFill(BlockToFill),
+}
 
 /// Receives a lock if it is granted during the request. The hold of a later grant is dropped, and the lock stays cached.
 struct ImmediateGrant {
@@ -214,7 +223,7 @@ impl Volume {
                 retained.is_optional = tx.is_optional;
                 result
             };
-            let run = || self.run_once(&lock_modes, &allowed, shortage.is_some(), body, (&mut unneeded, &mut ahead));
+            let run = || self.run_and_fill(&lock_modes, &allowed, shortage.is_some(), body, (&mut unneeded, &mut ahead));
             let ended = ticket.try_change(run, Result::is_ok);
             release_unneeded(&mut unneeded, &mut held, needs);
             let stop = match ended {
@@ -322,7 +331,7 @@ impl Volume {
 
     fn run_under_until_done(&self, lock_modes: &LockModes, body: Body<'_>) -> Result<(), FsError> {
         for _ in 0..MAX_RUNS {
-            match self.run_once(lock_modes, &|| Ok(()), false, body, (&mut Vec::new(), &mut Vec::new())) {
+            match self.run_and_fill(lock_modes, &|| Ok(()), false, body, (&mut Vec::new(), &mut Vec::new())) {
                 Ok(_) => return Ok(()),
                 Err(Stop::Error(e)) => {
                     self.note_damage(&e);
@@ -461,6 +470,37 @@ impl Volume {
         })
     }
 
+    /// Like [`Self::run_once`]. If the operation needs a filled block, writes that and runs it again under the same locks. If the second run
+    /// stops, the block is simply free again.
+    fn run_and_fill(
+        &self,
+        lock_modes: &LockModes,
+        allowed: &dyn Fn() -> Step<()>,
+        is_lun_full: bool,
+        body: Body<'_>,
+        (unneeded, ahead): (&mut Vec<Name>, &mut Vec<Fetch>),
+    ) -> Result<Sequence, Stop> {
+        let BlockToFill { block, content } = match self.run_once(lock_modes, allowed, is_lun_full, body, (unneeded, ahead))? {
+            Outcome::Committed(sequence) => return Ok(sequence),
+            Outcome::MustFill(to_fill) => to_fill,
+        };
+        // The data may have been durable in its old location, so it needs FUA.
+        if let Err(error) = self.disk.write_at_once(&content.0, block * BLOCK_U64, Durability::Fua) {
+            remove_pending_free(&mut self.meta.lock(), &self.sb(), block);
+            return Err(FsError::from(error).into());
+        }
+        self.note_data_write();
+        let body = &mut |tx: &mut Tx<'_>| {
+            remove_pending_free(tx.meta, tx.sb, block);
+            tx.filled_block = Some(block);
+            body(tx)
+        };
+        match self.run_once(lock_modes, allowed, is_lun_full, body, (unneeded, ahead))? {
+            Outcome::Committed(sequence) => Ok(sequence),
+            Outcome::MustFill(_) => unreachable!("an operation that has a filled block asks for no other"),
+        }
+    }
+
     /// Runs the operation once under the metadata mutex, and commits its changes. `allowed` is called before a commit
     /// with changes. `is_lun_full`: see [`MetadataCache`].
     fn run_once(
@@ -470,7 +510,7 @@ impl Volume {
         is_lun_full: bool,
         body: Body<'_>,
         (unneeded, ahead): (&mut Vec<Name>, &mut Vec<Fetch>),
-    ) -> Result<Sequence, Stop> {
+    ) -> Result<Outcome, Stop> {
         let mut meta = luna_lun::lock_times::timed(self.meta.lock());
         meta.is_lun_full = is_lun_full;
         let sb = self.sb();
@@ -483,16 +523,23 @@ impl Volume {
         unneeded.append(&mut tx.unneeded);
         *ahead = std::mem::take(&mut tx.ahead);
         done?;
-        let Tx { staged, freed, emptied, typed_segments, effects, reveals_data, is_unacknowledged, .. } = tx;
+        let Tx { staged, freed, emptied, typed_segments, effects, reveals_data, is_unacknowledged, block_to_fill, .. } = tx;
         let changes = !staged.is_empty();
         if changes {
             allowed()?;
         }
+        if let Some(to_fill) = block_to_fill {
+            if self.is_read_only() {
+                return Err(FsError::ReadOnly.into());
+            }
+            // Even if the block is never allocated, its segment is no longer all zeroes (R7).
+            forget_zeroes(&mut meta, &typed_segments);
+            add_pending_free(&mut meta, &sb, to_fill.block, PendingFree { len: 1, sequence: Sequence::MAX, discarding: false });
+            return Ok(Outcome::MustFill(to_fill));
+        }
         let sequence = self.commit(&mut meta, staged, &freed, reveals_data, is_unacknowledged)?;
         emptied.into_iter().filter(|_| self.discard).for_each(|blocks| meta.discards.add(blocks, sequence));
-        for segment in &typed_segments {
-            meta.zeroed.remove(segment);
-        }
+        forget_zeroes(&mut meta, &typed_segments);
         if let Some(l) = self.listener.get() {
             if !effects.is_empty() {
                 l.committed(&effects, if changes { sequence } else { 0 });
@@ -504,7 +551,7 @@ impl Volume {
                 l.cache_full();
             }
         }
-        Ok(sequence)
+        Ok(Outcome::Committed(sequence))
     }
 
     /// Adds the changes to the open journal batch and to the cache. The flags are those of [`Tx`].
@@ -552,6 +599,13 @@ impl Volume {
             add_pending_free(meta, &self.sb(), *start, run);
         }
         Ok(sequence)
+    }
+}
+
+/// These segments must be zeroed again before they can hold metadata.
+fn forget_zeroes(meta: &mut MetadataCache, segments: &[u64]) {
+    for segment in segments {
+        meta.zeroed.remove(segment);
     }
 }
 

@@ -194,33 +194,16 @@ impl FileIo {
         self.run_in_steps(inode, access, wait, end_block, |tx, from| extent::punch_written(tx, ino, from, upto, PUNCH_STEP))
     }
 
-    /// Moves the data of a small file from the inode to a block. If the host fails between the two transactions, the block may be leaked
-    /// until the next fsck. Returns `false` if it would have to wait, but `wait` is [`Wait::No`].
+    /// Moves the data of a small file from the inode to a block. Returns `false` if it would have to wait, but `wait` is [`Wait::No`].
+    ///
+    /// An inode has no room for an unwritten extent beside its data. So one transaction allocates and maps the block, or else a crash could
+    /// leave it without an owner.
     pub(in crate::file) fn inline_to_extents(&self, inode: &Arc<OpenInode>, access: &InodeAccess, wait: Wait) -> Result<bool, FsError> {
         let mapping = self.map_range(inode, access, 0, 1)?;
         let Some(bytes) = mapping.inline else { return Ok(true) };
-        if bytes.is_empty() {
-            return self.clear_inline(inode, access, None, wait);
-        }
-        if wait == Wait::No {
+        if !bytes.is_empty() && wait == Wait::No {
             return Ok(false);
         }
-        let Some(((block, _), _)) = self.transact(inode, access, wait, |tx| alloc::data(tx, None, 1, 1))? else { return Ok(false) };
-        let mut buf = AlignedBuf::new(BLOCK_U64 as usize);
-        buf.bytes_mut()[..bytes.len()].copy_from_slice(&bytes);
-        let moved = self.volume.disk.write_at_once(buf.bytes(), block * BLOCK_U64, Durability::Fua).map_err(FsError::from).and_then(|()| {
-            self.volume.note_data_write();
-            self.clear_inline(inode, access, Some(block), Wait::Yes)
-        });
-        if moved.is_err() {
-            // No extent refers to the block yet.
-            let _ = self.transact(inode, access, Wait::Yes, |tx| alloc::free_data(tx, block, 1));
-        }
-        moved
-    }
-
-    /// Removes the data from the inode. If `block` is given, it becomes block 0 of the file.
-    fn clear_inline(&self, inode: &OpenInode, access: &InodeAccess, block: Option<u64>, wait: Wait) -> Result<bool, FsError> {
         let ino = inode.ino;
         let ran = self.transact(inode, access, wait, |tx| {
             if inode::get(tx, ino)?.layout != Layout::Inline as u8 {
@@ -232,7 +215,8 @@ impl FileIo {
                 i.inline_len = 0;
                 i.count = 0;
             })?;
-            if let Some(physical) = block {
+            if !bytes.is_empty() {
+                let physical = alloc::filled_block(tx, &bytes)?;
                 extent::insert(tx, ino, Extent { logical: 0, physical, len: 1, flags: 0 })?;
             }
             tx.effect(Effect::Inode(ino));

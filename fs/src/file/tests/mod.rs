@@ -10,6 +10,7 @@ mod defrag_tests;
 mod first_write_tests;
 mod hosts_tests;
 mod image_for_tests;
+mod inline_tests;
 mod mtime_tests;
 mod passthrough_tests;
 mod sector_tests;

@@ -615,12 +615,12 @@ fn check_promises(fs: &Arc<Fs>, promises: &[Promise], cut: usize, seed: u64) {
     }
 }
 
-/// Blocks may be left over after a crash, and the next fsck frees them.
+/// The volume is still mounted, so findings about its journals and its cluster do not count.
 pub(crate) fn assert_no_errors(fs: &Arc<Fs>, disk: &MemoryDisk, seed: u64, cut: usize) {
     let copy = checkpointed_copy(&fs.volume, disk);
     let mut found = Vec::new();
     let options = CheckOptions { overlay_journals: false, ..CheckOptions::default() };
     check::run(&copy, &options, &mut |f| found.push(f.to_string())).expect("check");
-    found.retain(|f| !["J", "C", "U03", "U04"].iter().any(|code| f.starts_with(code)));
+    found.retain(|f| !["J", "C"].iter().any(|code| f.starts_with(code)));
     assert!(found.is_empty(), "seed {seed}, cut {cut} of the log: {found:#?}");
 }

@@ -50,7 +50,7 @@ pub(crate) fn free_within(tx: &mut Tx<'_>, anchor: BlockNo, blocks: Range<BlockN
     Ok(gaps)
 }
 
-/// Allocates blocks that [`free_within`] has found in this transaction.
+/// Allocates blocks that [`free_within`] has found in this transaction, or that the driver has kept free for it.
 pub(crate) fn allocate_at(tx: &mut Tx<'_>, start: BlockNo, len: u64) -> Step<()> {
     tx.obeys_quotas = true;
     let mut group = group_of(tx, start)?;

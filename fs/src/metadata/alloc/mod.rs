@@ -39,7 +39,7 @@ use crate::metadata::cache::{MetadataCache, SearchCursor};
 use crate::metadata::group_hints::{Selection, SpaceRequest};
 use crate::metadata::lock_names;
 use crate::metadata::reserve::Scope;
-use crate::metadata::transaction::Tx;
+use crate::metadata::transaction::{BlockToFill, Tx};
 use group::{Group, corrupt, header_fetch};
 use luna_dlm::Mode;
 use luna_format::ag::{self, AG_BITMAP_UNINIT, AgHeader, SegmentType};
@@ -129,6 +129,20 @@ pub fn data_with_room(tx: &mut Tx<'_>, goal: Option<BlockNo>, want: u64, min: u6
         }
         other => other,
     }
+}
+
+/// Allocates one data block that holds `bytes`, padded with zeroes, when the transaction commits. This is for data that cannot be mapped as
+/// unwritten first. The operation must be allowed to wait for the LUN, and must pass the same bytes in each run.
+pub(crate) fn filled_block(tx: &mut Tx<'_>, bytes: &[u8]) -> Step<BlockNo> {
+    assert!(tx.block_to_fill.is_none(), "an operation can fill only one block");
+    if let Some(block) = tx.filled_block {
+        return allocate_at(tx, block, 1).map(|()| block);
+    }
+    let (block, _) = data(tx, None, 1, 1)?;
+    let mut content = Box::new(Block::zeroed());
+    content.0[..bytes.len()].copy_from_slice(bytes);
+    tx.block_to_fill = Some(BlockToFill { block, content });
+    Ok(block)
 }
 
 /// The group of `goal`, unless another host is using it.
@@ -380,12 +394,14 @@ pub fn is_unused(tx: &mut Tx<'_>, block: BlockNo) -> Step<bool> {
     let Some(ag) = tx.sb.ag_of(block) else { return Ok(false) };
     let g = Group::load(tx, ag)?;
     let rel = block - g.start;
+    if group::next_pending_free(tx, block, block + 1).is_some() {
+        return Ok(false);
+    }
     if g.h.flags & AG_BITMAP_UNINIT != 0 {
         // The group was never used. Only group 0 holds inodes from the start.
         return Ok(ag > 0 && rel > u64::from(g.h.bitmaps));
     }
-    let is_pending = group::next_pending_free(tx, block, block + 1).is_some();
-    if is_pending || g.segment(tx, rel / ag::SEGMENT_BLOCKS)? == SegmentType::Meta {
+    if g.segment(tx, rel / ag::SEGMENT_BLOCKS)? == SegmentType::Meta {
         return Ok(false);
     }
     let word = g.words(tx, rel / ag::BITS_PER_BITMAP)?[(rel % ag::BITS_PER_BITMAP / 64) as usize];

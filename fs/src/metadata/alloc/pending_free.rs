@@ -1,5 +1,5 @@
-//! Free blocks that must not be allocated yet: the freeing transaction is not durable (R9), or they are being discarded
-//! or zeroed.
+//! Free blocks that must not be allocated yet: the freeing transaction is not durable (R9), or they are being discarded,
+//! zeroed or filled.
 
 use crate::metadata::cache::{MetadataCache, PendingFree};
 use luna_format::BlockNo;

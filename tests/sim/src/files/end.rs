@@ -17,21 +17,19 @@ use luna_format::{Block, BlockNo};
 use luna_fsck::check::{self, CheckOptions, Code};
 use luna_lun::Disk;
 use parking_lot::Mutex;
-use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 impl Files {
     /// Checks metadata that was frozen since `before` was read from the LUN. The check must find nothing, at whatever time it reads
     /// each block; it reads the journals first.
-    pub(crate) fn check_frozen(&self, before: BTreeMap<BlockNo, Arc<Block>>, overlaps: bool) -> Fallible {
+    pub(crate) fn check_frozen(&self, before: BTreeMap<BlockNo, Arc<Block>>) -> Fallible {
         let mut seen = self.medium.lock().content();
         let is_old = |block: &BlockNo| *block < self.sb.ag_start || block.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 63 == 0;
         seen.retain(|block, _| !is_old(block));
         seen.extend(before.into_iter().filter(|(block, _)| is_old(block)));
         let medium = Medium::of(seen, (self.sb.ag_start, super::VOLUME), 0..0);
-        // The bytes of a small file may be moving out of its inode: the new block is allocated, but not yet part of the file.
-        let harmless = |code: Code| code.severity() == check::Severity::Note || overlaps && code == Code::U03;
+        let harmless = |code: Code| code.severity() == check::Severity::Note;
         fsck(&DirectDisk(Mutex::new(medium), super::SIZE), &harmless).map_err(|what| format!("frozen: {what}"))
     }
 }
@@ -128,11 +126,7 @@ impl World {
         f.stats.cells = f.oracle.data.read;
         f.stats.lost = f.oracle.lost;
         f.stats.late_writes = f.medium.lock().late;
-        // A host that crashes while the bytes of a small file move out of its inode may leave one block without an owner
-        // (docs/internals/format.md).
-        let leaks = Cell::new(f.overlapping_deaths);
-        let harmless = |code| is_harmless_at_rest(code) || code == Code::U03 && leaks.replace(leaks.get().saturating_sub(1)) > 0;
-        fsck(&*f.whole_disk(), &harmless)
+        fsck(&*f.whole_disk(), &is_harmless_at_rest)
     }
 
     /// Handles the events of the file system.

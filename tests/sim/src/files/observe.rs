@@ -56,7 +56,7 @@ impl World {
                 // A freeze ends when its host is no member any more, because its lock is then released.
                 if member {
                     f.stats.looks += 1;
-                    return f.check_frozen(before, self.setup.at_once > 1);
+                    return f.check_frozen(before);
                 }
             }
             JobReport::Used(Feature::Undelete) => f.stats.undeletes += 1,

@@ -255,11 +255,9 @@ impl World {
 
     /// The process has ended. Each of its writes in flight reaches the disk, is torn, is late, or is lost.
     pub(crate) fn fs_killed(&mut self, i: usize, life: u64, mut host_fs: HostFs) {
-        let died = host_fs.disk.overlaps() && !host_fs.tasks.is_empty();
         // Dropping the stacks unwinds them. Nothing they do then has an effect.
         host_fs.tasks.clear();
         let Some(f) = &mut self.fs else { return };
-        f.overlapping_deaths += u64::from(died);
         f.stats.requests += host_fs.disk.count.load(Ordering::Relaxed);
         f.stats.beside += host_fs.disk.overlapping.load(Ordering::Relaxed);
         // A busy target holds all of them. Where failed hosts are fenced by the lease, no target may do that.

@@ -38,8 +38,6 @@ pub(crate) struct Files {
     pub(crate) refuses_until: u64,
     /// It refuses because it is busy: until then, it also holds the writes of hosts that fail.
     pub(crate) is_busy: bool,
-    /// Hosts that crashed with work in progress, while requests overlap.
-    pub(crate) overlapping_deaths: u64,
     /// Guests may start new work.
     pub(crate) guests: bool,
     pub(crate) sessions: BTreeMap<u64, (HostId, File)>,
@@ -195,7 +193,6 @@ impl Files {
             power: 0,
             refuses_until: 0,
             is_busy: false,
-            overlapping_deaths: 0,
             guests: true,
             sessions: BTreeMap::new(),
             marks: BTreeMap::new(),
