@@ -60,7 +60,7 @@ fn a_vm_that_moves_to_other_storage_while_it_is_down_is_no_longer_covered() -> R
         site.until(1, "luna ha /srv/vms | grep '^web .* not covered'")?;
         site.sh(0, KILL_WEB)?;
         site.until(1, "luna ha /srv/vms | grep 'HA cannot restart it, because its disk /tmp/web.raw'")?;
-        site.fails(1, "luna status /srv/vms", "the VM web should be running")?;
+        site.until(1, "luna status /srv/vms | grep 'the VM web should be running'")?;
         site.sh(1, "luna ha /srv/vms web --forget | grep 'No VM'").map(drop)
     })
 }
@@ -74,7 +74,8 @@ fn no_way_leads_back_to_a_base_image() -> Result {
         }
         site.sh(0, "luna ha /srv/vms excluded --exclude")?;
         site.sh(0, "for vm in cold web excluded; do virsh snapshot-create-as $vm overlay --disk-only --no-metadata; done")?;
-        site.sh(0, "virsh destroy cold; virsh define /srv/vms/web.def")?;
+        site.sh(0, "sleep 2; virsh destroy cold; virsh undefine cold; virsh define /srv/vms/web.def")?;
+        site.until(1, "luna ha /srv/vms >report; grep ^web report && ! grep ^cold report")?;
         site.fails(1, "virsh define /srv/vms/cold.def; virsh start cold", "its latest writes are in /srv/vms/cold.overlay")?;
         site.until(1, "luna ha /srv/vms | grep 'if hosta failed, web would stay down, because its definition names /srv/vms/web.raw'")?;
         site.sh(0, KILL_WEB)?;
@@ -86,5 +87,18 @@ fn no_way_leads_back_to_a_base_image() -> Result {
         // This is the remedy that the refusal names.
         site.sh(1, "mv /srv/vms/web.overlay /srv/vms/discarded")?;
         site.await_running(1, "web")
+    })
+}
+
+#[test]
+fn a_committed_overlay_is_left_but_a_new_one_may_have_its_name() -> Result {
+    Site::run(Layout { hosts: 1, ..Layout::default() }, |site| {
+        let snapshot = "virsh snapshot-create-as web overlay --disk-only --no-metadata";
+        site.define(0, "web", "")?;
+        site.sh(0, &format!("virsh start web; {snapshot}; virsh dumpxml --inactive web >overlay.xml"))?;
+        site.until(0, "grep -q overlay /srv/vms/.luna-protect/images/*")?;
+        site.sh(0, "virsh blockcommit web hda --active --pivot --wait; virsh destroy web; virsh start web; virsh destroy web")?;
+        site.fails(0, "virsh define overlay.xml; virsh start web", "its latest writes are in /srv/vms/web.raw")?;
+        site.sh(0, &format!("virsh define /srv/vms/web.def; rm /srv/vms/web.overlay; {snapshot}; virsh start web")).map(drop)
     })
 }

@@ -198,3 +198,14 @@ fn neither_a_host_without_the_lun_nor_one_whose_libvirt_hangs_holds_up_a_restart
         site.power_off(3)
     })
 }
+
+#[test]
+fn a_host_without_the_lun_keeps_no_stop_from_being_recorded() -> Result {
+    with_web(Layout::default(), |site| {
+        site.sh(1, "luna umount /srv/vms; sed -i 's/,on_evict=[^ ]*//' /etc/fstab; mount /srv/vms; luna ha /srv/vms --drain hostb")?;
+        site.set_lun_link(1, 0, false)?;
+        site.sh(0, "sleep 5; virsh destroy web")?;
+        site.until(0, "luna ha /srv/vms | grep '^web .* stopped'")?;
+        site.power_off(1)
+    })
+}

@@ -41,7 +41,7 @@ fn the_failback_runbook_never_runs_the_vm_at_both_sites() -> Result {
         // Site A boots before anybody could disable its autostart.
         site.power_on(A)?;
         site.until(A, WAITS)?;
-        site.sh(A, IS_OFF)?;
+        site.sh(A, &format!("{IS_OFF}; luna umount /srv/far; sed -i '/ .srv.far /d' /etc/fstab"))?;
         ensure!(follow(site, A, "When site A returns", "virsh autostart")? == 1, "only 'virsh destroy' has nothing to do");
         site.sh(A, "luna protect /srv/vms/images --run || true")?;
         site.until(A, "luna ha /srv/vms | grep 'it has failed over to the other site'")?;

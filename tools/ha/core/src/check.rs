@@ -143,7 +143,8 @@ pub fn check(record: Option<&Record>, host: &str, starter: Starter, facts: &Fact
     }
     let is_forced = record.is_some_and(|record| record.is_forced);
     if !is_forced {
-        let left = facts.left_images.iter().find(|(image, _)| facts.images.contains(*image));
+        // Two disks that have taken turns in one drive can both be used.
+        let left = facts.left_images.iter().find(|(image, successor)| facts.images.contains(*image) && !facts.images.contains(*successor));
         refuse_if(
             Rule::RefuseLeftImage,
             left.map(|(image, successor)| Refusal::LeftImage { image: image.clone(), successor: successor.clone() }),
@@ -188,8 +189,9 @@ fn check_against_record(record: &Record, host: &str, facts: &Facts) -> Result<()
 fn check_doubt(record: &Record, facts: &Facts) -> Result<(), Refusal> {
     let Some(doubt) = record.doubt else { return Ok(()) };
     let (rule, is_resolved) = match (doubt, &facts.site) {
-        (Doubt::ColdStart { confirmed_ms: before_ms }, Site::Primary { confirmed_ms }) => (Rule::AwaitSite, *confirmed_ms > before_ms),
-        (Doubt::ColdStart { .. }, _) => (Rule::AwaitSite, false),
+        (Doubt::ColdStart { confirmed_ms: before_ms, .. }, Site::Primary { confirmed_ms }) => (Rule::AwaitSite, *confirmed_ms > before_ms),
+        // A failback also makes this site the only one, but then the user starts the VM.
+        (Doubt::ColdStart { was_site_unknown, .. }, site) => (Rule::AwaitSite, was_site_unknown && *site == Site::Only),
         (Doubt::Reverted, _) => (Rule::HoldReverted, false),
         (Doubt::Unmounted, _) => (Rule::HoldUnmounted, false),
     };

@@ -26,11 +26,12 @@ pub struct Images {
 }
 
 impl Images {
-    /// A run begins with these drives.
+    /// A QEMU has just been launched with these drives.
     pub fn begin(&mut self, drives: &BTreeMap<String, Chain>) {
         if Rule::AcceptEdit.applies() {
-            self.drives = drives.iter().map(|(drive, chain)| (drive.clone(), chain.image.clone())).collect();
+            self.drives.clear();
         }
+        self.observe(drives);
     }
 
     /// A running QEMU has these drives.

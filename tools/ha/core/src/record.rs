@@ -128,6 +128,8 @@ pub enum Doubt {
     ColdStart {
         /// The last confirmation of that site from before.
         confirmed_ms: i64,
+        /// The VM may not be replicated at all.
+        was_site_unknown: bool,
     },
     /// The LUN has an earlier content, or is a copy.
     Reverted,

@@ -152,7 +152,11 @@ impl<'a> Entry<'a> {
             && has_run
             && self.record().home == self.actor.host
         {
-            noted = self.keeper.note_images(domain, Images::observe).context("cannot record its images");
+            let is_launch = mark.as_ref().is_some_and(|mark| !mark.has_run && !mark.is_incoming);
+            noted = self
+                .keeper
+                .note_images(domain, if is_launch { Images::begin } else { Images::observe })
+                .context("cannot record its images");
             self.locked.set_drives(drive_hashes(disks))?;
         }
         // QEMU writes the migrated UEFI variables to their file only when the guest continues.

@@ -68,8 +68,12 @@ impl Return {
         let doubt = match (self, site) {
             (Self::Reverted, _) => Some(Doubt::Reverted),
             (Self::AsItWas, Site::Only) => None,
-            (Self::AsItWas, Site::Primary { confirmed_ms }) => Some(Doubt::ColdStart { confirmed_ms: *confirmed_ms }),
-            (Self::AsItWas, Site::Unknown | Site::Standby(_)) => Some(Doubt::ColdStart { confirmed_ms: now_ms() }),
+            (Self::AsItWas, Site::Primary { confirmed_ms }) => {
+                Some(Doubt::ColdStart { confirmed_ms: *confirmed_ms, was_site_unknown: false })
+            }
+            (Self::AsItWas, Site::Unknown | Site::Standby(_)) => {
+                Some(Doubt::ColdStart { confirmed_ms: now_ms(), was_site_unknown: *site == Site::Unknown })
+            }
         };
         // No doubt gives way to one that ends more easily.
         if doubt.is_some() && matches!(record.doubt, None | Some(Doubt::ColdStart { .. })) {

@@ -10,8 +10,9 @@ use luna_client::escape::escaped;
 use luna_client::{daemon, progress};
 use luna_guests::Host;
 use luna_guests::domains::{Activity, Domain, Explanation, Keeper, Replace, explain};
-use luna_ha_core::{Facts, Firmware, Images, Record, Refusal, Site, Starter, check};
+use luna_ha_core::{Chain, Facts, Firmware, Images, Record, Refusal, Site, Starter, check};
 use luna_replication::sites::Sites;
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::time::{Duration, Instant};
 
@@ -68,11 +69,9 @@ impl<'a> Start<'a> {
         Facts { site, has_older_firmware: self.keeper.has_older_firmware(self.domain), ..self.keeper.facts(self.domain, disks) }
     }
 
-    /// The domain starts even after an error, so neither step depends on the other.
-    fn begin(&self, firmware: Firmware) -> Result<()> {
-        let noted = if self.is_protected() { self.keeper.note_images(self.domain, Images::begin) } else { Ok(()) };
+    fn install(&self, firmware: Firmware) -> Result<()> {
         let replace = match firmware {
-            Firmware::Own => return noted,
+            Firmware::Own => return Ok(()),
             Firmware::Latest => Replace::OutdatedUnlessDeleted,
             Firmware::Stored => Replace::All,
         };
@@ -82,12 +81,15 @@ impl<'a> Start<'a> {
                 "it gets the later UEFI variables or TPM state from the volume; see /var/lib/luna/replaced for those of this host",
             );
         }
-        noted
+        Ok(())
     }
 
     fn admit_unrecorded(&self, starter: Starter) -> Result<Option<Refusal>> {
-        match check(None, &self.volume.host, starter, &self.facts(self.site())) {
-            Ok(firmware) => self.begin(firmware).map(|()| None),
+        let mut facts = self.facts(self.site());
+        // Without HA, a former host may store its state after this one has changed its own.
+        facts.has_older_firmware &= !self.keeper.has_last_run(&self.domain.uuid);
+        match check(None, &self.volume.host, starter, &facts) {
+            Ok(firmware) => self.install(firmware).map(|()| None),
             Err(refusal) => Ok(Some(refusal)),
         }
     }
@@ -126,9 +128,10 @@ impl<'a> Start<'a> {
             Ok(firmware) => firmware,
             Err(refusal) => return Ok(Some(refusal)),
         };
+        // The domain starts even after an error, so none of these steps depends on another.
         let marked = volume.marks.set(&domain.uuid, &entry.new_mark(Some(domain)));
-        let begun = self.begin(firmware);
-        entry.locked.commit().and(marked).and(begun).map(|()| None)
+        let installed = self.install(firmware);
+        entry.locked.commit().and(marked).and(installed).map(|()| None)
     }
 
     fn admit_incoming(&self) -> Result<()> {
@@ -184,12 +187,12 @@ pub fn prepare(xml: &[u8], is_incoming: bool) -> Result<Option<String>> {
 }
 
 /// For a domain without a mark. libvirt must not wait for the volume here.
-fn note_images_if_possible(domain: &Domain) -> Result<()> {
+fn note_images_if_possible(domain: &Domain, note: fn(&mut Images, &BTreeMap<String, Chain>)) -> Result<()> {
     let Some(volume) = record_root(domain).and_then(|root| Volume::open(&root).ok()) else { return Ok(()) };
     if volume.require_settled().is_err() {
         return Ok(());
     }
-    Start::of(domain)?.filter(Start::is_protected).map_or(Ok(()), |start| start.keeper.note_images(domain, Images::observe))
+    Start::of(domain)?.filter(Start::is_protected).map_or(Ok(()), |start| start.keeper.note_images(domain, note))
 }
 
 /// Otherwise the service does it later, because libvirt must not wait for the volume here.
@@ -208,7 +211,7 @@ pub fn started(xml: &[u8]) -> Result<()> {
     let marks = Vec::from_iter(Marks::of_all_volumes().filter_map(|marks| marks.get(&domain.uuid)));
     if marks.is_empty() {
         File::create(marks::flag(&domain.uuid, STARTED))?;
-        return note_images_if_possible(&domain);
+        return note_images_if_possible(&domain, Images::begin);
     }
     marks.iter().filter(|mark| !mark.is_incoming).try_for_each(|mark| settle_if_possible(&domain, mark))
 }
@@ -225,7 +228,7 @@ pub fn release(xml: &[u8], reason: Option<&str>) -> Result<()> {
     // The XML of a start that has failed or was refused says nothing about the images.
     let has_run = fs::remove_file(marks::flag(&domain.uuid, STARTED)).is_ok();
     if has_run && ended.is_empty() {
-        return note_images_if_possible(&domain);
+        return note_images_if_possible(&domain, Images::observe);
     }
     ended.iter().try_for_each(|mark| settle_if_possible(&domain, mark))
 }

@@ -14,6 +14,7 @@ pub mod drain;
 mod fixed_file;
 mod guard;
 pub mod hook;
+mod last_survey;
 mod libvirt;
 mod marks;
 mod owners;

@@ -91,6 +91,8 @@ pub(crate) fn lack() -> Option<Lack> {
     if virsh(&["capabilities"], 6 * QUERY_TIMEOUT).is_err() {
         return Some(Lack::Libvirt);
     }
+    // A network daemon that is activated by its socket starts its networks only now.
+    let _ = virsh(&["net-list"], QUERY_TIMEOUT);
     let hook = Path::new(HOOK);
     let is_executable = hook.metadata().is_ok_and(|metadata| metadata.permissions().mode() & 0o100 != 0);
     if !is_executable || !fs::read_to_string(hook).is_ok_and(|script| script.contains("luna ha-hook")) {

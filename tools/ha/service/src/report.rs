@@ -2,7 +2,6 @@
 //!
 //! Invariant: it follows from the records and the membership, so it is true even if no service is running.
 
-use crate::service::LastSurvey;
 use crate::store::{Lack, Survey};
 use crate::volume::Volume;
 use anyhow::Result;
@@ -240,14 +239,18 @@ fn describe_member(volume: &Volume, survey: &Survey, name: &str) -> Host {
     let is_drained = survey.policy.drained.contains(name);
     let memory_bytes = presence.map_or(0, |presence| presence.capacity.memory_bytes);
     let free_bytes = vms.iter().fold(memory_bytes, |rest, record| rest.saturating_sub(record.profile.memory_bytes));
-    let problems = match presence {
+    let mut problems = match presence {
         _ if is_drained && !vms.iter().any(|record| record.is_covered()) => Vec::new(),
         None => vec![lack_text(Lack::Service, volume)],
         Some(presence) => presence.lacks.iter().map(|lack| lack_text(*lack, volume)).chain(presence.troubles.clone()).collect(),
     };
+    if is_ready && presence.is_some_and(|presence| presence.has_unwritten_refusals) {
+        problems.push("it could not start some VMs, and cannot record which; free some space on the volume".into());
+    }
+    let caveat = if presence.is_some_and(|presence| presence.other_vms.is_none()) { "; its release checks no VMs in advance" } else { "" };
     let text = match presence {
         _ if is_drained => "drained".into(),
-        _ if is_ready => format!("ready, {} of {} free", human(free_bytes), human(memory_bytes)),
+        _ if is_ready => format!("ready, {} of {} free{caveat}", human(free_bytes), human(memory_bytes)),
         Some(presence) if presence.is_shutting_down => "shutting down".into(),
         _ => "not ready".into(),
     };
@@ -318,30 +321,6 @@ impl Report {
         let Some(mut survey) = volume.store.survey(&volume.status, None)? else { return Ok(Self::default()) };
         drop_dead_services(&mut survey);
         Ok(Self::of(volume, &survey))
-    }
-
-    /// What the service of this host has read before a host fell silent, with the time that this host has left.
-    pub fn before_silence(volume: &Volume) -> Option<Self> {
-        let mut report = LastSurvey::read(&volume.marks)?.report;
-        for member in volume.status.members.iter().filter(|member| member.is_absent()) {
-            let peer = volume.peer(member);
-            let quick_rest_ms = report.quick_restart_ms.and_then(|patience_ms| peer.rest_ms(patience_ms)).filter(|rest_ms| *rest_ms > 0);
-            let text = match peer.silent_ms {
-                None => "failed; it is being fenced and recovered".into(),
-                Some(silent_ms) => match quick_rest_ms.or(volume.status.timing.failover.checked_sub(silent_ms)) {
-                    Some(rest_ms) => format!(
-                        "silent for {} s; unless it returns, it loses its VMs in about {} s",
-                        silent_ms / 1000,
-                        rest_ms.div_ceil(1000)
-                    ),
-                    None => format!("silent for {} s; it keeps its VMs until another host needs its locks", silent_ms / 1000),
-                },
-            };
-            report.hosts.iter_mut().filter(|host| host.name == member.name).for_each(|host| host.text.clone_from(&text));
-            let own_vms = report.vms.iter_mut().filter(|vm| vm.host.as_ref() == Some(&member.name) && vm.state != VmState::Stopped);
-            own_vms.for_each(|vm| vm.text = format!("unknown, because {} is silent", member.name));
-        }
-        Some(report)
     }
 
     pub(crate) fn of(volume: &Volume, survey: &Survey) -> Self {

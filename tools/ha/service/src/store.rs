@@ -64,6 +64,8 @@ pub(crate) struct Presence {
     /// Sentences about its VMs, which need an administrator.
     pub(crate) troubles: Vec<String>,
     pub(crate) has_refusals: bool,
+    /// It has some, but could not write them.
+    pub(crate) has_unwritten_refusals: bool,
     /// The first few of its running domains that the records of this volume do not list. Release 0.5.0 does not say.
     pub(crate) other_vms: Option<Vec<String>>,
 }

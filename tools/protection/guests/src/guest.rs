@@ -1,6 +1,6 @@
 //! What a configuration says about a guest, whatever its platform.
 
-use crate::libvirt::Traits;
+use crate::traits::Traits;
 use luna_client::images::Format;
 use luna_client::vms::description::Layer;
 use serde::{Deserialize, Serialize};

@@ -22,6 +22,7 @@ pub mod recovery;
 mod saving;
 mod sharing;
 mod store;
+mod traits;
 pub mod watchdog;
 
 pub use drafts::Request;

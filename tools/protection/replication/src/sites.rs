@@ -12,7 +12,11 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 /// The replicated images of a volume.
-pub struct Sites(BTreeMap<PathBuf, Site>);
+pub struct Sites {
+    images: BTreeMap<PathBuf, Site>,
+    /// That of any other image. A set that cannot be read may have it.
+    otherwise: Site,
+}
 
 struct Set {
     /// When it last changed its primary site.
@@ -34,16 +38,20 @@ fn read_set(directory: &Path) -> Result<Option<Set>> {
         _ if state.is_restoring => standby(),
         // The other site has no recovery point of this epoch.
         (Role::Primary, None) => Site::Only,
-        (Role::Primary, Some(first_ms)) => Site::Primary { confirmed_ms: Status::read(&store)?.delivered_ms.unwrap_or(first_ms) },
+        (Role::Primary, Some(first_ms)) => {
+            Status::read(&store).map_or(Site::Unknown, |status| Site::Primary { confirmed_ms: status.delivered_ms.unwrap_or(first_ms) })
+        }
         (Role::Replica | Role::Superseded, _) => standby(),
     };
     Ok(Some(Set { since_ms: state.successor.unwrap_or(state.primary).since_ms, disks: state.disks, site }))
 }
 
 impl Sites {
-    /// For the volume that is mounted on `root`. A set that cannot be read is left out, because nothing says whose it is.
+    /// For the volume that is mounted on `root`.
     pub fn read(root: &Path) -> Result<Self> {
-        let mut sets = Vec::from_iter(registered(root)?.iter().filter_map(|directory| read_set(directory).ok()?));
+        let results = Vec::from_iter(registered(root)?.iter().map(|directory| read_set(directory)));
+        let otherwise = if results.iter().all(Result::is_ok) { Site::Only } else { Site::Unknown };
+        let mut sets = Vec::from_iter(results.into_iter().flatten().flatten());
         // A disk that has moved to another set also stays in the earlier one.
         sets.sort_by_key(|set| set.since_ms);
         let mut images = BTreeMap::new();
@@ -56,20 +64,21 @@ impl Sites {
                 }
             }
         }
-        Ok(Self(images))
+        Ok(Self { images, otherwise })
     }
 
     /// The least favorable answer for any image of a VM. `resolve` follows symbolic links, and is called only where that may help.
     pub fn of<'a>(&self, images: impl Iterator<Item = &'a Path>, resolve: impl Fn(&Path) -> PathBuf) -> Site {
-        if self.0.is_empty() {
-            return Site::Only;
+        if self.images.is_empty() {
+            return self.otherwise.clone();
         }
-        let sites = images.filter_map(|image| self.0.get(image).or_else(|| self.0.get(&resolve(image))));
+        let sites = images.filter_map(|image| self.images.get(image).or_else(|| self.images.get(&resolve(image))));
         let rank = |site: &&Site| match site {
-            Site::Standby(_) | Site::Unknown => i64::MIN,
+            Site::Standby(_) => i64::MIN,
+            Site::Unknown => i64::MIN + 1,
             Site::Primary { confirmed_ms } => *confirmed_ms,
             Site::Only => i64::MAX,
         };
-        sites.min_by_key(rank).cloned().unwrap_or(Site::Only)
+        sites.min_by_key(rank).unwrap_or(&self.otherwise).clone()
     }
 }

@@ -44,8 +44,10 @@ impl World {
     pub(super) fn observe_images(&mut self, host: usize, vm: usize) {
         let image = self.process(host, vm).unwrap().image;
         let drives = self.drives(image);
+        let has_run = std::mem::replace(&mut self.domain(host, vm).process.as_mut().unwrap().has_run, true);
+        let note = if has_run { Images::observe } else { Images::begin };
         if !self.vms[vm].is_store_full {
-            self.vms[vm].history.observe(&drives);
+            note(&mut self.vms[vm].history, &drives);
         }
         self.record(vm).drives = [(DRIVE.to_owned(), image.to_string())].into();
     }
@@ -63,7 +65,7 @@ impl World {
             unexplained_drive: record.and_then(|record| record.outdated_drive(&[(DRIVE.to_owned(), image.clone())].into())),
             left_images: vm.history.left.clone(),
             has_older_definition: definition < Some(vm.stored_definition),
-            has_older_firmware: domain.firmware < vm.stored_firmware,
+            has_older_firmware: domain.firmware < vm.stored_firmware && !self.has_wrong_clocks,
             saved_memory_ms: domain.saved_memory.map(|version| version as i64),
             last_change: (!self.has_wrong_clocks).then(|| Change { time_ms: vm.disk as i64, image: image.clone() }),
             images: [image].into(),

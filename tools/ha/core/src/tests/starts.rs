@@ -4,13 +4,14 @@ use super::cases::{condition, lose};
 use super::world::{Lack, Phase, World};
 use crate::*;
 
-pub(super) const ALL: [fn(); 10] = [
+pub(super) const ALL: [fn(); 11] = [
     the_reserve_counts_only_hosts_that_can_start_the_vm,
     no_way_leads_back_to_a_base_image,
     an_overlay_that_was_added_offline_protects_its_base,
     an_edit_is_followed_and_can_be_undone,
     a_pivot_that_was_not_recorded_stops_the_service,
     a_restore_outdates_memory_and_firmware_even_without_ha,
+    another_host_gets_the_firmware_state_whatever_its_clock,
     a_site_that_returns_waits_for_the_other_one,
     a_site_that_is_still_primary_starts_once_that_is_confirmed,
     a_reverted_lun_waits_for_a_command,
@@ -121,8 +122,18 @@ fn a_restore_outdates_memory_and_firmware_even_without_ha() {
     assert_eq!(verdict(&world), Ok(Firmware::Latest));
 }
 
+fn another_host_gets_the_firmware_state_whatever_its_clock() {
+    let mut world = World::running(2, 1);
+    world.has_wrong_clocks = true;
+    let latest = world.new_version();
+    world.domain(0, 0).firmware = latest;
+    world.pass(30);
+    lose(&mut world, 0);
+    assert_eq!((world.runner(0), world.domain(1, 0).firmware), (Some(1), latest));
+}
+
 fn a_site_that_returns_waits_for_the_other_one() {
-    let doubt = Doubt::ColdStart { confirmed_ms: 5 };
+    let doubt = Doubt::ColdStart { confirmed_ms: 5, was_site_unknown: false };
     let mut world = cold_start(doubt, Site::Primary { confirmed_ms: 5 });
     world.vms[0].is_superseded = true;
     world.pass(300);
@@ -138,12 +149,14 @@ fn a_site_that_returns_waits_for_the_other_one() {
 }
 
 fn a_site_that_is_still_primary_starts_once_that_is_confirmed() {
-    let mut world = cold_start(Doubt::ColdStart { confirmed_ms: 5 }, Site::Unknown);
-    world.pass(60);
-    assert_eq!(world.runner(0), None);
-    world.vms[0].site = Site::Primary { confirmed_ms: 6 };
-    world.pass(8);
-    assert_eq!((world.runner(0), world.record(0).doubt), (Some(0), None));
+    for site in [Site::Primary { confirmed_ms: 6 }, Site::Only] {
+        let mut world = cold_start(Doubt::ColdStart { confirmed_ms: 5, was_site_unknown: true }, Site::Unknown);
+        world.pass(60);
+        assert_eq!(world.runner(0), None);
+        world.vms[0].site = site;
+        world.pass(8);
+        assert_eq!((world.runner(0), world.record(0).doubt), (Some(0), None));
+    }
 }
 
 fn a_reverted_lun_waits_for_a_command() {

@@ -39,6 +39,8 @@ pub(super) struct Process {
     has_migrated_definition: bool,
     is_automatic: bool,
     pub(super) image: u64,
+    /// Its images have been observed.
+    pub(super) has_run: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -172,6 +174,7 @@ impl World {
             has_migrated_definition: false,
             is_automatic: phase == Phase::Claimed,
             image: 0,
+            has_run: matches!(phase, Phase::Incoming { .. }),
         };
         self.domain(host, vm).process.get_or_insert(new).phase = phase;
         if self.is_traced {
@@ -279,10 +282,6 @@ impl World {
             let Ok(firmware) = self.change(host, vm, |record, actor| record.admit(actor, Starter::User, &facts)) else { return false };
             if firmware != Firmware::Own {
                 self.domain(host, vm).firmware = self.vms[vm].stored_firmware;
-            }
-            let drives = self.drives(self.image_of(definition));
-            if !self.vms[vm].is_store_full {
-                self.vms[vm].history.begin(&drives);
             }
         } else {
             self.change(host, vm, Record::admit_incoming);

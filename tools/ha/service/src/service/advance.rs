@@ -34,7 +34,6 @@ pub(super) struct Checks {
 
 impl Checks {
     pub(super) fn surroundings<'a>(&'a mut self, volume: &'a Volume, keeper: &'a Keeper, domains: &'a Domains) -> Surroundings<'a> {
-        self.sites.take_if(|(time, _)| time.elapsed() > RETRY_DELAY);
         let (_, sites) = self.sites.get_or_insert_with(|| {
             let sites = Sites::read(&volume.root).ok();
             (Instant::now(), sites)
@@ -44,6 +43,10 @@ impl Checks {
 
     /// Returns whether this host may start the VM now.
     pub(super) fn check(&mut self, volume: &Volume, keeper: &Keeper, domains: &Domains, uuid: &str, record: &Record) -> bool {
+        // Reading all sets takes a while, and they matter little for a VM that is running.
+        if record.is_down(&volume.members()) {
+            self.sites.take_if(|(time, _)| time.elapsed() > RETRY_DELAY);
+        }
         let refusal = self.surroundings(volume, keeper, domains).refusal(uuid, record);
         let may_start = refusal.is_none();
         let due = (!may_start).then(|| Instant::now() + RETRY_DELAY);
@@ -54,6 +57,9 @@ impl Checks {
     /// Checks those whose records have changed, and then those that have waited longest.
     pub(super) fn update(&mut self, volume: &Volume, keeper: &Keeper, domains: &Domains, survey: &Survey, is_renewal: bool) {
         let began = Instant::now();
+        if is_renewal {
+            self.sites = None;
+        }
         let names = Vec::from_iter(domains.values().map(|domain| domain.name.clone()));
         if std::mem::replace(&mut self.names, names) != self.names || is_renewal {
             self.checked.values_mut().for_each(|checked| _ = checked.due.get_or_insert(began));

@@ -3,49 +3,15 @@
 //! Invariant: the daemon still decides, and fencing is unchanged. So a path failover and an outage of all hosts keep their time.
 //! This has its own thread, because the outage may have caught the worker in an access.
 
-use crate::marks::Marks;
-use crate::report::Report;
-use crate::store::Survey;
+use crate::last_survey::LastSurvey;
 use crate::volume::{self, Volume};
-use anyhow::Result;
 use luna_client::progress;
 use luna_guests::domains::Domain;
-use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 const ALERT_INTERVAL: Duration = Duration::from_millis(100);
-
-/// What the worker has last read, for the time in which nobody may look at the volume.
-#[derive(Serialize, Deserialize)]
-pub(crate) struct LastSurvey {
-    pub(crate) report: Report,
-    /// The hosts from which this one could take a VM, each with the UUIDs of its VMs.
-    replaceable: BTreeMap<String, Vec<String>>,
-}
-
-impl LastSurvey {
-    pub(crate) fn read(marks: &Marks) -> Option<Self> {
-        marks.read("last", "survey")?
-    }
-
-    /// `survey` is `None` if HA is disabled.
-    pub(super) fn write(volume: &Volume, survey: Option<&Survey>) -> Result<()> {
-        let last = survey.map(|survey| {
-            let with_vms = |host: String| {
-                let uuids = survey.cluster.records.iter().filter(|(_, record)| record.lists(&host)).map(|(uuid, _)| uuid.clone()).collect();
-                (host, uuids)
-            };
-            Self {
-                report: Report::of(volume, survey),
-                replaceable: survey.cluster.replaceable_by(&volume.host).into_iter().map(with_vms).collect(),
-            }
-        });
-        volume.marks.write("last", "survey", &last)
-    }
-}
 
 fn hasten(volume: &Volume) -> Option<()> {
     let last = LastSurvey::read(&volume.marks)?;

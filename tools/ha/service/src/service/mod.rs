@@ -7,7 +7,6 @@ mod presence;
 mod rounds;
 mod worker;
 
-pub(crate) use haste::LastSurvey;
 pub use rounds::pause;
 
 use crate::guard::Guard;

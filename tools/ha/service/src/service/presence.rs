@@ -106,6 +106,7 @@ impl Prober {
             time_ms: stored.map_or(0, |stored| stored.time_ms),
             address: rustix::system::uname().nodename().to_string_lossy().into_owned(),
             has_refusals: !refusals.is_empty(),
+            has_unwritten_refusals: false,
             other_vms: Some(unlisted.take(MAX_OTHER_VMS).collect()),
             capacity: Capacity {
                 refusals,
@@ -126,11 +127,11 @@ pub(super) fn announce(volume: &Volume, survey: &mut Survey, mut presence: Prese
     let slot = volume.membership.slot;
     let stored = survey.presences.get(&volume.host);
     let has_new_refusals = presence.has_refusals && stored.is_none_or(|stored| stored.capacity.refusals != presence.capacity.refusals);
-    let published = if has_new_refusals { volume.store.write_refusals(slot, &presence) } else { Ok(()) };
-    if published.is_err() {
+    let must_pause = !is_renewal && stored.is_some_and(|stored| stored.has_unwritten_refusals);
+    if has_new_refusals && (must_pause || volume.store.write_refusals(slot, &presence).is_err()) {
+        presence.has_unwritten_refusals = true;
         presence.has_refusals = false;
         presence.capacity.refusals.clear();
-        presence.troubles.insert(0, "it cannot record which VMs it would refuse; see 'journalctl -t luna-ha' there".into());
     }
     let has_changed = stored != Some(&presence);
     if has_changed || is_renewal {
@@ -141,5 +142,5 @@ pub(super) fn announce(volume: &Volume, survey: &mut Survey, mut presence: Prese
     if has_changed {
         volume.store.announce_change();
     }
-    published
+    Ok(())
 }

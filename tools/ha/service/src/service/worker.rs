@@ -4,11 +4,11 @@
 //! daemon counts its accesses as background work.
 
 use super::advance::Checks;
-use super::haste::LastSurvey;
 use super::local_vms::LocalVms;
 use super::presence::{Prober, announce};
 use super::rounds;
 use crate::doubts::{self, Return};
+use crate::last_survey::LastSurvey;
 use crate::store::{RecordCache, Survey};
 use crate::volume::{self, Volume};
 use crate::{libvirt, restart, takeover};
@@ -73,9 +73,14 @@ pub(super) fn run(root: &Path) {
 }
 
 impl Worker {
-    /// Whether a VM is waiting for a restart, as far as is known without reading the volume.
+    /// Whether a VM is waiting for a restart or for its record, as far as is known without reading the volume.
     fn has_work(&self, volume: &Volume) -> bool {
-        let Some((survey, _)) = &self.survey else { return self.epoch.is_none() && volume.require_changeable().is_ok() };
+        let is_overdue = volume.require_changeable().is_ok();
+        let Some((survey, keeper)) = &self.survey else { return self.epoch.is_none() && is_overdue };
+        // A host without the LUN can stay for good, and a restart would then go by records that are long outdated.
+        if is_overdue && self.local.has_unsaved_changes(volume, keeper) {
+            return true;
+        }
         let has_crashed =
             |(uuid, mark): (&String, _)| matches!(volume.marks.ending(uuid, mark), Some(Ending::Interrupted(_) | Ending::FailedStart));
         !self.starts.is_empty() || survey.cluster.has_work(&volume.members(), now_ms()) || volume.marks.all().iter().any(has_crashed)
@@ -136,6 +141,7 @@ impl Worker {
 
     fn note_cold_start(&mut self, volume: &Volume) -> Result<()> {
         let (Some((survey, keeper)), Some(how)) = (&self.survey, Return::of(volume)) else { return Ok(()) };
+        self.checks = Checks::default();
         let surroundings = self.checks.surroundings(volume, keeper, &self.local.domains);
         let mut awaits_site = false;
         for (uuid, record) in survey.cluster.records.iter().filter(|(_, record)| record.is_covered()) {

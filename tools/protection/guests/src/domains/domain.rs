@@ -2,9 +2,10 @@
 
 use crate::guest::{Disk, Guest, GuestId, State};
 use crate::host::{Host, entries, modified, read_file};
-use crate::libvirt::{self, Activity, DEFINITIONS, STATES, Traits};
+use crate::libvirt::{self, DEFINITIONS, STATES};
 use crate::recovery::domain::default_nvram;
 use crate::store::directory::key;
+use crate::traits::{Activity, Traits};
 use anyhow::{Context, Result};
 use luna_client::escape::escaped;
 use luna_client::jobs::short_hash;

@@ -10,9 +10,11 @@ use crate::guest::Disk;
 use crate::host::modified;
 use crate::libvirt::DEVICE_LINKS;
 use anyhow::Result;
+use luna_client::images::vm::FileId;
 use luna_client::jobs::{JobStore, short_hash};
 use luna_client::vms::Place;
 use luna_ha_core::{Chain, Change, Facts, Images};
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder};
 use std::os::unix::fs::DirBuilderExt;
@@ -24,6 +26,18 @@ const DIRECTORY: &str = "images";
 const CLOCK_TICK_MS: i64 = 50;
 /// The daemon learns of the writes to an attached image up to a second later.
 const MAX_ATTACHED_DELAY_MS: i64 = 2000;
+
+/// The content of a history.
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+struct History {
+    #[serde(flatten)]
+    images: Images,
+    /// Those of the images that were left. A later overlay may get the same name.
+    files: BTreeMap<String, FileId>,
+    /// Where the domain has last run.
+    host: String,
+}
 
 fn file_name(uuid: &str) -> String {
     format!("{DIRECTORY}/{uuid}")
@@ -51,7 +65,7 @@ pub(crate) fn forget_images(store: &JobStore, uuid: &str) {
 }
 
 impl Keeper {
-    fn images(&self, uuid: &str) -> Images {
+    fn run_history(&self, uuid: &str) -> History {
         self.store.read(&file_name(uuid)).ok().flatten().unwrap_or_default()
     }
 
@@ -64,33 +78,45 @@ impl Keeper {
     /// Applies [`Images::begin`] or [`Images::observe`] with the live disks of a domain.
     pub fn note_images(&self, domain: &Domain, note: fn(&mut Images, &BTreeMap<String, Chain>)) -> Result<()> {
         let Some(disks) = &domain.live_disks else { return Ok(()) };
-        let before = self.images(&domain.uuid);
-        let mut images = before.clone();
-        note(&mut images, &chains(disks));
-        if images == before {
+        let before = self.run_history(&domain.uuid);
+        let mut history = History { host: self.member.clone(), ..before.clone() };
+        note(&mut history.images, &chains(disks));
+        if history == before {
             return Ok(());
         }
-        images.left.retain(|image, _| !self.is_missing(Path::new(image)));
+        history.images.left.retain(|image, _| !self.is_missing(Path::new(image)));
+        let with_id =
+            |image: &String| Some((image.clone(), before.files.get(image).copied().or_else(|| FileId::of(Path::new(image)).ok())?));
+        history.files = history.images.left.keys().filter_map(with_id).collect();
         DirBuilder::new().recursive(true).mode(0o700).create(self.store.path(DIRECTORY))?;
-        self.store.write(&file_name(&domain.uuid), &images)
+        self.store.write(&file_name(&domain.uuid), &history)
     }
 
-    /// Deletes the history of a domain.
+    /// Deletes the history of an undefined domain, unless it has left an image. It may be on its way to another host.
     pub fn forget_images(&self, uuid: &str) {
-        forget_images(&self.store, uuid);
+        if self.run_history(uuid).images.left.is_empty() {
+            forget_images(&self.store, uuid);
+        }
+    }
+
+    /// Whether it has run nowhere else since it ran on this host, and has not been restored either.
+    pub fn has_last_run(&self, uuid: &str) -> bool {
+        self.run_history(uuid).host == self.member
     }
 
     /// The [`drive_hashes`](super::drive_hashes) of the last run that the history knows.
     pub fn last_drives(&self, uuid: &str) -> BTreeMap<String, String> {
-        self.images(uuid).drives.into_iter().map(|(drive, image)| (drive, short_hash(&[&image]))).collect()
+        self.run_history(uuid).images.drives.into_iter().map(|(drive, image)| (drive, short_hash(&[&image]))).collect()
     }
 
     /// What a start with these writable disks could damage.
     pub fn facts(&self, domain: &Domain, disks: &[Disk]) -> Facts {
         let resolved = |path: &Path| text(&self.resolve(path));
-        let left = self.images(&domain.uuid).left.into_iter();
+        let History { images, files, .. } = self.run_history(&domain.uuid);
+        let is_replaced = |image: &String| files.get(image).is_some_and(|id| FileId::of(Path::new(image)).is_ok_and(|now| now != *id));
         // Another file system may be another Luna volume. If it hangs, so would the start.
-        let left = left.filter(|(_, successor)| Path::new(successor).exists());
+        let left =
+            images.left.into_iter().filter(|(image, successor)| !disks.is_empty() && Path::new(successor).exists() && !is_replaced(image));
         let saved_memory_ms = domain.saved_memory(&self.host).and_then(|file| unix_ms(modified(&file)?));
         let last_write = |disk: &Disk| {
             let delay_ms = if Path::new(&disk.source).starts_with(DEVICE_LINKS) { MAX_ATTACHED_DELAY_MS } else { CLOCK_TICK_MS };

@@ -7,11 +7,11 @@
 use super::domain::{Domain, file_times};
 use crate::firmware::{Firmware, HostFile, original_of};
 use crate::host::{Host, entries, modified, read_file, replace};
-use crate::libvirt::Activity;
 use crate::platforms::Volume;
 use crate::recovery::installing::write_firmware;
 use crate::store::directory::{DEFINITION_SUFFIX, Directory, key_of, lock_within, version_name};
 use crate::store::versions::{History, Origin};
+use crate::traits::Activity;
 use anyhow::{Context, Result, ensure};
 use luna_client::images::Policy;
 use luna_client::images::restore_marks::require_finished;
@@ -55,7 +55,7 @@ pub enum Replace {
 pub struct Keeper {
     pub(super) host: Host,
     /// The name of this host in the cluster.
-    member: String,
+    pub(super) member: String,
     pub(super) store: JobStore,
     pub(super) volume: Volume,
 }

@@ -8,7 +8,8 @@ mod keeper;
 mod refusals;
 
 pub use crate::guest::{Disk, Mirror};
-pub use crate::libvirt::{Activity, Traits, escape};
+pub use crate::libvirt::escape;
+pub use crate::traits::{Activity, Traits};
 pub use domain::{Domain, DomainCache, drive_hashes};
 pub(crate) use facts::forget_images;
 pub use keeper::{Keeper, Replace, Saving};

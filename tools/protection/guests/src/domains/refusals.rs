@@ -42,7 +42,7 @@ pub fn explain(refusal: &Refusal, name: &str, host: &str, root: &Path) -> Explan
         ),
         Refusal::LeftImage { image, successor } => (
             format!("its definition names {image}, but its latest writes are in {successor}, and would be lost"),
-            "define it with that image, or rename or delete that image to give its writes up".into(),
+            format!("define it with {successor}, or rename that file to give those writes up"),
         ),
         Refusal::UnexplainedDrive(drive) => (
             format!("its drive {drive} last had another image than its saved definition says, as after an external snapshot or a restore"),

@@ -221,9 +221,7 @@ impl Recovery {
         if !is_set_back || is_other_guest || request.kind == Kind::Registration {
             return Ok(());
         }
-        if standing != Standing::Different {
-            forget_images(&store, &key(&guest.id, guest.uuid.as_deref()));
-        }
+        forget_images(&store, &key(&guest.id, guest.uuid.as_deref()));
         let _lock = lock(&store)?;
         let mut history = self.history(&store, adapted)?;
         let description = adapted.subject.and_then(|subject| self.known[subject].description.as_ref());
