@@ -106,7 +106,7 @@ fn nothing_else_gets_the_block_while_it_is_written() {
 fn a_move_that_has_to_restart_after_its_write_leaks_no_block() {
     let (kit, watch, fs) = watched_mount();
     let file = fill_inode(&fs, make(&fs, "log"));
-    let evicted = before_block_write(&fs, &watch, |volume, _| _ = volume.meta.lock().evict(0));
+    let evicted = before_block_write(&fs, &watch, |volume, _| volume.meta.lock().evict(0));
     append(&fs, &file).expect("append");
     evicted.try_recv().expect("no block was written");
     assert!(fs.volume.meta.lock().pending_free.is_empty());
