@@ -25,6 +25,12 @@ for unit in $(cd integrations/systemd && find . -type f); do
 done
 install -D integrations/systemd-generator.sh "$lib/systemd/system-generators/luna-generator"
 
+# The profiles open the default ports. ufw looks for them only in /etc.
+if [ -d integrations/firewall ]; then
+    install -D -m 644 integrations/firewall/luna.xml "$lib/firewalld/services/luna.xml"
+    install -D -m 644 integrations/firewall/luna.ufw "$root/etc/ufw/applications.d/luna"
+fi
+
 # for the files that configure luna-snapshot@ and luna-send@, whatever the prefix
 install -d "$root/etc/luna"
 

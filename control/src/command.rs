@@ -75,6 +75,8 @@ pub enum Command {
     Restart(Vec<u8>),
     /// Like [`Self::Restart`], and adds a mount option for `resume`. Since release 0.5.0.
     RestartResuming(Vec<u8>, ResumeMode),
+    /// Like [`Self::Restart`], and adds these mount options. Since release 0.6.0.
+    RestartAdding(Vec<u8>, String),
     /// Changes a setting of the volume. Reply: [`Settings`](crate::status::Settings).
     Set {
         /// Name of the setting.
@@ -273,6 +275,7 @@ impl fmt::Display for Command {
             Self::FreezeVolume { ms } => write!(f, "freeze-volume {ms}"),
             Self::Restart(program) => f.write_str("restart ").and_then(|()| f.write_str(&hex(program))),
             Self::RestartResuming(program, mode) => write!(f, "restart-with {} {}", mode.daemon_option().unwrap_or_default(), hex(program)),
+            Self::RestartAdding(program, options) => write!(f, "restart-adding {} {}", hex(options.as_bytes()), hex(program)),
             Self::Sync => f.write_str("sync"),
             Self::Set { key, value } => write!(f, "set {key} {value}"),
             Self::Label(label) => write!(f, "label {label}"),
@@ -370,6 +373,10 @@ impl FromStr for Command {
             ("restart-with", Some(words)) => words
                 .split_once(' ')
                 .and_then(|(option, hex)| Some(Self::RestartResuming(parse_hex(hex)?, ResumeMode::of_option(option)?)))
+                .ok_or_else(|| ParseError::UnknownCommand(line.into()))?,
+            ("restart-adding", Some(words)) => words
+                .split_once(' ')
+                .and_then(|(options, hex)| Some(Self::RestartAdding(parse_hex(hex)?, String::from_utf8(parse_hex(options)?).ok()?)))
                 .ok_or_else(|| ParseError::UnknownCommand(line.into()))?,
             ("set", Some(words)) => words
                 .split_once(' ')
@@ -516,6 +523,7 @@ mod tests {
             (Command::Sync, "sync"),
             (Command::Restart(b"/l".to_vec()), "restart 2f6c"),
             (Command::RestartResuming(b"/l".to_vec(), ResumeMode::Auto), "restart-with x-luna.resume=auto 2f6c"),
+            (Command::RestartAdding(b"/l".to_vec(), "a,b".into()), "restart-adding 612c62 2f6c"),
             (Command::Set { key: "lease".into(), value: 12_000 }, "set lease 12000"),
             (Command::Label("my vms".into()), "label my vms"),
             (Command::Label(String::new()), "label "),

@@ -9,6 +9,9 @@ pub const SOCKETS: &str = "/run/luna/mounts";
 /// plugin, thus do not take it for the volume. umount(8) drops the last part of a type for which it finds no helper.
 pub const STANDALONE_FS_TYPE: &str = "fuse.luna.standalone";
 
+/// The TCP ports from which a mount without `listen=` takes one. The profiles in `integrations/firewall` open them.
+pub const PORTS: std::ops::RangeInclusive<u16> = 7450..=7469;
+
 /// The name of the memfd with the state of a restart. Commands recognize the restart by it.
 pub const STATE_FILE: &str = "luna-state";
 

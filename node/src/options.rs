@@ -2,6 +2,7 @@
 //!
 //! There is no configuration file: the other hosts read this host's addresses in its heartbeat on the LUN.
 
+use luna_control::names::PORTS;
 use luna_control::resume::ResumeMode;
 use luna_format::superblock::{COMPAT_DISCARD, COMPAT_UNSAFE_DISCARD, Superblock};
 pub use luna_fs::metadata::budget::CacheBudget;
@@ -183,14 +184,26 @@ impl MountOptions {
     }
 }
 
-/// Listens for other hosts.
-pub fn listen(at: Option<SocketAddr>) -> std::io::Result<TcpListener> {
-    if let Some(at) = at {
-        return TcpListener::bind(at);
+/// Listens on all addresses, on the first free one of [`PORTS`] from a place that `seed` chooses. If none is free, any port will do.
+///
+/// `avoided` has the port of a crashed daemon of this host. It must refuse connections, because that shows the crash to the other hosts.
+pub(crate) fn listen_on_default_port(seed: usize, avoided: &[u16]) -> std::io::Result<TcpListener> {
+    let ports = PORTS.cycle().skip(seed % PORTS.len()).take(PORTS.len());
+    ports.filter(|port| !avoided.contains(port)).find_map(|port| listen_on(port).ok()).map_or_else(|| listen_on(0), Ok)
+}
+
+fn listen_on(port: u16) -> std::io::Result<TcpListener> {
+    match TcpListener::bind((Ipv6Addr::UNSPECIFIED, port)) {
+        // It accepts IPv4 too, unless the kernel separates the two (net.ipv6.bindv6only).
+        Ok(both) if ipv6_v6only(&both).is_ok_and(|only| !only) => Ok(both),
+        Err(error) if error.kind() == std::io::ErrorKind::AddrInUse => Err(error),
+        _ => TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)),
     }
-    // accepts IPv4, too, unless the kernel has no IPv6 or separates the two (net.ipv6.bindv6only)
-    let both = TcpListener::bind((Ipv6Addr::UNSPECIFIED, 0)).ok().filter(|l| ipv6_v6only(l).is_ok_and(|only| !only));
-    both.map_or_else(|| TcpListener::bind((Ipv4Addr::UNSPECIFIED, 0)), Ok)
+}
+
+/// Whether a socket that is bound to `bound` is what `listen=wanted` asks for.
+pub fn is_listening_as_wanted(bound: SocketAddr, wanted: SocketAddr) -> bool {
+    bound.ip() == wanted.ip() && [0, bound.port()].contains(&wanted.port())
 }
 
 /// The addresses to announce for this listener, at most four. Contains a loopback address only if the listener is bound to it or the host

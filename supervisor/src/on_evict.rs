@@ -19,7 +19,7 @@ use std::{
     fs::File,
     io::{BufRead, BufReader, Write},
     os::fd::OwnedFd,
-    os::unix::process::CommandExt,
+    os::unix::process::{CommandExt, parent_id},
     path::{Path, PathBuf},
     process::{Child, Command, Stdio},
     sync::mpsc::{Sender, channel},
@@ -43,6 +43,8 @@ const READY: &str = "ready";
 const DAEMON_DIED: &str = "the daemon has crashed or was killed";
 /// After the daemon's death, the runner waits this long for a message that is still in the pipe.
 const LAST_MESSAGE_DELAY: Duration = Duration::from_secs(1);
+/// A runner that a restart has added is no child of the process that it watches, and so gets no signal.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The longest reason, in characters. All messages together must fit into the pipe, so that the daemon never blocks.
 const MAX_REASON_CHARS: usize = 500;
 /// A write to a pipe is atomic up to 4 KiB, so a daemon that is killed leaves no half line.
@@ -90,9 +92,18 @@ impl Runner {
     /// Starts the runner. It runs nothing unless [`Self::arm`] is called. Call this from the main thread, because the runner waits for the end of
     /// the thread that started it. Its output goes to `log`, or else to this process's stderr.
     pub fn start(program: &Path, dir: &Path, log: Option<&Path>) -> Result<Self> {
+        Self::start_watching(std::process::id(), program, dir, log)
+    }
+
+    /// Like [`Self::start`], for a daemon that a restart may replace: the mount lasts as long as its supervisor.
+    pub(crate) fn start_below_supervisor(program: &Path, dir: &Path) -> Result<Self> {
+        Self::start_watching(parent_id(), program, dir, None)
+    }
+
+    fn start_watching(pid: u32, program: &Path, dir: &Path, log: Option<&Path>) -> Result<Self> {
         let luna = std::env::current_exe().context("cannot find the luna executable")?;
         let start = |mut command: Command| {
-            command.args([COMMAND, &std::process::id().to_string()]).arg(program).arg(dir).env_remove("NOTIFY_SOCKET").current_dir("/");
+            command.args([COMMAND, &pid.to_string()]).arg(program).arg(dir).env_remove("NOTIFY_SOCKET").current_dir("/");
             if let Some(path) = log {
                 command.stderr(log::open(path)?);
             }
@@ -233,7 +244,11 @@ fn watch_daemon(daemon: u32, sender: Sender<Message>) -> Result<()> {
     rustix::process::set_parent_process_death_signal(Some(Signal::USR1))?;
     let watch = move || {
         while is_alive(daemon) {
-            signals.wait().for_each(drop);
+            if parent_id() == daemon {
+                signals.wait().for_each(drop);
+            } else {
+                std::thread::sleep(POLL_INTERVAL);
+            }
         }
         std::thread::sleep(LAST_MESSAGE_DELAY);
         let _ = sender.send(Message::Lost(DAEMON_DIED.into()));

@@ -21,7 +21,7 @@ mount -t devpts -o newinstance,ptmxmode=666,mode=620 devpts "$root/dev/pts"
 ln -s pts/ptmx "$root/dev/ptmx"
 ln -s /proc/self/fd "$root/dev/fd"
 cp -a "$disk" "$root/dev/"
-ln -s "../${disk##*/}" "$root/dev/mapper/mpatha"
+for name in mpatha WWID; do ln -s "../${disk##*/}" "$root/dev/mapper/$name"; done
 # as `make install` does
 touch "$root/usr/local/sbin/luna"
 mount --bind "$luna" "$root/usr/local/sbin/luna"

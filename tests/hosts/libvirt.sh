@@ -24,7 +24,7 @@ virtlogd --daemon --pid-file /run/virtlogd.pid
 # Most simulated hosts have no systemd.
 cat >/usr/local/sbin/systemctl <<'END'
 #!/bin/bash
-[ "$*" = "restart libvirtd" ] || { echo "only 'systemctl restart libvirtd' works here" >&2; exit 1; }
+[ "$*" = "restart libvirtd" ] || [ "$*" = "try-restart libvirtd virtqemud" ] || { echo "only 'systemctl restart libvirtd' works here" >&2; exit 1; }
 if [ -e /run/libvirtd.pid ]; then
     pid=$(cat /run/libvirtd.pid)
     kill "$pid"

@@ -1,7 +1,7 @@
 //! Throwaway copies of this machine (`tests/machine/run.sh`), for tests that install packages or boot systemd.
 
-use crate::{Result, luna_bin, proc::finish, run_in};
-use anyhow::{Context, ensure};
+use crate::{Result, luna_bin, proc::finish};
+use anyhow::Context;
 use std::{
     fs,
     path::{Path, PathBuf},
@@ -64,9 +64,5 @@ impl Drop for Shared {
 pub fn documented_fstab_line() -> Result<String> {
     let page = fs::read_to_string(tree().join("docs/install.md"))?;
     let line = page.lines().find(|l| l.starts_with("LABEL=vms ")).context("no line for fstab in docs/install.md")?;
-    ensure!(
-        run_in(&tree(), "grep", &["-c", "-xF", line, "README.md"]).is_ok(),
-        "README.md has another line for fstab than docs/install.md"
-    );
     Ok(line.to_owned())
 }

@@ -48,7 +48,8 @@ fn execute(mount: &Arc<MountState>, line: &str, client: &UnixStream) -> String {
         Command::PauseMetadata { ms } => reply::line(pause_metadata(mount, Duration::from_millis(ms), client)),
         Command::FreezeVolume { ms } => reply::line(crate::commands::freeze::freeze(mount, Duration::from_millis(ms), client)),
         Command::Restart(program) => restart(mount, program, None, client),
-        Command::RestartResuming(program, mode) => restart(mount, program, mode.daemon_option(), client),
+        Command::RestartResuming(program, mode) => restart(mount, program, mode.daemon_option().map(String::from), client),
+        Command::RestartAdding(program, options) => restart(mount, program, Some(options), client),
         Command::Sync => reply::line(crate::commands::freeze::sync(mount, client)),
         Command::Set { key, value } => reply::line(set(mount, &key, value)),
         Command::Label(label) => reply::line(crate::commands::label::set(mount, &label)),
@@ -87,6 +88,6 @@ fn execute(mount: &Arc<MountState>, line: &str, client: &UnixStream) -> String {
 }
 
 /// Unless the request is refused here, the reply comes later.
-fn restart(mount: &MountState, program: Vec<u8>, resume_option: Option<&'static str>, client: &UnixStream) -> String {
-    mount.restarts.request(OsString::from_vec(program).into(), resume_option, client).err().map(reply::failure).unwrap_or_default()
+fn restart(mount: &MountState, program: Vec<u8>, options: Option<String>, client: &UnixStream) -> String {
+    mount.restarts.request(OsString::from_vec(program).into(), options, client).err().map(reply::failure).unwrap_or_default()
 }

@@ -68,6 +68,8 @@ pub(crate) struct MembershipScan {
     keys: Keys,
     /// The state of all slots; empty on a new volume.
     pub(crate) slots: Vec<SlotState>,
+    /// The ports of earlier daemons of this host that have not been recovered yet.
+    pub(crate) former_ports: Vec<u16>,
     /// The result of [`check_live_hosts`].
     without_key: OnceLock<Vec<String>>,
 }
@@ -91,16 +93,33 @@ pub(crate) fn scan_members(disk: &dyn Disk, volume: VolumeId, sb: &Superblock, m
     let Some(record) = cluster::newest_record(&layout, &log) else {
         let settings = Settings::default();
         let keys = Keys::default();
-        return Ok(MembershipScan { settings, is_new: true, keys, slots: Vec::new(), without_key: OnceLock::new() });
+        return Ok(MembershipScan {
+            settings,
+            is_new: true,
+            keys,
+            slots: Vec::new(),
+            former_ports: Vec::new(),
+            without_key: OnceLock::new(),
+        });
     };
     let own = host_id(me);
     let state_of = |slot: Slot| record.slots[usize::from(slot)].state;
     let may_write = |slot: Slot| matches!(state_of(slot), SLOT_MEMBER | SLOT_JOINED | SLOT_EVICTED);
-    let theirs = beats(disk, &layout)?.into_iter().filter(|(slot, b)| may_write(*slot) && b.host_id != own);
-    let others = theirs.map(|(slot, b)| (record.slots[usize::from(slot)].nonce, untext(&b.name))).collect();
+    let writers = beats(disk, &layout)?.into_iter().filter(|(slot, _)| may_write(*slot));
+    let (former, theirs): (Vec<_>, Vec<_>) = writers.partition(|(_, b)| b.host_id == own);
+    let others = theirs.into_iter().map(|(slot, b)| (record.slots[usize::from(slot)].nonce, untext(&b.name))).collect();
+    let port_of = |beat: &Beat| untext(&beat.addresses[0]).parse().ok().map(|address: std::net::SocketAddr| address.port());
+    let former_ports = former.iter().filter_map(|(_, beat)| port_of(beat)).collect();
     let past = record.slots.iter().filter(|s| s.host_id == own).map(|s| s.nonce).collect();
     let keys = Keys { others, past, ..Keys::default() };
-    Ok(MembershipScan { settings: record.settings, is_new: false, keys, slots: record.slots.to_vec(), without_key: OnceLock::new() })
+    Ok(MembershipScan {
+        settings: record.settings,
+        is_new: false,
+        keys,
+        slots: record.slots.to_vec(),
+        former_ports,
+        without_key: OnceLock::new(),
+    })
 }
 
 /// Returns the names of live members without a reservation key: if this host reserved the LUN, their writes would fail. Call it after the claim
@@ -407,6 +426,7 @@ mod tests {
         write(1);
         let free = <SlotState as zerocopy::FromZeros>::new_zeroed();
         let scan = MembershipScan {
+            former_ports: Vec::new(),
             settings: Settings::default(),
             is_new: false,
             keys: Keys::default(),

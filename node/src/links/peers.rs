@@ -117,6 +117,8 @@ pub struct Peers {
     own_addresses: Mutex<Vec<String>>,
     /// A copy of the listening socket, which keeps the port open during a restart.
     pub(crate) listener: Mutex<Option<std::net::TcpListener>>,
+    /// The socket that the network thread is to listen on instead.
+    pub(crate) next_listener: Mutex<Option<std::net::TcpListener>>,
 }
 
 impl Peers {
@@ -136,6 +138,7 @@ impl Peers {
             counters: Counters::default(),
             own_addresses: Mutex::default(),
             listener: Mutex::default(),
+            next_listener: Mutex::default(),
         })
     }
 

@@ -45,6 +45,13 @@ const KEY_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 pub(super) type Started = (Arc<MountState>, Receiver<JoinResult>, Receiver<()>);
 
+/// A mount gets the same default port each time, and rarely that of another mount on this host.
+pub(super) fn listen(options: &MountOptions, volume_id: VolumeId, former_ports: &[u16]) -> Result<TcpListener, NodeError> {
+    let seed = volume_id.iter().chain(options.name.as_bytes()).map(|byte| usize::from(*byte)).sum();
+    let listener = options.listen.map_or_else(|| options::listen_on_default_port(seed, former_ports), TcpListener::bind);
+    listener.map_err(NodeError::system("cannot listen for other hosts (--listen)"))
+}
+
 /// Starts the membership core, the router and their threads.
 pub(super) fn start_cluster(
     options: MountOptions,

@@ -37,12 +37,12 @@ use crate::devices::claim::{self, ClusterContext};
 use crate::devices::descriptors::Descriptors;
 use crate::devices::luns::{self, HeldLuns, ReleaseOnDrop};
 use crate::error::NodeError;
-use crate::options::{self, MountOptions};
+use crate::options::MountOptions;
 use crate::state::MountState;
 use crate::state::ending::Ending;
 use crossbeam_channel::Receiver;
 use file_system::{create_fs, mount_fs, start_mail};
-use join::{join, reconnect_with_name, start_cluster, store_fence_setting, use_newest_level};
+use join::{join, listen, reconnect_with_name, start_cluster, store_fence_setting, use_newest_level};
 use leave::{leave, limit_unmount_time, stop_watchdog_when_idle};
 use luna_cluster as cluster;
 use luna_format::superblock::COMPAT_NEWEST_LEVEL;
@@ -125,7 +125,7 @@ fn mount_once(mut options: MountOptions, interrupted: Option<&Interrupted<'_>>) 
     if want > have {
         return Err(NodeError::TooSmall { want, have });
     }
-    let listener = options::listen(options.listen).map_err(NodeError::system("cannot listen for other hosts (--listen)"))?;
+    let listener = listen(&options, volume_id, &found.former_ports)?;
     let (mount, joined, left) = start_cluster(options, (volume_id, sb, nonce), Arc::clone(&unnamed), listener, &held.0)?;
     mount.host.post(RouterInput::Cluster(cluster::Input::Doubts(provenance.doubts())));
     let may_fence = held.0.has_reservation() || !held.0.has_shared_disk();

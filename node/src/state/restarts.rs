@@ -10,8 +10,8 @@ use std::sync::{Arc, OnceLock};
 pub struct RestartRequest {
     /// The new executable.
     pub program: PathBuf,
-    /// The mount option that turns on `resume` for the new daemon.
-    pub resume_option: Option<&'static str>,
+    /// The mount options to add for the new daemon, separated by commas.
+    pub options: Option<String>,
     /// The command that waits for the reply.
     pub client: UnixStream,
     is_running: Arc<AtomicBool>,
@@ -34,13 +34,13 @@ pub(crate) struct Restarts {
 
 impl Restarts {
     /// The listener replies to the client.
-    pub(crate) fn request(&self, program: PathBuf, resume_option: Option<&'static str>, client: &UnixStream) -> Result<(), &'static str> {
+    pub(crate) fn request(&self, program: PathBuf, options: Option<String>, client: &UnixStream) -> Result<(), &'static str> {
         let listener = self.listener.get().ok_or("the daemon is still starting; try again")?;
         let client = client.try_clone().map_err(|_| "the daemon has no free file descriptor")?;
         if self.is_running.swap(true, Ordering::SeqCst) {
             return Err("another restart is in progress");
         }
-        listener(RestartRequest { program, resume_option, client, is_running: Arc::clone(&self.is_running) });
+        listener(RestartRequest { program, options, client, is_running: Arc::clone(&self.is_running) });
         Ok(())
     }
 

@@ -8,6 +8,7 @@ use anyhow::{Context, Result, ensure};
 use luna_client::escape::escaped;
 use luna_client::failure::one_line;
 use luna_control::names::STATE_FILE;
+use luna_control::resume::ResumeMode;
 use luna_node::Descriptors;
 use luna_node::MountedHost;
 use luna_node::mount::restart::{RestartRequest, Restarter, SavedMount};
@@ -127,7 +128,7 @@ impl Process {
     }
 
     fn arguments_for(&self, request: &RestartRequest) -> Vec<OsString> {
-        let added = request.resume_option.into_iter().flat_map(|option| ["-o".into(), option.into()]);
+        let added = request.options.iter().flat_map(|options| ["-o".into(), options.into()]);
         self.arguments.iter().cloned().chain(added).collect()
     }
 
@@ -145,8 +146,10 @@ impl Process {
         self.pass_on(&mut descriptors)?;
         let order =
             Order { arguments: self.arguments_for(request), previous_version: self.version.into(), paused_at_ms: saved.paused_at_ms };
+        let adds_resume =
+            request.options.iter().flat_map(|options| options.split(',')).any(|option| ResumeMode::of_option(option).is_some());
         // An earlier supervisor can neither take a new mirror nor replace itself, so this process becomes a second one below it.
-        let needs_new_supervisor = request.resume_option.is_some() && !has_current_supervisor();
+        let needs_new_supervisor = adds_resume && !has_current_supervisor();
         if let Some(supervisor) = self.supervisor.as_ref().filter(|_| !needs_new_supervisor) {
             supervisor.send_with(&Message::HandOver(order), &descriptors)?;
             signal_hook::low_level::exit(0);

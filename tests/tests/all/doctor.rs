@@ -1,6 +1,7 @@
-//! `luna doctor` on real mounts. Unit tests of the command have the findings of each check.
+//! `luna doctor` and `luna setup` on real mounts. Unit tests of the command have the findings of each check.
 
 use anyhow::{Context, ensure};
+use luna_tests::copied_machine::Shared;
 use luna_tests::{Cluster, Result, Setup, wait_until};
 use rustix::process::Signal;
 use serde_json::Value;
@@ -56,4 +57,13 @@ fn an_unreachable_lun_does_not_block_the_command() -> Result {
     // The abandoned search keeps the mount busy until the LUN has answered it.
     wait_until("the host is unmounted", Duration::from_secs(60), || c.umount(n).is_ok())?;
     c.finish()
+}
+
+#[test]
+fn setup_closes_the_gaps_of_a_mount_in_use_and_reports_conflicts() -> Result {
+    let shared = Shared::new("setup")?;
+    shared.make_packages("", "1-1")?;
+    let output = shared.run("setup.sh")?;
+    ensure!(output.code == 0 && output.out.ends_with("passed\n"), "{}{}", output.out, output.err);
+    Ok(())
 }

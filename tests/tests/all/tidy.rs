@@ -38,7 +38,8 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("tools/protection/schedule", &["guests", "client", "lun", "format"]),
     ("tools/ha/core", &[]),
     ("tools/ha/service", &["ha-core", "guests", "replication", "client", "control", "sys"]),
-    ("tools/monitoring/health", &["ha", "protect", "client", "control", "replication", "label", "lun", "sys", "format"]),
+    ("tools/setup", &["guests", "client", "control", "lun"]),
+    ("tools/monitoring/health", &["setup", "ha", "protect", "client", "control", "replication", "label", "lun", "sys", "format"]),
     ("tools/monitoring/web", &["health", "ha", "protect", "client", "control"]),
     ("tools/protection/replication", &["ha-core", "guests", "recovery", "client", "control", "lun", "format"]),
     ("tools/csi", &["client", "control", "sys", "format"]),
@@ -50,6 +51,7 @@ const ARROWS: &[(&str, &[&str])] = &[
         &[
             "web",
             "health",
+            "setup",
             "ha",
             "schedule",
             "protect",

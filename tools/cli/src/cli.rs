@@ -10,7 +10,7 @@ use std::path::PathBuf;
 
 /// Luna is a cluster file system for VM disk images on shared storage.
 ///
-/// Create a volume once with `luna mkfs`, then run `luna mount` on every host. No cluster configuration is needed, because the hosts
+/// Create a volume once with `luna mkfs`, then run `luna setup` on every host. No cluster configuration is needed, because the hosts
 /// discover each other through the LUN.
 #[derive(Debug, Parser)]
 #[command(name = "luna", version = crate::version::VERSION, max_term_width = 100)]
@@ -28,6 +28,8 @@ pub enum Command {
     Certify(cmd::certify::CertifyArgs),
     /// Create a volume on one or more LUNs
     Mkfs(cmd::mkfs::MkfsArgs),
+    /// Prepare this host to run VMs from a volume, now and after every boot
+    Setup(cmd::setup::SetupArgs),
     /// Mount a volume on this host
     Mount(cmd::mount_args::MountArgs),
     /// Unmount a volume and leave its cluster

@@ -14,7 +14,7 @@ struct Group {
 const GROUPS: [Group; 7] = [
     Group {
         heading: "Volumes",
-        commands: &["mkfs", "mount", "umount", "restart", "grow", "trim", "freeze", "volume", "resignature", "tune"],
+        commands: &["mkfs", "setup", "mount", "umount", "restart", "grow", "trim", "freeze", "volume", "resignature", "tune"],
     },
     Group { heading: "Disk images", commands: &["import", "attach", "detach", "limit", "quota", "undelete"] },
     Group { heading: "Snapshots and clones", commands: &["snapshot", "clone", "rollback", "diff", "du", "split", "defrag"] },

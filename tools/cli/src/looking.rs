@@ -33,7 +33,13 @@ pub fn guard(command: &Command, matches: &ArgMatches, words: &[OsString]) {
 fn leaves_files_to_children(command: &Command) -> bool {
     matches!(
         command,
-        Command::Status(_) | Command::Top(_) | Command::Events(_) | Command::Web(_) | Command::Doctor(_) | Command::ServeMetrics { .. }
+        Command::Status(_)
+            | Command::Top(_)
+            | Command::Events(_)
+            | Command::Web(_)
+            | Command::Doctor(_)
+            | Command::Setup(_)
+            | Command::ServeMetrics { .. }
     )
 }
 
@@ -57,6 +63,7 @@ fn only_looks(command: &Command, matches: &ArgMatches) -> bool {
         Command::Quota(args) => args.size.is_none() && args.files.is_none() && !args.remove,
         // Without a setting, `tune` only reads the status of the daemon. `fsck` and `certify` use no mount.
         Command::Tune(_) | Command::Fsck(_) | Command::Certify(_) | Command::Mkfs(_) | Command::Resignature(_) | Command::Wreck(_) => false,
+        Command::Setup(_) => false,
         Command::Mount(_) | Command::Umount(_) | Command::Restart(_) | Command::ConfirmDead(_) | Command::Detach(_) => false,
         Command::Snapshot(_) | Command::Clone(_) | Command::Rollback(_) | Command::Split(_) | Command::Defrag(_) => false,
         Command::Grow(_) | Command::Trim(_) | Command::Freeze(_) | Command::Import(_) | Command::Export(_) | Command::Receive(_) => false,

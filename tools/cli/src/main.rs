@@ -106,6 +106,7 @@ fn luna(args: &[OsString]) -> u8 {
 fn run(command: Command) -> anyhow::Result<()> {
     match command {
         Command::Mkfs(a) => cmd::mkfs::run(&a),
+        Command::Setup(a) => cmd::setup::run(&a),
         Command::Mount(a) => cmd::mount::run(a),
         Command::ConfirmDead(a) => cmd::confirm_dead::run(&a),
         Command::Fsck(_)

@@ -1,6 +1,7 @@
 //! Parses the options of `mount -o`.
 
 use anyhow::{Context, Result, bail, ensure};
+use luna_client::{fstab, system};
 use luna_control::resume::ResumeMode;
 use luna_node::options::{CacheBudget, DiscardMode};
 use luna_sys::lane::MAX_LANES;
@@ -128,22 +129,13 @@ pub struct Settings {
 
 /// Parses the options of `-o`.
 pub fn settings(options: &[String]) -> Result<Settings> {
-    let mut settings = Settings::default();
-    split(options)?.iter().try_for_each(|option| settings.apply(option))?;
-    Ok(settings)
+    Settings::default().with(options)
 }
 
-/// The single options in these lists. As for mount(8), a comma between double quotes separates nothing, even if the caller has split the list there.
+/// The single options in these lists, even if the caller has split them between quotes. `on_evict` gets its default program.
 pub fn split(lists: &[String]) -> Result<Vec<String>> {
-    let text = lists.join(",");
-    let mut is_quoted = false;
-    let is_separator = |character| {
-        is_quoted ^= character == '"';
-        character == ',' && !is_quoted
-    };
-    let options = text.split(is_separator).map(str::trim).filter(|option| !option.is_empty()).map(str::to_owned).collect();
-    ensure!(!is_quoted, "the mount options '{text}' lack a closing quote");
-    Ok(options)
+    let complete = |option: String| if option == "on_evict" { format!("on_evict={}", system::stop_vms().display()) } else { option };
+    Ok(fstab::split_options(&lists.join(","))?.into_iter().map(complete).collect())
 }
 
 fn unquoted(value: &str) -> &str {
@@ -157,6 +149,12 @@ fn is_unknown_to_earlier_releases(option: &str) -> bool {
 /// An option as the command line of a daemon has it, which an earlier release must accept after a downgrade.
 pub fn for_daemon(option: &str) -> String {
     if is_unknown_to_earlier_releases(option) { format!("{HIDING_PREFIX}{option}") } else { option.to_owned() }
+}
+
+/// An option of a daemon as the user would write it.
+pub fn for_user(option: &str) -> &str {
+    let is_hidden = |plain: &&str| is_unknown_to_earlier_releases(plain) || ResumeMode::of_option(plain).is_some();
+    option.strip_prefix(HIDING_PREFIX).filter(is_hidden).unwrap_or(option)
 }
 
 fn is_for_other_programs(option: &str) -> bool {
@@ -173,13 +171,47 @@ pub fn supported_security_options(settings: &Settings, warn: fn(&str)) -> Vec<St
 }
 
 impl Settings {
+    /// The settings without those that the kernel enforces.
+    pub fn of_daemon(&self) -> Self {
+        Self {
+            read_only: false,
+            suid: false,
+            dev: false,
+            noexec: false,
+            nosymfollow: false,
+            remount: false,
+            bind: false,
+            security_options: Vec::new(),
+            ..self.clone()
+        }
+    }
+
+    /// Those of `options` that a daemon with these settings does not have. Of several for one setting, the last counts.
+    pub fn lacking(&self, options: &[String]) -> Result<Vec<String>> {
+        let wanted = self.with(options)?.of_daemon();
+        let mut lacking = Vec::new();
+        for option in split(options)? {
+            let single = std::slice::from_ref(&option);
+            if self.with(single)?.of_daemon() != self.of_daemon() && wanted.with(single)?.of_daemon() == wanted {
+                lacking.push(option);
+            }
+        }
+        Ok(lacking)
+    }
+
+    fn with(&self, options: &[String]) -> Result<Self> {
+        let mut settings = self.clone();
+        split(options)?.iter().try_for_each(|option| settings.apply(option))?;
+        Ok(settings)
+    }
+
     /// Applies a single option.
     pub fn apply(&mut self, word: &str) -> Result<()> {
         if let Some(mode) = ResumeMode::of_option(word) {
             self.resume = mode;
             return Ok(());
         }
-        let word = word.strip_prefix(HIDING_PREFIX).filter(|option| is_unknown_to_earlier_releases(option)).unwrap_or(word);
+        let word = for_user(word);
         match word.split_once('=').map(|(key, value)| (key, unquoted(value))) {
             Some(("lun", v)) if self.more_luns.iter().any(|known| known == v) => {}
             Some(("lun", v)) => self.more_luns.push(v.into()),
@@ -292,6 +324,14 @@ mod tests {
         for bad in ["disc", "name", "size=3", "fence=none", "preempt_abort=2", "noacl", "context=", "comment=\"a"] {
             assert!(settings(&words(bad)).is_err(), "{bad}");
         }
+    }
+
+    #[test]
+    fn only_options_that_change_the_daemon_are_lacking() {
+        let running = settings(&words("discard,name=a,on_evict")).expect("all known");
+        let lacking = |line: &str| running.lacking(&words(line)).expect("all known").join(",");
+        assert_eq!(lacking("_netdev,noexec,nodiscard,discard,on_evict=/usr/libexec/luna/stop-vms"), "");
+        assert_eq!(lacking("cache=1G,name=a,cache=2G,nodiscard"), "cache=2G,nodiscard");
     }
 
     #[test]

@@ -109,7 +109,7 @@ pub fn ask_with_timeout<T: DeserializeOwned + Default>(dir: &Path, command: &Com
         }
         Err(AskError::Failed(error)) => Err(reported_error(dir, &error)),
         // A dying successor may still hold the socket.
-        Err(AskError::Empty) if matches!(command, Command::Restart(_) | Command::RestartResuming(..)) => {
+        Err(AskError::Empty) if matches!(command, Command::Restart(_) | Command::RestartResuming(..) | Command::RestartAdding(..)) => {
             bail!("the daemon of {} has exited during the restart; see 'luna status'", escaped(dir))
         }
         Err(e @ (AskError::Empty | AskError::NotJson(_))) => {

@@ -1,7 +1,7 @@
 //! The lines of `/etc/fstab` that mount Luna volumes.
 
 use crate::mounts;
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use std::{
     ffi::OsString,
     os::unix::ffi::OsStringExt,
@@ -47,9 +47,26 @@ pub fn mount_points() -> Result<Vec<PathBuf>> {
     Ok(read_text()?.split(|byte| *byte == b'\n').filter_map(mount_point).collect())
 }
 
+/// The file of the table.
+pub fn path() -> PathBuf {
+    std::env::var_os("LIBMOUNT_FSTAB").unwrap_or_else(|| "/etc/fstab".into()).into()
+}
+
+/// The single options in a list. As for mount(8), a comma between double quotes separates nothing.
+pub fn split_options(list: &str) -> Result<Vec<String>> {
+    let mut is_quoted = false;
+    let is_separator = |character| {
+        is_quoted ^= character == '"';
+        character == ',' && !is_quoted
+    };
+    let options = list.split(is_separator).map(str::trim).filter(|option| !option.is_empty()).map(str::to_owned).collect();
+    ensure!(!is_quoted, "the mount options '{list}' lack a closing quote");
+    Ok(options)
+}
+
 /// The content of the table; empty if there is none.
 pub fn read_text() -> Result<Vec<u8>> {
-    let path = PathBuf::from(std::env::var_os("LIBMOUNT_FSTAB").unwrap_or_else(|| "/etc/fstab".into()));
+    let path = path();
     match std::fs::read(&path) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(Vec::new()),
         text => text.with_context(|| format!("cannot read {}", path.display())),

@@ -77,6 +77,9 @@ pub fn resume(
     mount.disks.table.lock().disks = disks;
     readiness::begin(&mount);
     mount.host.post(RouterInput::Commit);
+    if let Some(wanted) = mount.options.listen {
+        crate::links::network::follow_option(&mount.peers, wanted);
+    }
     let fuse = Arc::new(session.start(&fs, &mount.options.dir).map_err(takeover_error)?);
     let _ = mount.disks.file_system.set(fuse.device().to_owned());
     start_background(&mount)?;

@@ -4,6 +4,7 @@ mod failures;
 mod fencing;
 pub(crate) mod guests;
 pub(crate) mod kit;
+mod options;
 mod processes;
 mod refusals;
 mod releases;

@@ -5,7 +5,7 @@ use anyhow::{Result, ensure};
 use clap::Args;
 use luna_certify::Remark;
 use luna_health::doctor::{self, Finding, HeldVolume, State};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 /// Findings that `luna mount` prints at most.
 const MAX_HINTS: usize = 3;
@@ -19,7 +19,7 @@ The exit status is 1 if any finding is 'bad', and 0 otherwise.
 Examples:
   luna doctor                        this host and all its Luna mounts
   luna doctor /srv/vms               one mount
-  luna doctor /dev/mapper/mpatha     a LUN, before the first mount
+  luna doctor /dev/mapper/WWID       a LUN, before the first mount
   luna doctor --json | jq '.[] | select(.state != \"ok\")'";
 
 /// Arguments of `luna doctor`.
@@ -37,7 +37,7 @@ pub struct DoctorArgs {
 /// Runs the command.
 pub fn run(args: &DoctorArgs) -> Result<()> {
     ensure!(rustix::process::geteuid().is_root(), "luna doctor needs root to query the daemons and the block devices");
-    let all = doctor::examine(args.target.as_deref(), held_volumes(), fstab_check::failing_lines())?;
+    let all = examine(args.target.as_deref())?;
     if args.json {
         println!("{}", serde_json::to_string_pretty(&all)?);
     } else {
@@ -47,6 +47,11 @@ pub fn run(args: &DoctorArgs) -> Result<()> {
         std::process::exit(1);
     }
     Ok(())
+}
+
+/// The results of all checks.
+pub fn examine(target: Option<&Path>) -> Result<Vec<Finding>> {
+    doctor::examine(target, held_volumes(), fstab_check::failing_lines())
 }
 
 /// Prints what is wrong with the LUN of a mount, if it is a SAN disk. Reads only sysfs.

@@ -7,11 +7,12 @@ use crate::mount_options::{self, Settings};
 use anyhow::{Context, Result, bail, ensure};
 use luna_client::fstab::{self, FstabEntry};
 use luna_client::luns::find;
-use luna_client::{daemon, failure, mounts};
+use luna_client::{daemon, failure, mounts, paste};
 use luna_control::{Status, state::MemberState};
 use luna_format::cluster::FENCE_EXACT;
 use luna_health::doctor::{Finding, State};
 use luna_lun::{LunSpec, device};
+use luna_setup::fstab::subject;
 use luna_supervisor::on_evict;
 use std::collections::HashMap;
 use std::io::ErrorKind;
@@ -65,7 +66,7 @@ fn start_checks(tasks: Vec<Task>) {
     }
 }
 
-/// One finding for each line that would fail.
+/// One finding for each line that would fail, and for each that differs from its running mount.
 pub(super) fn failing_lines() -> Vec<Finding> {
     let text = fstab::read_text().unwrap_or_default();
     let mut findings = Vec::new();
@@ -76,6 +77,7 @@ pub(super) fn failing_lines() -> Vec<Finding> {
         if let Some(error) = fstab::syntax_error(&readable) {
             findings.push(finding(State::Bad, readable.split_ascii_whitespace().nth(1).unwrap_or_default(), number, &error));
         } else if let Some(entry) = fstab::parse(line).pop() {
+            findings.extend(difference(&entry, number));
             let (sender, outcome) = mpsc::channel();
             let state = if mounts_at_boot(&entry) { State::Bad } else { State::Warn };
             running.push((state, entry.dir.display().to_string(), number, outcome));
@@ -108,6 +110,33 @@ fn finding(state: State, dir: &str, number: u32, reason: &str) -> Finding {
         why: reason.into(),
         advice: "correct this before the next boot, then run: systemctl daemon-reload".into(),
     }
+}
+
+/// Both directions matter: an option that is only in fstab has no effect yet, and one that is only in the mount ends with it.
+fn difference(entry: &FstabEntry, number: u32) -> Option<Finding> {
+    let running = MountArgs::of_mount(&entry.dir)?;
+    let lacking = running.settings().ok()?.lacking(&[entry.options.to_str()?.to_owned()]).ok()?;
+    let mut unsaved = settings_of(entry).ok()?.lacking(&running.options_for_fstab().ok()?).ok()?;
+    unsaved.retain(|option| subject(option) != "log" && lacking.iter().all(|other| subject(other) != subject(option)));
+    let (found, why, advice) = if !lacking.is_empty() {
+        let options = lacking.join(",");
+        let advice = if lacking.iter().all(|option| luna_setup::restart_can_add(option)) {
+            format!("luna restart {} -o {}", paste::path(&entry.dir), paste::word(&options))
+        } else {
+            "migrate this host's VMs, then unmount the volume and mount it again".to_owned()
+        };
+        (
+            format!("line {number} of /etc/fstab has {options}, but the running mount does not"),
+            "that has no effect until the next mount",
+            advice,
+        )
+    } else if !unsaved.is_empty() {
+        let found = format!("the running mount has {}, but line {number} of /etc/fstab does not", unsaved.join(","));
+        (found, "the next mount will differ", "add that to the line, then run: systemctl daemon-reload".to_owned())
+    } else {
+        return None;
+    };
+    Some(Finding { found, advice, ..finding(State::Warn, &entry.dir.display().to_string(), number, why) })
 }
 
 fn mounts_at_boot(entry: &FstabEntry) -> bool {
@@ -156,7 +185,10 @@ fn check(entry: &FstabEntry, claims: &Claims) -> Result<()> {
             luna_label::luns::open(&spec).with_context(|| format!("cannot open {lun}"))?;
         }
     }
-    check_source(source, status.as_ref())
+    check_source(source, status.as_ref())?;
+    // The check `setup` reports this for a mounted volume.
+    let gap = status.map_or_else(|| luna_setup::label_link(&luna_setup::Host::this(), source, &find::lun(source).ok()?), |_| None);
+    gap.map_or(Ok(()), |gap| bail!("{}; run: {}", gap.found, gap.actions().iter().flat_map(luna_setup::Action::lines).collect::<String>()))
 }
 
 fn check_paths(dir: &Path, settings: &Settings, is_mounted: bool) -> Result<()> {
@@ -198,7 +230,7 @@ fn check_other_lines(entry: &FstabEntry, settings: &Settings, claims: &Claims) -
 }
 
 fn check_addresses(entry: &FstabEntry, settings: &Settings) -> Result<()> {
-    let present = daemon::daemon(&entry.dir).and_then(|daemon| MountArgs::of_daemon(daemon.pid().cast_unsigned())?.settings().ok());
+    let present = MountArgs::of_mount(&entry.dir).and_then(|running| running.settings().ok());
     let own = present.as_ref().map(addresses).unwrap_or_default();
     for address in addresses(settings) {
         let port = if own.iter().any(|other| collide(other, &address)) { 0 } else { address.port() };
@@ -243,8 +275,7 @@ fn check_source(source: &str, status: Option<&Status>) -> Result<()> {
             device::check_not_single_path(path)?;
         }
     }
-    let disk = luna_label::luns::open(&spec).with_context(|| format!("cannot open {lun}"))?;
-    let (id, _) = luna_label::superblock::read_superblock(&*disk).with_context(|| format!("cannot read a volume on {lun}"))?;
+    let (id, _) = find::volume_of(&lun)?;
     let is_same = |status: &Status| find::uuid(&id).replace('-', "") == status.volume.id.replace('-', "");
     ensure!(status.is_none_or(is_same), "{source} holds another volume than the one that is mounted there now");
     Ok(())

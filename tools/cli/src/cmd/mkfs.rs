@@ -29,7 +29,7 @@ const MAX_CHECK_AGE: Duration = Duration::from_millis(500);
 /// Arguments of `luna mkfs`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
-  luna mkfs --label vms /dev/mapper/mpatha
+  luna mkfs --label vms /dev/mapper/WWID
   luna mkfs nbd://storage/vms")]
 pub struct MkfsArgs {
     #[arg(value_name = "LUN", help = super::LUN_HELP)]

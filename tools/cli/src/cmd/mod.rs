@@ -43,6 +43,7 @@ pub mod restart;
 pub mod rollback;
 pub mod serve;
 pub mod serve_metrics;
+pub mod setup;
 pub mod snapshot;
 pub mod split;
 pub mod status;

@@ -6,7 +6,7 @@ use clap::Parser;
 use luna_control::resume::ResumeMode;
 use std::ffi::{OsStr, OsString};
 use std::os::unix::{ffi::OsStrExt, fs::MetadataExt};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 const MOUNT_HELP: &str = "Mount options:
   ro                 Mount read-only, as a member of the cluster. If the LUN is read-only or a
@@ -40,9 +40,10 @@ const MOUNT_HELP: &str = "Mount options:
                      'luna doctor' explains the decision (default: noresume)
   resume_within=TIME Resume only within this time of the host's last heartbeat (default: 30s with
                      resume=auto, 10min with resume)
-  on_evict=PROGRAM   Program to run when this host has lost the volume for good. It receives the
-                     mount point and the reason. /usr/libexec/luna/stop-vms kills the VMs that use
-                     the volume, so that HA restarts them, and mounts it again from /etc/fstab
+  on_evict           When this host has lost the volume for good, kill the VMs that use it, so that
+                     HA restarts them, and mount it again from /etc/fstab
+  on_evict=PROGRAM   Run this program instead of /usr/libexec/luna/stop-vms. It receives the mount
+                     point and the reason
   x-luna.wait        In /etc/fstab, together with noauto: mount at boot as soon as the LUN appears,
                      however late. VMs wait for the mount, but logins do not
   fence_cmd=PROGRAM  Program that powers off a failed host. It receives the slot, host name and
@@ -74,11 +75,11 @@ The last two are stored as volume settings (see 'luna tune --help'). Loop device
 
 Examples:
   luna mount LABEL=vms /srv/vms
-  mount -t luna -o discard /dev/mapper/mpatha /srv/vms
+  mount -t luna -o discard /dev/mapper/WWID /srv/vms
   luna mount /dev/mapper/snapshot /mnt/restore -o standalone
 
-To mount the volume at boot, add a line like this to /etc/fstab:
-  LABEL=vms  /srv/vms  luna  discard,_netdev,noauto,x-luna.wait,x-systemd.mount-timeout=10min  0  0";
+To mount the volume at boot, run 'luna setup', or add a line like this to /etc/fstab:
+  LABEL=vms  /srv/vms  luna  discard,_netdev,noauto,x-luna.wait,x-systemd.mount-timeout=10min,on_evict  0  0";
 
 /// Arguments of `luna mount`.
 #[derive(Clone, Debug, clap::Args)]
@@ -91,7 +92,7 @@ pub struct MountArgs {
     /// Name of this host in the cluster [default: the system's host name]
     #[arg(long, value_name = "HOST")]
     pub name: Option<String>,
-    /// Address to listen on for connections from other hosts [default: all addresses, any free port]
+    /// Address to listen on for connections from other hosts [default: all addresses, a port from 7450 to 7469]
     #[arg(long, value_name = "ADDR:PORT")]
     pub listen: Option<String>,
     /// Comma-separated mount options; see below
@@ -130,15 +131,33 @@ impl MountArgs {
         DaemonCommand::try_parse_from(words).ok().map(|command| command.args).filter(|args| args.daemon || args.foreground)
     }
 
+    /// The arguments of the daemon that serves this mount point now.
+    pub fn of_mount(dir: &Path) -> Option<Self> {
+        Self::of_daemon(luna_client::daemon::daemon(dir)?.pid().cast_unsigned())
+    }
+
+    /// The options of a daemon that a line in fstab would need in order to repeat its mount.
+    pub fn options_for_fstab(&self) -> Result<Vec<String>> {
+        let default_name = format!("name={}", luna_lun::host::host_name());
+        let all = Vec::from_iter(self.all_options()?.iter().map(|option| mount_options::for_user(option).to_owned()));
+        let mut options = Settings::default().lacking(&all)?;
+        options.retain(|option| *option != default_name);
+        options.dedup();
+        Ok(options)
+    }
+
     /// The command line of a daemon with these arguments and their settings.
     pub fn for_daemon(&self, settings: &Settings) -> Result<Vec<OsString>> {
         let mut words: Vec<OsString> = vec!["mount".into(), "--daemon".into(), (&self.lun).into(), (&self.dir).into()];
         let given = mount_options::split(&self.options)?;
-        let others = given.iter().map(String::as_str).filter(|option| ResumeMode::of_option(option).is_none());
-        let options: Vec<String> = others.chain(settings.resume.daemon_option()).map(mount_options::for_daemon).collect();
+        let others =
+            given.iter().map(String::as_str).filter(|option| ResumeMode::of_option(option).is_none() && !option.starts_with("listen="));
+        // As a flag, the address would take precedence over one that a restart adds.
+        let listen = settings.listen.as_ref().map(|address| format!("listen={address}"));
+        let options: Vec<String> =
+            others.chain(listen.as_deref()).chain(settings.resume.daemon_option()).map(mount_options::for_daemon).collect();
         let flags = [
             ("--name", settings.name.as_ref().map(OsString::from)),
-            ("--listen", settings.listen.as_ref().map(OsString::from)),
             // A remount compares its options with the command line of the daemon.
             ("--log", self.log.as_deref().map(luna_client::mounts::absolute).transpose()?.map(OsString::from)),
             ("-o", (!options.is_empty()).then(|| options.join(",").into())),

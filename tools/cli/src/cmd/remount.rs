@@ -15,8 +15,7 @@ use rustix::mount::{MountFlags, mount_remount};
 pub fn run(args: &MountArgs) -> Result<()> {
     let mount = mounts::luna_at(&args.dir).context("cannot remount")?;
     let shown = path(&mount.dir);
-    let daemon = daemon::daemon(&mount.dir);
-    let Some(running) = daemon.and_then(|daemon| MountArgs::of_daemon(daemon.pid().cast_unsigned())) else {
+    let Some(running) = MountArgs::of_mount(&mount.dir) else {
         // This gives the better message in the usual cases: the daemon has exited, or the user is not root.
         daemon::connect(&mount.dir)?;
         bail!("cannot remount {shown}: its daemon is not visible from here; run the command on the host");
@@ -34,17 +33,14 @@ pub fn run(args: &MountArgs) -> Result<()> {
     };
     let options = args.all_options()?;
     for option in &options {
-        let before = daemon_settings(&wanted);
+        let before = wanted.of_daemon();
         wanted.apply(option)?;
-        let turns_on_resume = wanted.resume != before.resume && wanted.resume.daemon_option().is_some();
-        ensure!(
-            !turns_on_resume,
-            "cannot remount {shown}: the option '{option}' differs from the running mount; run: luna restart {shown} -o {option}"
-        );
-        ensure!(
-            daemon_settings(&wanted) == before,
-            "cannot remount {shown}: the option '{option}' differs from the running mount; to change it, unmount the volume and mount it again"
-        );
+        let advice = if luna_setup::restart_can_add(option) {
+            format!("run: luna restart {shown} -o {}", luna_client::paste::word(option))
+        } else {
+            "to change it, unmount the volume and mount it again".to_owned()
+        };
+        ensure!(wanted.of_daemon() == before, "cannot remount {shown}: the option '{option}' differs from the running mount; {advice}");
     }
     if wanted.standalone && !wanted.read_only {
         // mount(8) adds `rw` to a line of fstab that has only `standalone`.
@@ -67,21 +63,6 @@ pub fn run(args: &MountArgs) -> Result<()> {
         );
     }
     Ok(())
-}
-
-/// The settings without those that the kernel enforces.
-fn daemon_settings(settings: &Settings) -> Settings {
-    Settings {
-        read_only: false,
-        suid: false,
-        dev: false,
-        noexec: false,
-        nosymfollow: false,
-        remount: false,
-        bind: false,
-        security_options: Vec::new(),
-        ..settings.clone()
-    }
 }
 
 fn kernel_flags(settings: &Settings) -> MountFlags {

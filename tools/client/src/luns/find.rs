@@ -30,8 +30,8 @@ pub fn uuid(id: &[u8; 16]) -> String {
     format!("{}-{}-{}-{}-{}", &hex[..8], &hex[8..12], &hex[12..16], &hex[16..20], &hex[20..])
 }
 
-/// Replaces `LABEL=` and `UUID=` by the path of the device. Returns any other text unchanged.
-pub fn lun(text: &str) -> Result<String> {
+/// All devices with the volume that `LABEL=` or `UUID=` names. `None` for any other text.
+fn matching(text: &str) -> Result<Option<Vec<(PathBuf, Volume)>>> {
     let matches: Box<dyn Fn(&Volume) -> bool> = if let Some(label) = text.strip_prefix("LABEL=") {
         let label = unquoted(label).to_owned();
         Box::new(move |v| v.1 == label)
@@ -39,10 +39,33 @@ pub fn lun(text: &str) -> Result<String> {
         let id = unquoted(id).replace('-', "").to_lowercase();
         Box::new(move |v| uuid(&v.0).replace('-', "") == id)
     } else {
-        return Ok(text.to_owned());
+        return Ok(None);
     };
     let mut found: Vec<(PathBuf, Volume)> = volumes()?.into_iter().filter(|(_, v)| matches(v)).collect();
     found.sort();
+    Ok(Some(found))
+}
+
+/// The devices among which [`lun`] would choose.
+pub fn candidates(text: &str) -> Result<Vec<PathBuf>> {
+    Ok(matching(text)?.into_iter().flatten().map(|(path, _)| path).collect())
+}
+
+/// The id and the label of the volume on a LUN. This blocks while the LUN is unreachable.
+pub fn volume_of(lun: &str) -> Result<Volume> {
+    let disk = luna_label::luns::open(&lun.parse()?).with_context(|| format!("cannot open {lun}"))?;
+    let (id, superblock) = luna_label::superblock::read_superblock(&*disk).with_context(|| format!("cannot read a volume on {lun}"))?;
+    Ok((id, superblock.label_text()))
+}
+
+/// False if either LUN cannot be read.
+pub fn is_same_volume(one: &str, other: &str) -> bool {
+    one == other || matches!((volume_of(one), volume_of(other)), (Ok((id, _)), Ok((other_id, _))) if id == other_id)
+}
+
+/// Replaces `LABEL=` and `UUID=` by the path of the device. Returns any other text unchanged.
+pub fn lun(text: &str) -> Result<String> {
+    let Some(mut found) = matching(text)? else { return Ok(text.to_owned()) };
     if found.len() > 1 {
         found = without_copies(found, &|path| luna_label::devices::origin(&LunSpec::Path(path.to_owned())));
     }

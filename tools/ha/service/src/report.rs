@@ -14,7 +14,6 @@ use luna_guests::domains::{Explanation, explain};
 use luna_ha_core::{Cause, Condition, Hindrance, Obstacle, Outage, Priority, QUICK_RESTART_MS, RENEWAL_MS, Record, Settings};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use std::path::Path;
 
 /// A service renews nothing while a host is silent.
 const MAX_PRESENCE_AGE_MS: u64 = 4 * RENEWAL_MS;
@@ -180,14 +179,14 @@ fn cause_text(outage: &Outage) -> String {
 fn lack_text(lack: Lack, volume: &Volume) -> String {
     match lack {
         Lack::Service => {
-            "the service is not running; run 'systemctl enable --now luna-ha' there, or --drain a host that is to run no VMs".into()
+            "the service is not running, or has only just found the volume; run 'systemctl enable --now luna-ha' there, or --drain a host that is to run no VMs".into()
         }
         Lack::Libvirt => "libvirt does not answer; check 'virsh version' there".into(),
         Lack::Hook => "/etc/libvirt/hooks/qemu.d/luna is missing or outdated; install that of this release, and restart libvirt".into(),
-        Lack::LoadedHook => "libvirt was started before Luna's hook was installed; run 'systemctl restart libvirtd' there".into(),
+        Lack::LoadedHook => "libvirt was started before Luna's hook was installed; run 'systemctl try-restart libvirtd virtqemud' there".into(),
         Lack::OnEvict => {
-            let prefix = if Path::new("/usr/local/libexec/luna/stop-vms").exists() { "/usr/local" } else { "/usr" };
-            format!("the mount lacks the option on_evict={prefix}/libexec/luna/stop-vms; add it to /etc/fstab, and mount again")
+            let root = paste::path(&volume.root);
+            format!("the mount lacks the option on_evict; run 'luna restart {root} -o on_evict' there, and add it to /etc/fstab")
         }
         Lack::CurrentDaemon => format!("its daemon is of an earlier release; run 'luna restart {}' there", paste::path(&volume.root)),
     }

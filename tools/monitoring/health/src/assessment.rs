@@ -133,11 +133,17 @@ pub fn judged(status: &Reply<Status>, dir: &str) -> (Health, Vec<Problem>) {
 /// Like [`judged`], with the problems of high availability, protection and replication. This is the verdict of `luna status`.
 pub fn judged_with(dir: &Path, status: &Reply<Status>, readings: &Readings) -> (Health, Vec<Problem>) {
     let (health, mut problems) = judged(status, &dir.display().to_string());
-    problems.extend(readings.ha.problems(dir));
-    problems.extend(readings.protection.problems(dir));
-    problems.extend(replication::problems::find(&readings.replication));
+    problems.extend(problems_in(readings, dir));
     let (worst_problem, problems) = verdict::worst_first(problems);
     (health.max(worst_problem), problems)
+}
+
+/// The problems that the daemon knows nothing of.
+pub(crate) fn problems_in(readings: &Readings, dir: &Path) -> Vec<Problem> {
+    let mut problems = Vec::from_iter(readings.ha.problems(dir));
+    problems.extend(readings.protection.problems(dir));
+    problems.extend(replication::problems::find(&readings.replication));
+    problems
 }
 
 /// Reads the state from the LUN, without a daemon.

@@ -257,8 +257,7 @@ pub fn worst_first(mut all: Vec<Problem>) -> (Health, Vec<Problem>) {
     (all.first().map_or(Health::Ok, |p| p.health), all)
 }
 
-/// All problems except network problems, for which `luna doctor` has its own check.
-pub fn without_links(r: &Status, target: &str) -> Vec<Problem> {
+fn without_links(r: &Status, target: &str) -> Vec<Problem> {
     if r.standalone.is_some() {
         return standalone(r, target);
     }

@@ -9,6 +9,7 @@ use anyhow::{Context, Result, ensure};
 use luna_client::images::{Format, is_medium};
 use luna_client::vms::description::Layer;
 use roxmltree::{Document, Node};
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -47,6 +48,15 @@ fn pool_directory(host: &Host, pool: &str) -> Option<PathBuf> {
     let text = POOLS.iter().find_map(|directory| fs::read_to_string(host.root.join(directory).join(&file_name)).ok())?;
     let document = Document::parse(&text).ok()?;
     Some(child(document.descendants().find(|node| node.has_tag_name("target"))?, "path")?.text()?.into())
+}
+
+impl Host {
+    /// The names of libvirt's storage pools, each with its directory.
+    pub fn pools(&self) -> BTreeMap<String, Option<PathBuf>> {
+        let files = POOLS.iter().flat_map(|directory| entries(&self.root.join(directory)).unwrap_or_default());
+        let name_of = |file: PathBuf| Some(file.file_name()?.to_str()?.strip_suffix(".xml")?.to_owned());
+        files.filter_map(name_of).map(|name| (name.clone(), pool_directory(self, &name))).collect()
+    }
 }
 
 pub(crate) fn path_of(host: &Host, source: Node<'_, '_>) -> Option<PathBuf> {

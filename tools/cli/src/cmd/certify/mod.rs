@@ -60,7 +60,7 @@ The report contains the vendor, model, firmware, kernel and multipath settings, 
 Exit status: 0 verdict ok or warn, 3 verdict unsafe, 1 no verdict, 2 usage error.
 
 Examples:
-  luna certify /dev/mapper/mpatha --hosts 2 --report array.json
+  luna certify /dev/mapper/WWID --hosts 2 --report array.json
                   on both hosts; 'multipath -ll' shows the device name
   luna certify /dev/nvme0n1 --hosts 1 --time 1m
                   a quick test from one host

@@ -1,22 +1,17 @@
 //! Checks of how volumes are mounted at boot: by a line in `/etc/fstab`, by the `luna@` service, or by a mount unit.
 //!
-//! Invariant: these checks read configuration files only, so a mount that hangs cannot block them.
+//! Invariant: these checks never access a volume, so a mount that hangs cannot block them.
 
-use super::{
-    proxmox,
-    scene::{Finding, Scene, State, finding, text},
-};
+use super::scene::{Finding, Scene, State, finding};
 use luna_client::fstab::FstabEntry;
-use luna_client::manual::page;
-use luna_client::mounts;
+use luna_client::{mounts, paste};
 use luna_control::resume::{Resume, ResumeMode};
-use std::path::{Path, PathBuf};
+use luna_setup::fstab::BOOT_OPTIONS;
+use luna_setup::{Gap, Goal, Mounted, Remedy};
+use std::path::Path;
 
 /// Names that the kernel gives in the order in which it finds the devices.
 const CHANGING: [&str; 8] = ["sd", "vd", "xvd", "hd", "dm-", "nvme", "nbd", "loop"];
-/// The options of the fstab line in `docs/install.md`.
-const RECOMMENDED_OPTIONS: &str = "_netdev,noauto,x-luna.wait,x-systemd.mount-timeout=10min";
-const UNITS: &str = "etc/systemd/system";
 
 /// A line of `/etc/fstab` that mounts a Luna volume.
 struct FstabLine {
@@ -131,44 +126,9 @@ enum BootMount {
     },
 }
 
-fn files_in(dir: &Path) -> Vec<PathBuf> {
-    dir.read_dir().into_iter().flatten().flatten().map(|entry| entry.path()).collect()
-}
-
-/// The path that systemd has escaped as this part of a unit name. See systemd.unit(5).
-fn unit_path(escaped: &str) -> PathBuf {
-    let slashed = escaped.replace('-', "/");
-    let mut parts = slashed.split("\\x");
-    let mut bytes = parts.next().unwrap_or_default().as_bytes().to_vec();
-    for part in parts {
-        let (digits, rest) = part.split_at_checked(2).unwrap_or(("", part));
-        bytes.extend(u8::from_str_radix(digits, 16));
-        bytes.extend(rest.bytes());
-    }
-    String::from_utf8_lossy(&bytes).into_owned().into()
-}
-
-fn enabled_unit(scene: &Scene, dir: &Path) -> Option<BootMount> {
-    let units = scene.root.join(UNITS);
-    let is_target = |path: &PathBuf| path.extension().is_some_and(|end| end == "wants" || end == "requires");
-    let links = files_in(&units).into_iter().filter(is_target).flat_map(|target| files_in(&target));
-    let mounts_dir = |name: &String| match name.strip_prefix("luna@").and_then(|rest| rest.strip_suffix(".service")) {
-        Some(instance) => Path::new("/srv").join(unit_path(instance)) == dir,
-        None => name.strip_suffix(".mount").is_some_and(|path| Path::new("/").join(unit_path(path)) == dir),
-    };
-    let name = links.filter_map(|link| Some(link.file_name()?.to_str()?.to_owned())).find(mounts_dir)?;
-    let mut files = Vec::new();
-    for unit in [Some(name.as_str()), name.starts_with("luna@").then_some("luna@.service")].into_iter().flatten() {
-        files.push(units.join(unit));
-        files.extend(files_in(&units.join(format!("{unit}.d"))));
-    }
-    let settings = files.iter().map(|file| text(file) + "\n").collect();
-    Some(BootMount::Unit { name, settings })
-}
-
 fn boot_mount_of(scene: &Scene, dir: &Path) -> Option<BootMount> {
     let line = fstab_lines(scene).into_iter().find(|line| line.mounts_at_boot() && line.mounts_on(dir));
-    line.map(BootMount::Fstab).or_else(|| enabled_unit(scene, dir))
+    line.map(BootMount::Fstab).or_else(|| scene.host().mounting_unit(dir).map(|(name, settings)| BootMount::Unit { name, settings }))
 }
 
 /// A mounted volume should come back after a reboot, and return its freed space to the LUN.
@@ -184,40 +144,70 @@ pub(super) fn boot_mount(scene: &Scene) -> Vec<Finding> {
                 (.., false) => format!("UUID={}", volume.id),
                 _ => "LABEL=NAME".into(),
             };
-            let [device, escaped_dir] = [&device, &dir].map(|field| field.replace(' ', "\\040"));
-            let resume = scene.status().resume.as_ref().map(resume_options).unwrap_or_default();
-            let discard = if !scene.status().discard_is_unsafe && scene.status().discard == Some(true) { "discard," } else { "" };
-            let advice = format!("add this line to /etc/fstab: {device} {escaped_dir} luna {resume}{discard}{RECOMMENDED_OPTIONS} 0 0");
+            let mut options = scene.status().resume.as_ref().map(resume_options).unwrap_or_default();
+            let discards = !scene.status().discard_is_unsafe && scene.status().discard == Some(true);
+            options.extend(discards.then(|| "discard".to_owned()));
+            options.extend(BOOT_OPTIONS.map(String::from));
+            options.extend(runs_vms(scene).then(|| "on_evict".to_owned()));
+            let setup = format!("luna setup {} {}", paste::word(&device), paste::path(&mount.dir));
+            let advice =
+                format!("run \"{setup}\", or add this line to /etc/fstab: {}", luna_setup::fstab::line(&device, &mount.dir, &options));
             vec![finding(State::Warn, &dir, "nothing mounts this volume at boot", "its VMs cannot start after a reboot", advice)]
         }
         Some(_) => Vec::new(),
     }
 }
 
-fn resume_options(resume: &Resume) -> String {
+fn resume_options(resume: &Resume) -> Vec<String> {
     let (mode, option) = if resume.is_automatic { (ResumeMode::Auto, "resume=auto") } else { (ResumeMode::On, "resume") };
-    if [0, mode.default_limit().as_secs()].contains(&resume.within_seconds) {
-        format!("{option},")
-    } else {
-        format!("{option},resume_within={}s,", resume.within_seconds)
-    }
+    let has_own_limit = ![0, mode.default_limit().as_secs()].contains(&resume.within_seconds);
+    [option.to_owned()].into_iter().chain(has_own_limit.then(|| format!("resume_within={}s", resume.within_seconds))).collect()
 }
 
-/// A host that runs VMs should stop them when it has lost their volume.
+fn runs_vms(scene: &Scene) -> bool {
+    scene.host().has_proxmox() || scene.host().has_libvirt()
+}
+
+/// A host that runs VMs should stop them when it has lost their volume, both now and after a reboot.
 pub(super) fn on_evict(scene: &Scene) -> Vec<Finding> {
     let Some(mount) = &scene.mount else { return Vec::new() };
-    let has_libvirt = ["usr/sbin/libvirtd", "usr/sbin/virtqemud"].iter().any(|daemon| scene.root.join(daemon).exists());
-    if !proxmox::is_node(scene) && !has_libvirt {
+    if !runs_vms(scene) {
         return Vec::new();
     }
-    let is_set = |line: &str| line.contains("on_evict=") && !line.trim_start().starts_with(['#', ';']);
+    let is_set = |line: &str| line.contains("on_evict") && !line.trim_start().starts_with(['#', ';']);
     let place = match boot_mount_of(scene, &mount.dir) {
         Some(BootMount::Fstab(line)) if !line.has("on_evict") => "its line in /etc/fstab".to_owned(),
+        // The check `fstab` compares the line with the running mount.
+        Some(BootMount::Fstab(_)) => return Vec::new(),
         Some(BootMount::Unit { name, settings }) if !settings.lines().any(is_set) => format!("the unit {name}"),
+        _ if scene.status().on_evict == Some(false) => "the running mount".to_owned(),
         _ => return Vec::new(),
     };
     let why = "if this host is evicted, its VMs keep running without disks, and nothing restarts them on another host";
     let advice =
-        format!("add the mount option on_evict=/usr/libexec/luna/stop-vms ({}); it applies from the next mount", page("failures.md"));
+        format!("mount with the option on_evict at boot, and add it now with: luna restart {} -o on_evict", paste::path(&mount.dir));
     vec![finding(State::Warn, &mount.dir.display().to_string(), format!("{place} lacks on_evict"), why, advice)]
+}
+
+/// What `luna setup` would change for a volume in fstab, as far as no other check finds it.
+pub(super) fn drift(scene: &Scene) -> Vec<Finding> {
+    let Some(mount) = &scene.mount else { return Vec::new() };
+    let Some(BootMount::Fstab(line)) = boot_mount_of(scene, &mount.dir) else { return Vec::new() };
+    let status = scene.status();
+    // Looking up a label may read the LUN.
+    if status.is_lun_unreachable() || status.volume.first_lun().is_empty() {
+        return Vec::new();
+    }
+    let setup = format!("luna setup {} {}", paste::word(&line.device), paste::path(&mount.dir));
+    let mounted = Mounted { members: status.members.iter().map(|member| member.name.clone()).collect(), ..Mounted::default() };
+    let lun = status.volume.first_lun().to_owned();
+    let goal = Goal { source: line.device, lun, dir: mount.dir.clone(), options: Vec::new(), mounted: Some(mounted) };
+    let report = |gap: Gap| {
+        let advice = match gap.remedy {
+            Remedy::Conflict(advice) => advice,
+            Remedy::Actions(_) => setup.clone(),
+        };
+        finding(State::Warn, &mount.dir.display().to_string(), gap.found, gap.why, advice)
+    };
+    luna_setup::drift(&scene.host(), &goal).into_iter().map(report).collect()
 }

@@ -9,6 +9,7 @@ use luna_client::absence::Absence;
 use luna_client::limited;
 use luna_client::manual::page;
 use luna_client::size::human;
+use luna_control::names::PORTS;
 use luna_control::resume::{BOOT_FIXED_KERNEL, Resume, has_resend_fixes};
 use luna_control::state::{Link, MemberState};
 use luna_control::status::Member;
@@ -36,7 +37,7 @@ fn dir(scene: &Scene) -> String {
     scene.mount.as_ref().map(|m| m.dir.display().to_string()).unwrap_or_default()
 }
 
-/// The problems that `luna status` reports, except network problems, which `network` examines in more detail.
+/// The problems that `luna status` reports, except those that `network` and `resume` examine in more detail.
 pub(super) fn state(scene: &Scene) -> Vec<Finding> {
     let dir = dir(scene);
     if let Some(Mount { dir: mount_point, status: Err(error), .. }) = &scene.mount {
@@ -58,14 +59,17 @@ pub(super) fn state(scene: &Scene) -> Vec<Finding> {
         let state = if p.health >= Health::Degraded && p.kind != verdict::Kind::Silent { State::Bad } else { State::Warn };
         finding(state, &dir, p.why, "", p.action)
     };
-    verdict::without_links(scene.status(), &dir).into_iter().filter(|p| p.kind != verdict::Kind::CannotResume).map(one).collect()
+    let (_, problems) = verdict::judge(scene.status(), &dir);
+    let all = problems.into_iter().chain(scene.mount.iter().flat_map(|mount| mount.other_problems.clone()));
+    all.filter(|p| !matches!(p.kind, verdict::Kind::CannotResume | verdict::Kind::NoConnection)).map(one).collect()
 }
 
 const CAN_RESUME: &str = "open files would survive a daemon crash or an eviction";
 
 pub(super) fn resume(scene: &Scene) -> Vec<Finding> {
     let dir = dir(scene);
-    let problem = verdict::without_links(scene.status(), &dir).into_iter().find(|p| p.kind == verdict::Kind::CannotResume);
+    let (_, problems) = verdict::judge(scene.status(), &dir);
+    let problem = problems.into_iter().find(|p| p.kind == verdict::Kind::CannotResume);
     let kernel = rustix::system::uname().release().to_string_lossy().into_owned();
     if let Some(seconds) = verdict::crash_beyond_resume_limit(scene.status()) {
         let found = format!("without another host or exact fencing, a crash takes {seconds} s, which exceeds the time limit for resuming");
@@ -162,7 +166,12 @@ fn unreachable_host(member: &Member, connects: bool) -> Finding {
         );
     }
     let port = address.rsplit_once(':').map_or("", |(_, port)| port);
-    let advice = format!("allow TCP port {port} in the firewall of {name}; 'luna mount --listen ADDR:PORT' sets a fixed port");
+    let range = format!("{}-{}", PORTS.start(), PORTS.end());
+    let advice = if port.parse().is_ok_and(|port| PORTS.contains(&port)) {
+        format!("allow TCP port {port} in the firewall of {name}, with the rest of the range {range}; 'luna setup' does that there")
+    } else {
+        format!("allow TCP port {port} in the firewall of {name}; without listen=, also allow {range}, which its next mount will use")
+    };
     finding(State::Bad, name, format!("this host cannot connect to {address}"), why, advice)
 }
 

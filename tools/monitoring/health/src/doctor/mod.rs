@@ -13,12 +13,15 @@ mod host;
 mod kernel;
 mod lun;
 mod lvm;
+mod migration;
 mod mount_points;
 mod nvme;
 mod proxmox;
 mod scene;
 mod signature;
 
+use crate::assessment::problems_in;
+use crate::replication;
 use anyhow::{Context, Result, ensure};
 use luna_client::luns::find;
 use luna_client::{daemon, hidden_files, mounts};
@@ -103,6 +106,8 @@ const CHECKS: &[Check] = &[
     check("fragmentation", Group::Mount, fragmentation::check),
     check("boot-mount", Group::Mount, boot::boot_mount),
     check("on-evict", Group::Mount, boot::on_evict),
+    check("setup", Group::Mount, boot::drift),
+    check("migration", Group::Mount, migration::check),
     check("proxmox-ha", Group::Mount, proxmox::high_availability),
 ];
 
@@ -194,7 +199,8 @@ pub fn lines(all: &[Finding]) -> String {
     assurances.chain(found.into_iter().map(line)).chain(summary).map(|text| text + "\n").collect()
 }
 
-fn line(f: &Finding) -> String {
+/// A finding that is not `ok`, as [`lines`] prints it.
+pub fn line(f: &Finding) -> String {
     let state = if f.state == State::Bad { "bad " } else { "warn" };
     let why = if f.why.is_empty() { String::new() } else { format!("; {}", f.why) };
     let line = format!("{state}  {}: {}: {}{why}. Action: {}", f.check, f.subject, f.found, f.advice);
@@ -252,7 +258,8 @@ impl Mount {
         let status = daemon::status(dir).map(|reply| reply.fields);
         let pid = daemon::daemon(dir).map_or(0, |daemon| daemon.pid());
         let hidden_file = mounts::at(dir).ok().flatten().and_then(|mount| hidden_files::below(&mount));
-        Self { dir: dir.into(), status, pid, hidden_file }
+        let other_problems = status.as_ref().map(|status| problems_in(&replication::query::of(dir, status), dir)).unwrap_or_default();
+        Self { dir: dir.into(), status, pid, hidden_file, other_problems }
     }
 }
 

@@ -10,6 +10,13 @@ use std::{fs, path::Path};
 const OPTIONS: &str = "discard,_netdev,noauto,x-luna.wait,x-systemd.mount-timeout=10min";
 const PROXMOX: (&str, &str) = ("usr/share/perl5/PVE/Storage.pm", "");
 
+/// With libvirt, the doctor would connect to the other members.
+fn alone() -> serde_json::Value {
+    let mut status = status();
+    status["members"].as_array_mut().expect("members").truncate(1);
+    status
+}
+
 fn only_finding(scene: &Scene) -> Finding {
     let mut all: Vec<Finding> = scene.run(&ALL).into_iter().filter(|f| f.state != State::Ok).collect();
     assert_eq!(all.len(), 1, "{all:?}");
@@ -62,7 +69,7 @@ fn an_enabled_unit_replaces_the_fstab_line() {
     {
         let link = format!("etc/systemd/system/multi-user.target.wants/{unit}");
         let drop_in = format!("etc/systemd/system/{unit}.d/override.conf");
-        let (root, mut scene) = scene(&[("etc/fstab", ""), (&link, ""), (&drop_in, "# on_evict=/x"), ("usr/sbin/libvirtd", "")], status());
+        let (root, mut scene) = scene(&[("etc/fstab", ""), (&link, ""), (&drop_in, "# on_evict=/x"), ("usr/sbin/libvirtd", "")], alone());
         assert_eq!(found(&scene), [("boot-mount", State::Warn)], "{unit} mounts another directory");
         let mount = scene.mount.as_mut().expect("a mount");
         mount.dir = "/srv/vm-disks".into();
@@ -76,10 +83,17 @@ fn an_enabled_unit_replaces_the_fstab_line() {
 fn only_hosts_that_run_vms_are_told_about_on_evict() {
     let plugin = ("usr/share/perl5/PVE/Storage/Custom/LunaPlugin.pm", "");
     for manager in [PROXMOX, ("usr/sbin/virtqemud", "")] {
-        let finding = only_finding(&scene(&[manager, plugin], status()).1);
-        assert!(finding.check == "on-evict" && finding.state == State::Warn && finding.advice.contains("on_evict=/"), "{finding:?}");
+        let finding = only_finding(&scene(&[manager, plugin], alone()).1);
+        assert!(finding.check == "on-evict" && finding.state == State::Warn && finding.advice.ends_with("-o on_evict"), "{finding:?}");
         let line = format!("LABEL=vms ROOT/mnt luna {OPTIONS},on_evict=/usr/local/bin/stop");
-        assert_eq!(found(&scene(&[manager, plugin, ("etc/fstab", &line)], status()).1), []);
+        assert_eq!(found(&scene(&[manager, plugin, ("etc/fstab", &line)], alone()).1), []);
+        let mut status = alone();
+        status["on_evict"] = json!(false);
+        let (root, scene) = scene(&[manager, plugin, ("etc/fstab", "")], status);
+        assert_eq!(found(&scene), [("boot-mount", State::Warn), ("on-evict", State::Warn)]);
+        let advice = super::boot::boot_mount(&scene).remove(0).advice;
+        fs::write(root.0.join("etc/fstab"), advice.split_once("/etc/fstab: ").expect("a line").1).expect("a file");
+        assert_eq!(found(&scene), [], "the doctor complains about its own advice");
     }
 }
 

@@ -6,47 +6,19 @@ use super::kernel::MIN_VERSION_FOR_SHARED_MMAP;
 use super::scene::{Finding, HOST, Scene, State, finding};
 use luna_client::manual::page;
 use luna_client::{mounts, paste};
+use luna_setup::proxmox::{PLUGIN, Storage};
 use luna_sys::kernel::version_of;
 use std::path::Path;
 
-const PLUGIN: &str = "usr/share/perl5/PVE/Storage/Custom/LunaPlugin.pm";
 /// HA starts the guests of a failed node after 120 s, and Luna needs some of that time to fence and recover the node.
 const MAX_EVICTION_MS_FOR_HA: u64 = 90_000;
 
-/// A section of `storage.cfg` with the type `luna`.
-#[derive(Default)]
-struct Storage {
-    id: String,
-    path: String,
-    /// The nodes that it is restricted to, separated by commas; empty for all nodes.
-    nodes: String,
-    is_disabled: bool,
-}
-
-pub(super) fn is_node(scene: &Scene) -> bool {
-    scene.root.join("usr/share/perl5/PVE/Storage.pm").exists()
+fn is_node(scene: &Scene) -> bool {
+    scene.host().has_proxmox()
 }
 
 fn storages(scene: &Scene) -> Vec<Storage> {
-    let mut all: Vec<Storage> = Vec::new();
-    let mut is_luna = false;
-    for line in scene.read("etc/pve/storage.cfg").lines().filter(|line| !line.trim_start().starts_with('#')) {
-        if !line.starts_with(char::is_whitespace) {
-            let id = line.strip_prefix("luna:");
-            is_luna = id.is_some();
-            all.extend(id.map(|id| Storage { id: id.trim().into(), ..Storage::default() }));
-            continue;
-        }
-        let Some(storage) = all.last_mut().filter(|_| is_luna) else { continue };
-        let (key, value) = line.trim().split_once(char::is_whitespace).unwrap_or((line.trim(), ""));
-        match key {
-            "path" => storage.path = value.trim().into(),
-            "nodes" => storage.nodes = value.trim().into(),
-            "disable" => storage.is_disabled = value.trim() != "0",
-            _ => {}
-        }
-    }
-    all
+    luna_setup::proxmox::storages(&scene.host()).into_iter().filter(|storage| storage.kind == "luna").collect()
 }
 
 /// Proxmox VE skips the sections of `storage.cfg` whose type it does not know, and writes the file back without them.

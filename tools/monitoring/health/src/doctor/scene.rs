@@ -1,5 +1,6 @@
 //! What a check of `luna doctor` reads, and what it reports.
 
+use crate::verdict::Problem;
 use luna_client::looking;
 use luna_control::Status;
 use luna_control::state::HostState;
@@ -61,7 +62,7 @@ pub(super) struct Scene {
     /// Mount points whose daemon has ended.
     pub(super) dead_mounts: Vec<PathBuf>,
     pub(super) held_volumes: Vec<HeldVolume>,
-    /// The lines of fstab that a mount would refuse.
+    /// The lines of fstab that a mount would refuse, or that differ from their running mounts.
     pub(super) failing_lines: Vec<Finding>,
     /// Whether the command was given a LUN instead of a mount.
     pub(super) is_lun_given: bool,
@@ -110,6 +111,8 @@ pub(super) struct Mount {
     pub(super) pid: i32,
     /// One of the files that the mount hides.
     pub(super) hidden_file: Option<PathBuf>,
+    /// Those of high availability, protection and replication.
+    pub(super) other_problems: Vec<Problem>,
 }
 
 /// A volume whose daemon still runs after its mount point was unmounted.
@@ -124,6 +127,10 @@ impl Scene {
     /// The text of a file below the root; empty if it cannot be read.
     pub(super) fn read(&self, path: impl AsRef<Path>) -> String {
         text(&self.root.join(path))
+    }
+
+    pub(super) fn host(&self) -> luna_setup::Host {
+        luna_setup::Host { root: self.root.clone() }
     }
 
     /// The reply of the daemon; an empty one if there is none.

@@ -74,7 +74,13 @@ pub(super) fn scene(files: &[(&str, &str)], status: Value) -> (Root, Scene) {
         has_retry_limit: false,
         forgets_keys: false,
     };
-    let mount = Mount { dir: root.join("mnt"), status: Ok(serde_json::from_value(status).expect("a status")), pid: 77, hidden_file: None };
+    let mount = Mount {
+        dir: root.join("mnt"),
+        status: Ok(serde_json::from_value(status).expect("a status")),
+        pid: 77,
+        hidden_file: None,
+        other_problems: Vec::new(),
+    };
     let given = Some((lun.name.clone(), false));
     let scene = Scene { root: root.clone(), is_clock_right: Some(true), lun: Some(lun), given, mount: Some(mount), ..Scene::default() };
     (Root(root), scene)

@@ -1,0 +1,129 @@
+//! Collects the gaps of a host, in the order in which they must be closed.
+
+use crate::action::Action;
+use crate::firewall::{self, Ports};
+use crate::fstab::{self, BOOT_OPTIONS, Edit};
+use crate::gap::{Gap, Goal};
+use crate::host::Host;
+use crate::proxmox::{self, Need};
+use crate::systemd::{self, Needed};
+use crate::{libvirt, mounting, storage};
+use anyhow::{Result, ensure};
+use luna_client::luns::find;
+use luna_client::manual::page;
+use luna_control::names::PORTS;
+use std::net::SocketAddr;
+
+/// All that a host lacks.
+#[derive(Debug, Default)]
+pub struct Plan {
+    /// A remedy may rely on those before it.
+    pub gaps: Vec<Gap>,
+    /// What only the administrator can decide.
+    pub todo: Vec<String>,
+}
+
+fn ports(host: &Host, options: &[String]) -> Vec<Ports> {
+    let address = options.iter().rev().find_map(|option| option.strip_prefix("listen=")?.parse::<SocketAddr>().ok());
+    let range = address.map(|address| address.port()).filter(|port| *port != 0).map_or(PORTS, |port| port..=port);
+    let mut ports = vec![Ports { range, why: "the hosts send their messages through the LUN, which is much slower" }];
+    if host.has_libvirt() {
+        ports.push(Ports { range: libvirt::MIGRATION_PORTS, why: "no VM can migrate to this host" });
+    }
+    ports
+}
+
+/// The gaps that would keep a mounted volume from working after a reboot, or its VMs from migrating. `goal` describes its line in fstab.
+pub fn drift(host: &Host, goal: &Goal) -> Vec<Gap> {
+    let mut gaps = storage::iscsi_logins(host, goal);
+    if goal.mounted.as_ref().is_some_and(|mounted| mounted.members.len() > 1) && host.has_libvirt() {
+        gaps.extend(libvirt::shared_filesystems(host, goal).ok().flatten());
+    }
+    gaps.extend(storage::label_link(host, &goal.source, &goal.lun));
+    gaps
+}
+
+impl Plan {
+    /// `lacking` picks the options that the running mount does not have, and fails for an invalid one.
+    ///
+    /// # Errors
+    /// The volume cannot be mounted as wanted. Then nothing else is worth changing.
+    pub fn new(host: &Host, goal: &Goal, lacking: &dyn Fn(&[String]) -> Result<Vec<String>>) -> Result<Self> {
+        ensure!(!host.has_proxmox() || host.has(proxmox::PLUGIN), "this Proxmox VE node lacks the storage plugin; install luna-proxmox");
+        let mut plan = Self::default();
+        plan.gaps.extend(storage::multipath(host, goal)?);
+        plan.gaps.extend(storage::iscsi_logins(host, goal));
+        match host.mounting_unit(&goal.dir) {
+            Some((unit, _)) => plan.mount_by_unit(host, goal, &unit)?,
+            None => plan.mount_by_fstab(host, goal, lacking)?,
+        }
+        if host.has_libvirt() {
+            plan.use_libvirt(host, goal)?;
+        }
+        if host.has_proxmox() {
+            match proxmox::storage(host, goal) {
+                Need::Nothing => {}
+                Need::Now(gap) => plan.gaps.push(gap),
+                Need::Later(text) => plan.todo.push(text),
+            }
+        }
+        if host.has_systemd() {
+            plan.gaps.extend(systemd::service(host, "luna-protect.service", Needed::Always, "this host's VMs would get no backups"));
+        } else {
+            plan.todo.push("This host has no systemd. Have its init system mount the volume and run 'luna protect --serve'.".into());
+        }
+        Ok(plan)
+    }
+
+    fn mount_by_unit(&mut self, host: &Host, goal: &Goal, unit: &str) -> Result<()> {
+        ensure!(goal.options.is_empty(), "the unit {unit} mounts the volume, so set its options with 'systemctl edit'");
+        self.gaps.extend(firewall::gaps(host, &ports(host, goal.mounted.as_ref().map_or(&[], |mounted| &mounted.options))));
+        if goal.mounted.is_none() {
+            self.gaps.push(mounting::first_mount(goal, Action::run(&["systemctl", "start", unit]))?);
+        }
+        Ok(())
+    }
+
+    fn mount_by_fstab(&mut self, host: &Host, goal: &Goal, lacking: &dyn Fn(&[String]) -> Result<Vec<String>>) -> Result<()> {
+        let before = luna_client::fstab::read_text()?;
+        // Earlier releases, to which a host may return, know the option only with its program.
+        let on_evict = format!("on_evict={}", luna_client::system::stop_vms().display());
+        let needed = Vec::from_iter(BOOT_OPTIONS.map(String::from).into_iter().chain([on_evict]));
+        let is_volume = |source: &str| source == goal.source || find::lun(source).is_ok_and(|lun| find::is_same_volume(&lun, &goal.lun));
+        let Edit { text: after, source, options } = fstab::edit(&before, goal, &needed, &is_volume)?;
+        let lacking = lacking(&options)?;
+        self.gaps.extend(firewall::gaps(host, &ports(host, &options)));
+        if after == before {
+            self.gaps.extend(systemd::outdated_units(host));
+        } else {
+            let write = Action::Write { path: luna_client::fstab::path(), before, after };
+            let actions = [write].into_iter().chain(host.has_systemd().then(systemd::reload)).collect();
+            let why = "the volume must be mounted at boot, and its VMs must stop if this host loses it";
+            self.gaps.push(Gap::new("fstab", "/etc/fstab lacks the volume's line or some of its options", why, actions));
+        }
+        self.gaps.extend(storage::label_link(host, &source, &goal.lun));
+        match goal.mounted {
+            Some(_) => self.gaps.extend(mounting::added_options(goal, &lacking)),
+            None => self.gaps.push(mounting::first_mount(goal, Action::run(&["mount", &goal.dir.to_string_lossy()]))?),
+        }
+        Ok(())
+    }
+
+    fn use_libvirt(&mut self, host: &Host, goal: &Goal) -> Result<()> {
+        self.gaps.extend(libvirt::shared_filesystems(host, goal)?);
+        if host.has_systemd() {
+            self.gaps.extend(libvirt::restart(host, &self.gaps));
+        }
+        self.gaps.extend(libvirt::pool(host, goal));
+        if host.has_systemd() {
+            self.gaps.extend(systemd::service(host, "luna-ha.service", Needed::Always, "this host could not restart the VMs of another"));
+        }
+        if !libvirt::knows_shared_filesystems(host) {
+            self.todo.push(format!("This libvirt migrates VMs only with --unsafe. Prepare them as {} says.", page("use/libvirt.md")));
+        }
+        if host.ask(&["getsebool", "virt_use_fusefs"]).is_some_and(|state| state.ends_with("off")) {
+            self.todo.push("Let VMs use FUSE file systems under SELinux: setsebool -P virt_use_fusefs on".into());
+        }
+        Ok(())
+    }
+}

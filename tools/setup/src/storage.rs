@@ -1,0 +1,141 @@
+//! The way to the LUN: its multipath map, its iSCSI logins, and the links by which mount(8) finds its volume.
+
+use crate::action::{self, Action};
+use crate::gap::{Gap, Goal};
+use crate::host::Host;
+use crate::systemd::{self, Needed};
+use anyhow::Result;
+use luna_lun::path_state::{Transport, transport};
+use luna_lun::{device, multipathd};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+const DROP_INS: &str = "etc/multipath/conf.d";
+const WITHOUT_QUEUEING: &str = "while all paths are down, attached images would get I/O errors instead of waiting";
+const WITHOUT_LOGIN: &str = "the LUN would be missing after a reboot";
+
+/// Whether these devices are several paths to one LUN, which multipath has not combined.
+pub fn lacks_map(host: &Host, devices: &[PathBuf]) -> bool {
+    let wwid = |device: &PathBuf| host.text(Path::new("sys/block").join(device.file_name().unwrap_or_default()).join("device/wwid"));
+    let is_scsi = |device: &PathBuf| device.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"sd"));
+    devices.len() > 1 && devices.iter().all(|device| is_scsi(device) && !wwid(device).is_empty() && wwid(device) == wwid(&devices[0]))
+}
+
+/// By default, multipath-tools combines only the LUNs that it has been told about.
+pub fn missing_map(host: &Host, path: &Path) -> Gap {
+    let path = path.to_string_lossy();
+    let found = format!("{path} is one of several paths to the LUN, which has no multipath map");
+    let why = "Luna refuses a single path";
+    if host.ask(&["multipathd", "show", "daemon"]).is_none_or(|state| !state.starts_with("pid")) {
+        return Gap::conflict("multipath", found, why, "install multipath-tools, and run: systemctl enable --now multipathd");
+    }
+    let actions = [&["multipath", "-a", &path][..], &["multipath", &path], &["udevadm", "settle"]];
+    Gap::new("multipath", found, why, actions.map(Action::run).into())
+}
+
+/// The value of `no_path_retry` in the entry for this WWID.
+fn own_retry_setting<'a>(config: &'a str, wwid: &str) -> Option<&'a str> {
+    let lines = config.lines().map(|line| line.split(['#', '!']).next().unwrap_or_default());
+    let words = Vec::from_iter(lines.flat_map(str::split_whitespace).map(|word| word.trim_matches('"')));
+    let value = |entry: &[&'a str], key: &str| entry.windows(2).find(|pair| pair[0] == key).map(|pair| pair[1]);
+    let entries = words.split(|word| *word == "}");
+    entries.filter(|entry| value(entry, "wwid") == Some(wwid)).filter_map(|entry| value(entry, "no_path_retry")).next_back()
+}
+
+/// The drop-in names only this LUN, so the host's other LUNs keep their settings.
+fn queueing(host: &Host, wwid: &str) -> Result<Gap> {
+    let found = "multipath does not queue I/O for this LUN";
+    let reconfigure = Action::run(&["multipathd", "reconfigure"]);
+    let drop_ins = host.files_in(DROP_INS).into_iter().filter(|file| file.extension().is_some_and(|end| end == "conf"));
+    let files = [host.path("etc/multipath.conf")].into_iter().chain(drop_ins);
+    let setting = files.filter_map(|file| Some((own_retry_setting(&host.text(&file), wwid)?.to_owned(), file))).next_back();
+    Ok(match setting {
+        Some((value, _)) if value == "queue" => Gap::new("multipath", found, WITHOUT_QUEUEING, vec![reconfigure]),
+        Some((value, file)) => {
+            let found = format!("{} sets no_path_retry {value} for this LUN", file.display());
+            Gap::conflict("multipath", found, WITHOUT_QUEUEING, "change it to 'queue', then run: multipathd reconfigure")
+        }
+        None => {
+            let path = host.path(DROP_INS).join(format!("luna-{}.conf", wwid.replace('/', "_")));
+            let before = action::read(&path)?;
+            let entry = format!("multipaths {{\n    multipath {{\n        wwid \"{wwid}\"\n        no_path_retry queue\n    }}\n}}\n");
+            let after = [&before[..], b"# Added by luna setup.\n", entry.as_bytes()].concat();
+            Gap::new("multipath", found, WITHOUT_QUEUEING, vec![Action::Write { path, before, after }, reconfigure])
+        }
+    })
+}
+
+pub(crate) fn multipath(host: &Host, goal: &Goal) -> Result<Option<Gap>> {
+    let lun = Path::new(&goal.lun);
+    let Ok((dir, _)) = device::sysfs_dirs(lun) else { return Ok(None) };
+    let uuid = host.text(dir.join("dm/uuid"));
+    let Some(wwid) = uuid.strip_prefix("mpath-") else { return Ok(None) };
+    let rdev = lun.metadata()?.rdev();
+    let gives_up = luna_lun::path_state::fails_without_paths((rustix::fs::major(rdev), rustix::fs::minor(rdev)));
+    (gives_up || multipathd::gives_up_at(lun)).then(|| queueing(host, wwid)).transpose()
+}
+
+/// Changes only the portals that are in use, because a login to an unreachable one would delay each boot.
+fn session_login(host: &Host, session: &str) -> Option<Gap> {
+    let target = host.text(format!("sys/class/iscsi_session/{session}/targetname"));
+    let connection = format!("sys/class/iscsi_connection/{}:0", session.replace("session", "connection"));
+    let address = host.text(format!("{connection}/persistent_address"));
+    let address = if address.contains(':') { format!("[{address}]") } else { address };
+    let portal = format!("{address}:{}", host.text(format!("{connection}/persistent_port")));
+    let node = ["iscsiadm", "--mode", "node", "--targetname", &target, "--portal", &portal];
+    let is_manual = host.ask(&node)?.lines().any(|line| line == "node.startup = manual");
+    let update = [&node[..], &["--op", "update", "--name", "node.startup", "--value", "automatic"]].concat();
+    let found = format!("this host does not log in to {portal} at boot");
+    is_manual.then(|| Gap::new("iscsi-login", found, WITHOUT_LOGIN, vec![Action::run(&update)]))
+}
+
+pub(crate) fn iscsi_logins(host: &Host, goal: &Goal) -> Vec<Gap> {
+    let paths = device::sysfs_dirs(Path::new(&goal.lun)).map(|(_, paths)| paths).unwrap_or_default();
+    let sessions = Vec::from_iter(paths.iter().filter_map(|path| match transport(path)? {
+        Transport::Iscsi(session) => Some(session),
+        Transport::FibreChannel(_) => None,
+    }));
+    let mut gaps = Vec::from_iter(sessions.iter().filter_map(|session| session_login(host, session)));
+    gaps.dedup();
+    if !sessions.is_empty() {
+        let unit = if host.has("lib/systemd/system/open-iscsi.service") { "open-iscsi.service" } else { "iscsi.service" };
+        gaps.extend(systemd::service(host, unit, Needed::AtBoot, WITHOUT_LOGIN).map(|gap| Gap { check: "iscsi-login", ..gap }));
+    }
+    gaps
+}
+
+/// mount(8) resolves a tag through the links of udev, which never learns that another host has written to the LUN.
+pub fn label_link(host: &Host, source: &str, lun: &str) -> Option<Gap> {
+    let is_tag = source.starts_with("LABEL=") || source.starts_with("UUID=");
+    if !is_tag || !host.has("run/udev/control") || Path::new(&host.ask(&["findfs", source])?).exists() {
+        return None;
+    }
+    let found = format!("udev has not seen {source} on {lun}");
+    Some(Gap::new("label", found, "mount(8) cannot find the volume", vec![Action::run(&["udevadm", "trigger", "--settle", lun])]))
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use crate::gap::Remedy;
+    use luna_client::temporary::Scratch;
+
+    #[test]
+    fn only_a_setting_for_this_lun_is_a_conflict() {
+        let scratch = Scratch::create().unwrap();
+        let host = Host { root: scratch.path().into() };
+        std::fs::create_dir(host.path("etc")).unwrap();
+        let gap_with = |config: &str| {
+            std::fs::write(host.path("etc/multipath.conf"), config).unwrap();
+            queueing(&host, "36001").unwrap()
+        };
+        let own = "multipaths {\r\n\tmultipath {\r\n\t\tno_path_retry \"12\" # vendor\r\n\t\twwid\t36001\r\n\t}\r\n}";
+        assert!(matches!(gap_with(own).remedy, Remedy::Conflict(_)));
+        for config in ["", "overrides {\n no_path_retry fail\n}", &own.replace("36001", "360012"), &own.replace("\tno_", "#no_")] {
+            assert!(matches!(gap_with(config).actions(), [Action::Write { .. }, Action::Run(_)]), "{config}");
+        }
+        gap_with("").actions()[0].apply().unwrap();
+        assert!(matches!(gap_with("").actions(), [Action::Run(_)]), "a run that was killed after the edit only reloads");
+    }
+}
