@@ -43,7 +43,7 @@ const READY: &str = "ready";
 const DAEMON_DIED: &str = "the daemon has crashed or was killed";
 /// After the daemon's death, the runner waits this long for a message that is still in the pipe.
 const LAST_MESSAGE_DELAY: Duration = Duration::from_secs(1);
-/// A runner that a restart has added is no child of the process that it watches, and so gets no signal.
+/// A runner that a restart has added may be no child of the process that it watches, and then gets no signal.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The longest reason, in characters. All messages together must fit into the pipe, so that the daemon never blocks.
 const MAX_REASON_CHARS: usize = 500;
@@ -95,12 +95,8 @@ impl Runner {
         Self::start_watching(std::process::id(), program, dir, log)
     }
 
-    /// Like [`Self::start`], for a daemon that a restart may replace: the mount lasts as long as its supervisor.
-    pub(crate) fn start_below_supervisor(program: &Path, dir: &Path) -> Result<Self> {
-        Self::start_watching(parent_id(), program, dir, None)
-    }
-
-    fn start_watching(pid: u32, program: &Path, dir: &Path, log: Option<&Path>) -> Result<Self> {
+    /// Like [`Self::start`], for a mount that lasts as long as the process `pid`, such as its supervisor.
+    pub(crate) fn start_watching(pid: u32, program: &Path, dir: &Path, log: Option<&Path>) -> Result<Self> {
         let luna = std::env::current_exe().context("cannot find the luna executable")?;
         let start = |mut command: Command| {
             command.args([COMMAND, &pid.to_string()]).arg(program).arg(dir).env_remove("NOTIFY_SOCKET").current_dir("/");
@@ -117,8 +113,9 @@ impl Runner {
         started.with_context(|| format!("on_evict={}: cannot start the process that would run it", program.display()))
     }
 
-    /// Ends a runner that was never armed. It exits when its input is closed.
+    /// Ends the runner without running its program.
     pub fn dismiss(mut self) {
+        send(&self.messages, &Message::Unmounted);
         drop(self.messages);
         let _ = self.process.wait();
     }

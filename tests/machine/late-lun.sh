@@ -19,7 +19,7 @@ done
     sed 's|^LABEL=vms|LABEL=late-block|' /shared/fstab
     sed 's|^LABEL=vms|nbd://127.0.0.1/vms|; s|/srv/vms|/srv/vm\\040disks|' /shared/fstab
     sed 's|^LABEL=vms|/shared/gone.lun|; s|/srv/vms|/srv/gone-lun|' /shared/fstab
-    sed 's|^LABEL=vms|/shared/lost.lun|; s|/srv/vms|/srv/lost|; s|discard|on_evict=/usr/local/sbin/hasty-stop-vms|' /shared/fstab
+    sed 's|^LABEL=vms|/shared/lost.lun|; s|/srv/vms|/srv/lost|; s|on_evict|on_evict=/usr/local/sbin/hasty-stop-vms|' /shared/fstab
     echo '/shared/plain.lun /srv/plain luna discard,_netdev,x-systemd.mount-timeout=10min 0 0'
 } >>/etc/fstab
 # In a container, systemd has no device units, and generates no mount unit for a device.

@@ -4,11 +4,11 @@ use super::channel::{CLIENT, Channel, METRICS, MIRROR, Message, NEW_PROGRAM, OLD
 use super::child::OWN_PROGRAM;
 use super::{check, succession};
 use crate::log;
+use crate::on_evict::Runner;
 use anyhow::{Context, Result, ensure};
 use luna_client::escape::escaped;
 use luna_client::failure::one_line;
 use luna_control::names::STATE_FILE;
-use luna_control::resume::ResumeMode;
 use luna_node::Descriptors;
 use luna_node::MountedHost;
 use luna_node::mount::restart::{RestartRequest, Restarter, SavedMount};
@@ -58,6 +58,7 @@ pub struct Restartable {
     restarter: Restarter,
     events: Receiver<Event>,
     device: String,
+    device_owner: luna_sys::mapper::Number,
     process: Process,
 }
 
@@ -68,8 +69,9 @@ impl Restartable {
         let requests = sender.clone();
         let restarter = host.on_restart(move |request| drop(requests.send(Event::Restart(request))));
         let device = host.file_system().device().to_owned();
+        let device_owner = host.device_owner();
         std::thread::Builder::new().name("luna-mount".into()).spawn(move || drop(sender.send(Event::Ended(host.wait()))))?;
-        Ok(Self { restarter, events, device, process })
+        Ok(Self { restarter, events, device, device_owner, process })
     }
 
     /// Waits for the unmount. Call it from the main thread: if another one called exec, the guard would take the daemon for dead.
@@ -100,12 +102,19 @@ impl Restartable {
         check::ask(&program, &question).with_context(|| format!("{} cannot take over", escaped(&request.program)))?;
         let log = self.process.log.as_deref().map(log::open).transpose()?;
         tracing::info!(program = %request.program.display(), "restarting the daemon");
+        let new_runner = self.process.start_added_runner(request)?;
         let exit = |saved: &SavedMount, mut descriptors: Descriptors| {
             descriptors.put(CLIENT, request.client.try_clone()?);
             descriptors.put(NEW_PROGRAM, program.try_clone()?);
+            if let Some(runner) = &new_runner {
+                descriptors.put(ON_EVICT, runner.pipe()?);
+                runner.report_mount(&self.device, self.device_owner);
+            }
             self.process.exit(request, saved, descriptors, log.as_ref())
         };
-        Ok(self.restarter.hand_over(&exit)?)
+        let Err(error) = self.restarter.hand_over(&exit);
+        new_runner.into_iter().for_each(Runner::dismiss);
+        Err(error.into())
     }
 
     fn open_program(&self, path: &Path) -> Result<File> {
@@ -127,6 +136,21 @@ impl Process {
         Ok(())
     }
 
+    /// An earlier supervisor can neither take new descriptors nor replace itself, so this process becomes a second one below it.
+    fn supervisor_for(&self, request: &RestartRequest) -> Option<&Channel> {
+        let needs_new_supervisor = request.options.is_some() && !has_current_supervisor();
+        if needs_new_supervisor { None } else { self.supervisor.as_ref() }
+    }
+
+    /// This may wait for systemd, so it comes before the pause. Every successor then inherits the runner like one of the first mount.
+    fn start_added_runner(&self, request: &RestartRequest) -> Result<Option<Runner>> {
+        let options = luna_client::fstab::split_options(request.options.as_deref().unwrap_or_default())?;
+        let added = options.iter().rev().find_map(|option| option.strip_prefix("on_evict="));
+        let (Some(program), None) = (added, &self.on_evict) else { return Ok(None) };
+        let lasting_pid = if self.supervisor_for(request).is_some() { std::os::unix::process::parent_id() } else { std::process::id() };
+        Runner::start_watching(lasting_pid, Path::new(program.trim_matches('"')), &self.dir, self.log.as_deref()).map(Some)
+    }
+
     fn arguments_for(&self, request: &RestartRequest) -> Vec<OsString> {
         let added = request.options.iter().flat_map(|options| ["-o".into(), options.into()]);
         self.arguments.iter().cloned().chain(added).collect()
@@ -146,11 +170,7 @@ impl Process {
         self.pass_on(&mut descriptors)?;
         let order =
             Order { arguments: self.arguments_for(request), previous_version: self.version.into(), paused_at_ms: saved.paused_at_ms };
-        let adds_resume =
-            request.options.iter().flat_map(|options| options.split(',')).any(|option| ResumeMode::of_option(option).is_some());
-        // An earlier supervisor can neither take a new mirror nor replace itself, so this process becomes a second one below it.
-        let needs_new_supervisor = adds_resume && !has_current_supervisor();
-        if let Some(supervisor) = self.supervisor.as_ref().filter(|_| !needs_new_supervisor) {
+        if let Some(supervisor) = self.supervisor_for(request) {
             supervisor.send_with(&Message::HandOver(order), &descriptors)?;
             signal_hook::low_level::exit(0);
         }

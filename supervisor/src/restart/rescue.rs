@@ -73,8 +73,12 @@ impl Rescuer {
         self.kept.0.get(name).with_context(|| format!("the descriptor '{name}' is missing"))
     }
 
-    /// Adds what the successor of a restart needs.
-    pub(super) fn pass_on(&self, descriptors: &mut Descriptors) -> Result<()> {
+    /// Adds what the successor of a restart needs, and keeps a runner that the restart adds. That one would take the closing of its pipe in
+    /// a crash for the loss of the volume.
+    pub(super) fn pass_on(&mut self, descriptors: &mut Descriptors) -> Result<()> {
+        if let Some(pipe) = descriptors.0.get(ON_EVICT) {
+            self.kept.put(ON_EVICT, pipe.try_clone()?);
+        }
         descriptors.put(MIRROR, self.descriptor(MIRROR)?.try_clone()?);
         Ok(())
     }

@@ -5,7 +5,7 @@ use super::channel::{
     has_current_supervisor,
 };
 use super::predecessor::Process;
-use crate::on_evict::{self, Runner};
+use crate::on_evict;
 use anyhow::{Context, Result};
 use luna_client::luns::find;
 use luna_control::resume::ResumeMode;
@@ -20,7 +20,6 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::FileExt;
 use std::os::unix::net::UnixListener;
-use std::path::Path;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
@@ -34,13 +33,8 @@ const MAX_IDLE_TIME: Duration = Duration::from_secs(2);
 static REPORTS: OnceLock<Channel> = OnceLock::new();
 
 /// Does what the supervisor says, whose channel is stdin. `more_luns` are those of the mount options, which only a first daemon resolves. Adds the
-/// inherited descriptors to `process`. `evict_program` gets its runner here if a restart has added that option.
-pub fn take_over(
-    mut options: MountOptions,
-    more_luns: &[String],
-    evict_program: Option<&Path>,
-    process: &mut Process,
-) -> Result<MountedHost> {
+/// inherited descriptors to `process`.
+pub fn take_over(mut options: MountOptions, more_luns: &[String], process: &mut Process) -> Result<MountedHost> {
     // If the supervisor has died before this, the commit fails.
     rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::KILL))?;
     rustix::thread::set_name(c"luna")?;
@@ -49,16 +43,12 @@ pub fn take_over(
     process.metrics = descriptors.take(METRICS);
     process.on_evict = descriptors.take(ON_EVICT);
     process.mirror = descriptors.take(MIRROR);
-    let new_runner = match (&order, evict_program, &process.on_evict) {
-        (Message::Resume, Some(program), None) => start_runner(program, process),
-        _ => None,
-    };
     let started = supervision(&channel, &order, options.resume, process).and_then(|supervision| {
         options.supervision = supervision;
         match &order {
             Message::Mount => mount_first(&channel, options, more_luns),
             Message::Reclaim(incident) => reclaim(&channel, options, incident, descriptors, process),
-            _ => continue_restart(&channel, options, descriptors, process, new_runner),
+            _ => continue_restart(&channel, options, descriptors, process),
         }
     });
     if let Err(error) = &started {
@@ -70,14 +60,6 @@ pub fn take_over(
     }
     process.supervisor = Some(channel);
     started
-}
-
-/// A failure must not cost the mount. `luna restart` sees it in the status.
-fn start_runner(program: &Path, process: &mut Process) -> Option<Runner> {
-    let started = Runner::start_below_supervisor(program, &process.dir).and_then(|runner| Ok((runner.pipe()?, runner)));
-    let (pipe, runner) = started.inspect_err(|error| tracing::error!("{error:#}")).ok()?;
-    process.on_evict = Some(pipe);
-    Some(runner)
 }
 
 /// The supervisor, as its daemon sees it.
@@ -200,13 +182,7 @@ fn report_progress(supervisor: &Channel, progress: &Progress, finished: &Receive
     }
 }
 
-fn continue_restart(
-    channel: &Channel,
-    options: MountOptions,
-    mut descriptors: Descriptors,
-    process: &Process,
-    new_runner: Option<Runner>,
-) -> Result<MountedHost> {
+fn continue_restart(channel: &Channel, options: MountOptions, mut descriptors: Descriptors, process: &Process) -> Result<MountedHost> {
     let progress = Arc::new(Progress::default());
     let watched = Arc::clone(&progress);
     let (_working, finished) = mpsc::channel::<()>();
@@ -218,9 +194,6 @@ fn continue_restart(
     let saved = SavedMount::decode(&bytes).context("cannot read the saved state")?;
     let commit = || channel.send(&Message::Ready).and_then(|()| await_commit(channel));
     let host = resume(options, saved, &mut descriptors, &progress, commit)?;
-    if let Some(runner) = new_runner {
-        runner.report_mount(host.file_system().device(), host.device_owner());
-    }
     // The supervisor may be new, and the mount options may have changed.
     process.mirror.iter().try_for_each(|mirror| host.pass_to_supervisor(mirror))?;
     Ok(host)

@@ -162,7 +162,7 @@ fn follow_upgrade(supervised: &mut Supervised, args: &SupervisorArgs) {
 fn replace(order: &Order, mut descriptors: Descriptors, mut rescuer: Option<Rescuer>) -> Result<Supervised> {
     let client = descriptors.require(CLIENT)?;
     let old_program = descriptors.require(OLD_PROGRAM)?;
-    rescuer.iter().try_for_each(|rescuer| rescuer.pass_on(&mut descriptors))?;
+    rescuer.iter_mut().try_for_each(|rescuer| rescuer.pass_on(&mut descriptors))?;
     let mut committed = None;
     let replaced =
         upgrade_or_roll_back(order, &old_program, descriptors).and_then(|(daemon, failure)| match commit(order, &daemon, failure) {

@@ -12,8 +12,9 @@ pub fn is_shutting_down() -> bool {
     limited::output(Command::new("systemctl").arg("is-system-running"), TIMEOUT).is_some_and(|state| state.starts_with(b"stopping"))
 }
 
-/// The program that `on_evict` runs by default: the one that was installed with this executable.
+/// The program that `on_evict` runs by default. The usual path comes first, because it outlasts a change of installation.
 pub fn stop_vms() -> PathBuf {
     let beside = std::env::current_exe().ok().and_then(|program| Some(program.parent()?.parent()?.join("libexec/luna/stop-vms")));
-    beside.filter(|program| program.exists()).unwrap_or_else(|| "/usr/libexec/luna/stop-vms".into())
+    let usual = PathBuf::from("/usr/libexec/luna/stop-vms");
+    [usual.clone()].into_iter().chain(beside).find(|program| program.exists()).unwrap_or(usual)
 }

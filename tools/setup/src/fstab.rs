@@ -132,7 +132,7 @@ fn append(text: &[u8], goal: &Goal, needed: &[String], is_volume: &dyn Fn(&str) 
         bail!("/etc/fstab already mounts this volume on {}; specify that directory", luna_client::escape::escaped(&other.dir));
     }
     // The next boot must mount the volume as it is mounted now.
-    let running = goal.mounted.iter().flat_map(|mounted| &mounted.options);
+    let running = goal.running_options().iter();
     let is_kept = |option: &&String| goal.options.iter().all(|wanted| subject(wanted) != subject(option));
     let mut options = Vec::from_iter(goal.options.iter().chain(running.filter(is_kept)).cloned());
     require_agreement(&options, goal, "the new line of /etc/fstab")?;

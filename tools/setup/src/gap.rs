@@ -29,6 +29,14 @@ pub struct Mounted {
 }
 
 impl Goal {
+    pub(crate) fn running_options(&self) -> &[String] {
+        self.mounted.as_ref().map_or(&[], |mounted| &mounted.options)
+    }
+
+    pub(crate) fn running_on_evict(&self) -> Option<&str> {
+        self.running_options().iter().map(String::as_str).find(|option| option.starts_with("on_evict="))
+    }
+
     /// The name of its storage pool in libvirt, or of its storage in Proxmox VE, whose rules for names are the stricter ones.
     pub(crate) fn storage_name(&self) -> String {
         let last = self.dir.file_name().unwrap_or_default().to_string_lossy();

@@ -39,17 +39,18 @@ pub(crate) fn shared_filesystems(host: &Host, goal: &Goal) -> Result<Option<Gap>
 }
 
 /// libvirt reads its settings and looks for hooks only when it starts. It skips a shared directory that does not exist then.
-pub(crate) fn restart(host: &Host, earlier: &[Gap]) -> Option<Gap> {
+pub(crate) fn restart(host: &Host, goal: &Goal, earlier: &[Gap]) -> Option<Gap> {
     let is_running = |daemon: &&str| host.text(format!("proc/{}/comm", host.text(format!("run/{daemon}.pid")))) == *daemon;
     let daemon = ["virtqemud", "libvirtd"].into_iter().find(is_running)?;
     let started = host.modified(format!("run/{daemon}.pid"))?;
     let hook_created = host.path(HOOK).metadata().and_then(|hook| hook.created()).ok();
     let is_unread = [host.modified(QEMU_CONF), hook_created].into_iter().any(|time| systemd::is_unread(time, started));
+    let is_new_directory = goal.mounted.is_none() && !goal.dir.exists();
     let will_change = earlier.iter().any(|gap| gap.check == "shared-filesystems" && !gap.actions().is_empty());
     let found = format!("{daemon} must read its settings and hooks again");
     let why = "VMs keep running during its restart, but a migration in progress would be canceled";
     let restart = Action::run(&["systemctl", "try-restart", daemon]);
-    (is_unread || will_change).then(|| Gap::new("libvirt", found, why, vec![restart]))
+    (is_unread || will_change || is_new_directory).then(|| Gap::new("libvirt", found, why, vec![restart]))
 }
 
 /// A pool for the mount point or a directory in it is enough.

@@ -9,10 +9,15 @@ use crate::proxmox::{self, Need};
 use crate::systemd::{self, Needed};
 use crate::{libvirt, mounting, storage};
 use anyhow::{Result, ensure};
+use luna_client::address;
 use luna_client::luns::find;
 use luna_client::manual::page;
 use luna_control::names::PORTS;
-use std::net::SocketAddr;
+use std::net::Ipv4Addr;
+use std::ops::RangeInclusive;
+
+/// The default of `net.ipv4.ip_local_port_range`.
+const RANDOM_PORTS: RangeInclusive<u16> = 32768..=60999;
 
 /// All that a host lacks.
 #[derive(Debug, Default)]
@@ -23,14 +28,21 @@ pub struct Plan {
     pub todo: Vec<String>,
 }
 
-fn ports(host: &Host, options: &[String]) -> Vec<Ports> {
-    let address = options.iter().rev().find_map(|option| option.strip_prefix("listen=")?.parse::<SocketAddr>().ok());
-    let range = address.map(|address| address.port()).filter(|port| *port != 0).map_or(PORTS, |port| port..=port);
-    let mut ports = vec![Ports { range, why: "the hosts send their messages through the LUN, which is much slower" }];
-    if host.has_libvirt() {
-        ports.push(Ports { range: libvirt::MIGRATION_PORTS, why: "no VM can migrate to this host" });
+fn firewall_gaps(host: &Host, options: &[String]) -> Vec<Gap> {
+    let why = "the hosts send their messages through the LUN, which is much slower";
+    let address = options.iter().rev().find_map(|option| option.strip_prefix("listen="));
+    let port = address.and_then(|text| address::parse_without_dns(text, (Ipv4Addr::UNSPECIFIED, 0)).ok()).map(|address| address.port());
+    let mut ports = Vec::from_iter(host.has_libvirt().then_some(Ports { range: libvirt::MIGRATION_PORTS, why: "no VM can migrate to this host" }));
+    if port != Some(0) {
+        ports.insert(0, Ports { range: port.map_or(PORTS, |port| port..=port), why });
+        return firewall::gaps(host, &ports);
     }
-    ports
+    let mut gaps = firewall::gaps(host, &ports);
+    if !firewall::gaps(host, &[Ports { range: RANDOM_PORTS, why }]).is_empty() {
+        let advice = format!("give the mount option listen= a port, such as {}", PORTS.start());
+        gaps.push(Gap::conflict("firewall", "the mount takes a random port, which the firewall blocks", why, advice));
+    }
+    gaps
 }
 
 /// The gaps that would keep a mounted volume from working after a reboot, or its VMs from migrating. `goal` describes its line in fstab.
@@ -77,7 +89,7 @@ impl Plan {
 
     fn mount_by_unit(&mut self, host: &Host, goal: &Goal, unit: &str) -> Result<()> {
         ensure!(goal.options.is_empty(), "the unit {unit} mounts the volume, so set its options with 'systemctl edit'");
-        self.gaps.extend(firewall::gaps(host, &ports(host, goal.mounted.as_ref().map_or(&[], |mounted| &mounted.options))));
+        self.gaps.extend(firewall_gaps(host, goal.running_options()));
         if goal.mounted.is_none() {
             self.gaps.push(mounting::first_mount(goal, Action::run(&["systemctl", "start", unit]))?);
         }
@@ -87,12 +99,15 @@ impl Plan {
     fn mount_by_fstab(&mut self, host: &Host, goal: &Goal, lacking: &dyn Fn(&[String]) -> Result<Vec<String>>) -> Result<()> {
         let before = luna_client::fstab::read_text()?;
         // Earlier releases, to which a host may return, know the option only with its program.
-        let on_evict = format!("on_evict={}", luna_client::system::stop_vms().display());
-        let needed = Vec::from_iter(BOOT_OPTIONS.map(String::from).into_iter().chain([on_evict]));
+        let default_program = || format!("on_evict={}", luna_client::system::stop_vms().display());
+        let on_evict = goal.running_on_evict().map_or_else(default_program, String::from);
+        // Without systemd, nothing would mount a line with noauto.
+        let boot_options = if host.has_systemd() { &BOOT_OPTIONS[..] } else { &["_netdev"] };
+        let needed = Vec::from_iter(boot_options.iter().map(ToString::to_string).chain([on_evict]));
         let is_volume = |source: &str| source == goal.source || find::lun(source).is_ok_and(|lun| find::is_same_volume(&lun, &goal.lun));
         let Edit { text: after, source, options } = fstab::edit(&before, goal, &needed, &is_volume)?;
         let lacking = lacking(&options)?;
-        self.gaps.extend(firewall::gaps(host, &ports(host, &options)));
+        self.gaps.extend(firewall_gaps(host, &options));
         if after == before {
             self.gaps.extend(systemd::outdated_units(host));
         } else {
@@ -112,7 +127,7 @@ impl Plan {
     fn use_libvirt(&mut self, host: &Host, goal: &Goal) -> Result<()> {
         self.gaps.extend(libvirt::shared_filesystems(host, goal)?);
         if host.has_systemd() {
-            self.gaps.extend(libvirt::restart(host, &self.gaps));
+            self.gaps.extend(libvirt::restart(host, goal, &self.gaps));
         }
         self.gaps.extend(libvirt::pool(host, goal));
         if host.has_systemd() {

@@ -4,7 +4,7 @@ mod failures;
 mod fencing;
 pub(crate) mod guests;
 pub(crate) mod kit;
-mod options;
+pub(crate) mod options;
 mod processes;
 mod refusals;
 mod releases;

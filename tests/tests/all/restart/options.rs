@@ -14,7 +14,7 @@ fn try_adding(cluster: &Cluster, options: &str) -> Result<Output> {
 }
 
 /// A starved host rightly refuses a restart.
-fn add(cluster: &Cluster, options: &str) -> Result {
+pub(crate) fn add(cluster: &Cluster, options: &str) -> Result {
     let mut output = try_adding(cluster, options)?;
     let _ = wait_until("the restart", LIMIT, || {
         let was_refused = output.err.contains("not restarted and keeps running");
@@ -69,16 +69,16 @@ fn an_added_program_outlasts_restarts_and_runs_only_for_a_loss() -> Result {
 fn the_other_hosts_follow_a_new_address() -> Result {
     let cluster = Cluster::with("rs-listen", two_hosts())?;
     let mut image = Image::create(&cluster)?;
-    let epoch = cluster.ask_status(1)?.epoch;
     let taken = TcpListener::bind("127.0.0.1:0")?;
     expect_failure(&try_adding(&cluster, &format!("listen={}", taken.local_addr()?))?, "cannot listen")?;
     add(&cluster, "listen=127.76.85.9:0")?;
     let is_followed = || address(&cluster, 1).is_ok_and(|(address, link)| address.ip().to_string() == "127.76.85.9" && link == Link::Tcp);
     wait_until("the other host connects", LIMIT, is_followed)?;
     let first = address(&cluster, 1)?;
+    expect_failure(&try_adding(&cluster, &format!("listen=0.0.0.0:{}", first.0.port()))?, "cannot listen")?;
     restart(&cluster, 0)?;
     wait_until("the next daemon has that address too", LIMIT, || address(&cluster, 1).is_ok_and(|now| now == first))?;
-    ensure!(cluster.ask_status(1)?.epoch == epoch, "the membership has changed");
+    ensure!(!log_of(&cluster, 1).contains("EVICT"), "{}", log_of(&cluster, 1));
     image.check(&cluster)?;
     drop(image);
     cluster.finish()

@@ -1,7 +1,9 @@
 //! Turning the option on: automatically, later, and under running applications.
 
 use super::kit::{Application, crash, expect_end, mount_again, output_of, parent_of, resuming, state, wait_for_decision};
-use crate::restart::kit::{Image, LIMIT, restart_with, two_hosts};
+use crate::on_evict::has_runner;
+use crate::restart::kit::{Image, LIMIT, restart_with, script, two_hosts};
+use crate::restart::options::add;
 use crate::upgrade::{previous_release, release_0_4};
 use anyhow::ensure;
 use luna_client::processes::{is_alive, open_files};
@@ -60,6 +62,19 @@ fn a_host_has_no_mirror_until_it_can_resume() -> Result {
         wait_until("the host is ready", LIMIT, || state(&cluster).is_ok_and(|state| state.obstacle.is_none()))
     })?;
     ensure!(has_mirror(&cluster)?);
+    cluster.finish()
+}
+
+#[test]
+fn an_added_on_evict_program_does_not_run_for_a_crash_that_is_survived() -> Result {
+    let cluster = resuming("re-on-evict", two_hosts(), &[])?;
+    let program = script(&cluster, "on-evict-program", "touch called")?;
+    earlier_files_survive(&cluster, || add(&cluster, &format!("on_evict={}", program.display())))?;
+    ensure!(has_runner(&program) && cluster.ask_status(0)?.on_evict == Some(true));
+    cluster.umount(0)?;
+    wait_until("the runner exits", LIMIT, || !has_runner(&program))?;
+    ensure!(!cluster.dir.join("called").exists());
+    cluster.mount(0)?;
     cluster.finish()
 }
 

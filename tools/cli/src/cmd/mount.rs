@@ -195,7 +195,7 @@ fn run_successor(args: &MountArgs, mut settings: Settings) -> Result<()> {
     let more_luns = std::mem::take(&mut settings.more_luns);
     let options = mount_options(args, &settings, |why| tracing::info!(why, "the restart takes longer"))?;
     let mut process = Process { version: VERSION, arguments: args.for_daemon(&settings)?, dir: args.dir.clone(), ..Process::default() };
-    let host = successor::take_over(options, &more_luns, settings.on_evict.as_deref(), &mut process)?;
+    let host = successor::take_over(options, &more_luns, &mut process)?;
     if let Some(pipe) = &process.on_evict {
         on_evict::report_ending(&host, pipe.try_clone()?, None);
     }

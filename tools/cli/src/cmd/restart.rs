@@ -67,11 +67,12 @@ fn check_options(dir: &Path, added: &Settings) -> Result<()> {
     let running = MountArgs::of_mount(dir).map(|running| running.settings()).transpose()?.unwrap_or_default();
     if let Some(program) = &added.on_evict {
         on_evict::check(program, dir)?;
-        if let Some(other) = running.on_evict.filter(|other| other != program) {
+        if let Some(other) = running.on_evict.as_ref().filter(|other| *other != program) {
             bail!("the mount already has on_evict={}; to change that, unmount the volume and mount it again", escaped(other));
         }
     }
-    if let Some(address) = wanted_address(added)?.filter(|address| !is_listening(dir, *address)) {
+    let present = wanted_address(&running)?;
+    if let Some(address) = wanted_address(added)?.filter(|address| Some(*address) != present) {
         TcpListener::bind(address).with_context(|| format!("this host cannot listen on {address}; choose a port that is not in use"))?;
     }
     Ok(())
@@ -96,7 +97,7 @@ fn confirm_options(dir: &Path, added: &Settings) -> Result<()> {
     let advice = "VMs keep running; see the log of the mount: journalctl -t luna";
     let status = daemon::status(dir)?;
     ensure!(added.on_evict.is_none() || status.on_evict == Some(true), "the option on_evict has no effect; {advice}");
-    if added.discard == DiscardMode::On && status.discard_is_unsafe {
+    if status.discard_is_unsafe && added.discard == DiscardMode::On {
         eprintln!("luna: the option 'discard' has no effect: {UNSAFE_DISCARDS}");
     }
     if let Some(address) = wanted_address(added)? {

@@ -114,7 +114,8 @@ fn plan(args: &SetupArgs, dir: &Path) -> Result<Plan> {
     let host = Host::this();
     let devices = find::candidates(&args.lun)?;
     if luna_setup::lacks_map(&host, &devices) {
-        return Ok(Plan { gaps: vec![luna_setup::missing_map(&host, &devices[0])], ..Plan::default() });
+        let todo = vec!["The rest of the host can be examined only when that map exists.".to_owned()];
+        return Ok(Plan { gaps: vec![luna_setup::missing_map(&host, &devices[0])], todo });
     }
     let lun = find::lun(&args.lun)?;
     let lun = if lun.contains("://") { lun } else { mounts::absolute(Path::new(&lun))?.display().to_string() };

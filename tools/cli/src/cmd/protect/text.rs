@@ -17,7 +17,7 @@ pub(super) fn print(store: &JobStore, report: &Report, lists_vms: bool) {
     if report.policies.is_empty() {
         println!("policy   none applies here; set one with --snapshots, --backup or --replicate");
     } else if report.hosts.is_empty() {
-        println!("service  not seen on any host; run 'systemctl enable --now luna-protect' on every host");
+        println!("service  not seen on any host yet; unless 'luna setup' has done so, run 'systemctl enable --now luna-protect' on each");
     } else {
         println!("service  {}", report.hosts.iter().map(escaped).collect::<Vec<_>>().join(", "));
     }

@@ -177,8 +177,6 @@ pub(super) fn on_evict(scene: &Scene) -> Vec<Finding> {
     let is_set = |line: &str| line.contains("on_evict") && !line.trim_start().starts_with(['#', ';']);
     let place = match boot_mount_of(scene, &mount.dir) {
         Some(BootMount::Fstab(line)) if !line.has("on_evict") => "its line in /etc/fstab".to_owned(),
-        // The check `fstab` compares the line with the running mount.
-        Some(BootMount::Fstab(_)) => return Vec::new(),
         Some(BootMount::Unit { name, settings }) if !settings.lines().any(is_set) => format!("the unit {name}"),
         _ if scene.status().on_evict == Some(false) => "the running mount".to_owned(),
         _ => return Vec::new(),

@@ -52,6 +52,11 @@ pub(super) fn check(scene: &Scene) -> Vec<Finding> {
         return Vec::new();
     }
     let status = scene.status();
+    // Names that were chosen with `name=` say nothing about the network.
+    let host_name = scene.read("proc/sys/kernel/hostname");
+    if !status.members.iter().any(|member| Some(member.slot) == status.slot && member.name == host_name) {
+        return Vec::new();
+    }
     let others = status.members.iter().filter(|member| Some(member.slot) != status.slot && member.state == MemberState::Member);
     let start = |name: String| {
         let (sender, result) = mpsc::channel();
