@@ -203,11 +203,16 @@ fuzz: setup-build
 	tests/fuzz/run.sh $(TARGET) $(MINUTES)
 
 # Installs all files below PREFIX (integrations/install.sh), and links for mount(8), mkfs(8) and fsck(8), which search only /sbin.
-PREFIX ?= /usr/local
+# In this host's /usr, the archive's installer does that, because it spares a package's files and replaces an installation in /usr/local.
+PREFIX ?= /usr
 install: setup-build
 	cargo build --release --locked -p luna
+ifeq ($(DESTDIR):$(PREFIX),:/usr)
+	integrations/portable/installer.sh --binary target/release/luna
+else
 	integrations/install.sh target/release/luna $(PREFIX) $(DESTDIR)
 	if [ -z "$(DESTDIR)" ]; then for name in mkfs.luna fsck.luna mount.luna mount.fuse.luna umount.fuse.luna; do ln -sf $(PREFIX)/sbin/luna /sbin/$$name; done; fi
+endif
 
 # Packages of the present commit; VERSION sets another Debian version, for example VERSION=0.6.0-2.
 PACKAGES := target/packages

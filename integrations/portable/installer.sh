@@ -1,16 +1,22 @@
 #!/bin/sh
 # Installs Luna from this archive, upgrades an earlier installation, or removes it. Mounts and their daemons keep running.
 #
-#   ./install.sh                  install below /usr/local
+#   ./install.sh                  install below /usr
 #   ./install.sh --uninstall      remove the installed files; volumes and your own files in /etc/luna stay
 set -eu
-prefix=/usr/local
-manifest=$prefix/share/luna/installed-files
+# `make install` runs this script in the source tree, with the arguments --binary PROGRAM.
+
+# /usr/local may be a separate file system, which is mounted only after systemd and udev have read their units, generators and rules.
+program=/usr/sbin/luna
+manifest=/usr/share/luna/installed-files
+installed_copy=/usr/share/luna/install.sh
+# Earlier releases installed below /usr/local.
+old_program=/usr/local/sbin/luna
+old_manifest=/usr/local/share/luna/installed-files
+old_copy=/usr/local/share/luna/install.sh
 # mount(8), mkfs(8) and fsck(8) search only /sbin.
 helpers="mkfs.luna fsck.luna mount.luna mount.fuse.luna umount.fuse.luna"
-# Lines in fstab name this path, however Luna was installed.
-stop_vms=/usr/libexec/luna/stop-vms
-cd "$(dirname "$0")"
+installer=$(realpath "$0")
 umask 022
 
 fail() {
@@ -18,9 +24,24 @@ fail() {
     exit 1
 }
 
-usage() { sed -n '2,/^set/s/^# \{0,1\}//p' install.sh; }
+usage() { sed -n '2,/^set/s/^# \{0,1\}//p' "$installer"; }
 
 has_systemd() { [ -d /run/systemd/system ]; }
+
+sorted() { LC_ALL=C sort -u "$@"; }
+
+# Prints the files of the package that owns the program, and fails if there is none.
+files_of_package() {
+    if package=$(dpkg-query --search $program 2>/dev/null); then
+        dpkg-query --listfiles "${package%%:*}"
+    else
+        rpm --query --file --list $program 2>/dev/null
+    fi
+}
+
+is_packaged() { [ -e $program ] && files_of_package >/dev/null; }
+
+is_of_unknown_origin() { [ -e $program ] && ! grep -qsxF $program $manifest; }
 
 # Removes the files that are named on stdin, and the directories of Luna that this leaves empty.
 remove_files() {
@@ -31,32 +52,73 @@ remove_files() {
     done
 }
 
+# copy_files ROOT
+copy_files() {
+    integrations/install.sh "$binary" /usr "$1"
+    install -m 644 LICENSE-* "$licences" "$1/usr/share/doc/luna/"
+    # Only the zsh of Debian and its relatives searches vendor-completions.
+    if [ ! -e /etc/debian_version ]; then
+        install -d "$1/usr/share/zsh/site-functions"
+        mv "$1/usr/share/zsh/vendor-completions/_luna" "$1/usr/share/zsh/site-functions/"
+        rmdir "$1/usr/share/zsh/vendor-completions" 2>/dev/null || true
+    fi
+}
+
+# Prints the files of an installation in /usr/local. `make install` kept no list, so its files are found by the new names, which are on stdin.
+files_in_usr_local() {
+    [ ! -e $old_manifest ] || cat $old_manifest
+    [ -f $old_program ] && [ ! -L $old_program ] || return 0
+    sed -n 's/vendor-completions/site-functions/; s|^/usr/|/usr/local/|p' | while read -r file; do
+        if [ -e "$file" ] || [ -L "$file" ]; then echo "$file"; fi
+    done
+}
+
+# Lines in fstab, scripts and running daemons may name these paths, so they remain as links on a host that had them.
+old_paths_in_use() {
+    printf '%s\n' $old_program /usr/local/libexec/luna/stop-vms $old_copy
+    for name in $helpers; do echo "/usr/local/sbin/$name"; done
+}
+
+# `systemctl reenable` would lose the instances of templates, and links that an administrator has added.
+move_unit_links() {
+    find /etc/systemd/system /run/systemd/system -type l -lname '/usr/local/lib/systemd/system/*' 2>/dev/null | while read -r link; do
+        old_unit=$(readlink "$link")
+        unit=/usr/${old_unit#/usr/local/}
+        if grep -qxF "$old_unit" "$1" && [ -e "$unit" ]; then ln -sfn "$unit" "$link"; fi
+    done
+}
+
 install_luna() {
-    sha256sum --check --quiet SHA256SUMS || fail "the archive is damaged; download and unpack it again"
-    version=$(./luna --version) || fail "the program does not run here; unpack the archive for $(uname -m) on a file system without noexec"
-    # This copy is made last, so the repetition of a failed installation is no upgrade.
-    installed_copy=${manifest%/*}/install.sh
-    is_upgrade=$([ ! -e "$installed_copy" ] || echo yes)
-    stage=$(mktemp -d)
-    trap 'rm -rf "$stage"' EXIT
+    ! is_packaged || fail "$program belongs to a package; upgrade that package, or remove it first"
+    [ -w /usr ] || fail "/usr is read-only; install the RPM or the Debian package with the tools of this distribution"
+    version=$("$binary" --version) || fail "the program does not run here; unpack the archive for $(uname -m) on a file system without noexec"
+    # The installer's copy is made last, so the repetition of a failed installation is no upgrade.
+    is_upgrade=
+    if [ -e $installed_copy ] || [ -e $old_program ]; then is_upgrade=yes; fi
     # A trial run finds the names of the files. They are recorded first, so that --uninstall also cleans up after a failure.
-    integrations/install.sh luna $prefix "$stage/root"
+    copy_files "$stage/root"
     {
         find "$stage/root" ! -type d -printf '/%P\n'
         for name in $helpers; do echo "/sbin/$name"; done
-        printf '%s\n' $stop_vms "$installed_copy"
-        for name in LICENSE-* licences; do echo "$prefix/share/doc/luna/$name"; done
-    } | LC_ALL=C sort >"$stage/new"
+        echo $installed_copy
+    } | sorted >"$stage/new"
+    files_in_usr_local <"$stage/new" >"$stage/old"
     install -d "${manifest%/*}"
     touch $manifest
-    LC_ALL=C sort -u -o $manifest $manifest "$stage/new"
+    sorted -o $manifest $manifest "$stage/new" "$stage/old"
+    old_paths_in_use | sorted | LC_ALL=C comm -12 - $manifest >"$stage/links"
+    sorted -o "$stage/new" "$stage/new" "$stage/links"
 
-    integrations/install.sh luna $prefix
-    install -m 644 LICENSE-* licences $prefix/share/doc/luna/
-    for name in $helpers; do ln -sf $prefix/sbin/luna "/sbin/$name"; done
-    install -d "${stop_vms%/*}"
-    ln -sf $prefix/sbin/luna $stop_vms
-    LC_ALL=C comm -23 $manifest "$stage/new" | remove_files
+    copy_files ""
+    if [ "$(realpath /sbin)" != "$(realpath /usr/sbin)" ]; then
+        for name in $helpers; do ln -sf $program "/sbin/$name"; done
+    fi
+    while read -r link; do
+        install -d "${link%/*}"
+        ln -sf "/usr/${link#/usr/local/}" "$link"
+    done <"$stage/links"
+    move_unit_links $manifest
+    { LC_ALL=C comm -23 $manifest "$stage/new" && echo $old_manifest; } | remove_files
     cp "$stage/new" $manifest
 
     if command -v restorecon >/dev/null; then restorecon -i -f $manifest || true; fi
@@ -68,35 +130,47 @@ install_luna() {
     fi
     # LUNs that are attached already get their links in /dev/disk/by-label.
     if [ -z "$is_upgrade" ] && [ -S /run/udev/control ]; then udevadm trigger --subsystem-match=block --action=change || true; fi
-    install install.sh "$installed_copy"
-    echo "Installed $version in $prefix. The manual is in $prefix/share/doc/luna."
+    install "$installer" $installed_copy
+    echo "Installed $version in /usr. The manual is in /usr/share/doc/luna."
+    [ ! -s "$stage/old" ] || echo "Removed the earlier installation from /usr/local. The paths of its programs remain as links."
     [ -z "$is_upgrade" ] || echo "Mounted volumes keep their daemons until you run 'luna restart'."
 }
 
 uninstall_luna() {
-    [ -e $manifest ] || fail "this installer has installed nothing here, because $manifest does not exist"
-    if [ -e /usr/sbin/luna ]; then
-        # A package that was installed later has taken over the services, and the files outside the prefix.
-        grep "^$prefix/" $manifest | remove_files
-        echo $manifest | remove_files
-        if systemctl --quiet is-enabled luna-ha.service; then systemctl --quiet reenable luna-ha.service; fi
-        echo "Removed Luna from $prefix. /usr/sbin/luna remains; run 'systemctl reenable' and 'systemctl restart' for the units that you have enabled."
+    [ -e $manifest ] || [ -e $old_manifest ] || fail "this installer has installed nothing here, because $manifest does not exist"
+    for list in $manifest $old_manifest; do [ ! -e "$list" ] || cat "$list"; done | sorted >"$stage/installed"
+    if is_packaged || is_of_unknown_origin; then
+        uninstall_beside_package
         return
     fi
     if has_systemd; then systemctl stop luna-ha.service luna-protect.service luna-web.service || true; fi
     if command -v systemctl >/dev/null; then systemctl --quiet disable luna-ha.service || true; fi
-    remove_files <$manifest
-    echo $manifest | remove_files
+    remove_files <"$stage/installed"
+    printf '%s\n' $manifest $old_manifest | remove_files
     rmdir /etc/luna 2>/dev/null || true
     if has_systemd; then systemctl daemon-reload || true; fi
-    echo "Removed Luna from $prefix."
+    echo "Removed Luna."
     mounts=$(awk '$3 == "fuse.luna" || $3 == "fuse.luna.standalone" { print "  " $2 }' /proc/self/mounts)
     [ -z "$mounts" ] || printf 'These volumes are still mounted. Stop the processes that use them, and run umount:\n%s\n' "$mounts" >&2
 }
 
-case $* in
-'' | --uninstall) [ "$(id -u)" = 0 ] || fail "only root can change $prefix; run this as root" ;;
--h | --help)
+# A package that was installed later has taken over the services and most of the files.
+uninstall_beside_package() {
+    move_unit_links "$stage/installed"
+    if is_packaged; then
+        # A package lists the helpers only in /usr/sbin, and units may be listed in /lib.
+        files_of_package | sed 's|^/lib/|/usr/lib/|' | sorted | LC_ALL=C comm -13 - "$stage/installed" | grep -v '^/sbin/' | remove_files
+    else
+        grep '^/usr/local/' "$stage/installed" | remove_files
+    fi
+    printf '%s\n' $manifest $old_manifest | remove_files
+    if has_systemd; then systemctl daemon-reload || true; fi
+    echo "Removed the files of the archive. $program and the other files of its package remain."
+}
+
+case $#:${1:-} in
+0: | 1:--uninstall | 2:--binary) [ "$(id -u)" = 0 ] || fail "only root can change /usr; run this as root" ;;
+1:-h | 1:--help)
     usage
     exit 0
     ;;
@@ -106,10 +180,24 @@ case $* in
     exit 2
     ;;
 esac
-if [ $# = 1 ]; then
-    uninstall_luna
-elif [ -e /usr/sbin/luna ]; then
-    fail "/usr/sbin/luna exists, probably from a package; upgrade that package, or remove it first"
-else
+stage=$(mktemp -d)
+trap 'rm -rf "$stage"' EXIT
+case ${1:-} in
+--uninstall) uninstall_luna ;;
+--binary)
+    binary=$(realpath "$2")
+    licences=$stage/licences
+    cd "${installer%/*}/../.."
+    integrations/licences.sh >"$licences"
     install_luna
-fi
+    ;;
+*)
+    binary=./luna
+    licences=licences
+    cd "${installer%/*}"
+    [ -e SHA256SUMS ] || fail "there is no archive in $PWD; run the install.sh of an unpacked archive"
+    sha256sum --check --quiet SHA256SUMS || fail "the archive is damaged; download and unpack it again"
+    ! is_of_unknown_origin || fail "$program exists, probably from a package; upgrade that package, or remove it first"
+    install_luna
+    ;;
+esac

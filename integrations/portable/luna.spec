@@ -45,11 +45,13 @@ mv zsh/vendor-completions zsh/site-functions
 find man -type f -exec gzip -9n {} +
 
 %pre
-# The program in /usr/local would come first in PATH.
-if [ "$1" = 1 ] && [ -e /usr/local/share/luna/installed-files ]; then
-    echo "luna: the archive is installed; first run '/usr/local/share/luna/install.sh --uninstall', which keeps volumes mounted" >&2
-    exit 1
-fi
+# Files of the archive would stay behind, and those of an earlier one in /usr/local would take precedence.
+for dir in /usr/share/luna /usr/local/share/luna; do
+    if [ "$1" = 1 ] && [ -e $dir/installed-files ]; then
+        echo "luna: the archive is installed; first run '$dir/install.sh --uninstall', which keeps volumes mounted" >&2
+        exit 1
+    fi
+done
 
 %post
 # No mount and no daemon restarts. The service idles until 'luna ha --enable', and stays disabled if an administrator has disabled it.
