@@ -8,7 +8,7 @@
 #   make test          proves each feature of the README once, on real mounts (tests/promises)
 #   make test-unit     all tests without a real mount: unit tests, models and simulations
 #   make test-all      both, and the other real mounts, the SAN guests, the CSI calls, the previous release, packages, linters and the manual
-#   make test-release  everything: also the slow tests, test-kubernetes, test-xen, test-dist, test-old-kernel, model-large and san. Takes about five hours on two cores
+#   make test-release  everything: also the slow tests, test-kubernetes, test-xen, test-first-day, test-dist, test-old-kernel, model-large and san. Takes about five hours on two cores
 #   make bench         measures Luna, and for comparison the bare LUN and ext4 on it
 #   make book          builds the searchable manual in target/book, and checks its links
 #   make lint          checks formatting and runs the linter of each language; make fix applies what rustfmt and clippy can correct
@@ -16,7 +16,7 @@
 # Open-ended tests: soak, busy, linear, rounds, fuzz. make fstests FSTESTS=DIR runs a built fstests tree. make deny checks the dependencies.
 SHELL := /bin/bash
 export PATH := $(HOME)/.cargo/bin:$(PATH)
-.PHONY: demo test test-unit test-all test-release test-esxi test-proxmox test-csi test-kubernetes test-old-kernel test-xen built packages tests safety clippy rest doc book bench bench-csi bench-micro bench-san soak busy linear san rounds model-large fuzz fstests lint fix build deny setup-% install deb dist test-dist repo csi-image
+.PHONY: demo test test-unit test-all test-release test-esxi test-proxmox test-csi test-kubernetes test-old-kernel test-xen test-first-day built packages tests safety clippy rest doc book bench bench-csi bench-micro bench-san soak busy linear san rounds model-large fuzz fstests lint fix build deny setup-% install deb dist test-dist repo csi-image
 
 setup-%:
 	@tests/setup.sh $*
@@ -90,6 +90,11 @@ test-csi: setup-test-all built
 test-xen: setup-test
 	[ -n "$(LUNA_BIN)" ] || $(BUILD_LUNA) --locked
 	tests/xen/run.sh
+
+# Follows docs/first-cluster.md on two emulated hosts with iSCSI, multipath and AppArmor (docs/internals/testing.md). LUNA_BIN names another binary.
+test-first-day: setup-test-all
+	[ -n "$(LUNA_BIN)" ] || cargo build --release --locked -p luna
+	LUNA_BIN=$(or $(LUNA_BIN),target/release/luna) tests/first-day/run.sh emulated
 
 # Runs the conformance suites on Linux 5.10, or on another kernel: OLD_KERNEL="--kernel BZIMAGE" (docs/internals/conformance.md).
 test-old-kernel: setup-test-all built

@@ -41,6 +41,7 @@ wait $packages || failures+=("make deb")
 step tests/timed.sh "archive and RPMs" make --no-print-directory test-dist
 step tests/timed.sh "old kernel" make --no-print-directory test-old-kernel
 step tests/timed.sh "Xen" make --no-print-directory test-xen
+step tests/timed.sh "first day on emulated hosts" make --no-print-directory test-first-day
 # The measurements also check their own setup.
 step tests/timed.sh "measurements" make --no-print-directory bench-micro bench-san
 [ ${#failures[@]} = 0 ]

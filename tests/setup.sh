@@ -73,6 +73,7 @@ case $what in
 test-all)
     want sshd openssh-server
     want rsync rsync
+    want mmdebstrap mmdebstrap
     want chromium chromium
     want chromedriver chromium-driver
     ;;

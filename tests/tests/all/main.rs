@@ -30,6 +30,7 @@ mod exports;
 mod faults;
 mod fencing;
 mod file_names;
+mod first_day;
 mod foreign;
 mod freeze;
 mod fstab_check;
