@@ -1,10 +1,13 @@
 # shellcheck shell=bash disable=SC2034,SC2154 # This file shares variables with day.sh and hosts.sh.
 # Hosts that boot systemd in namespaces. They run at native speed, but have no udev events, iSCSI, multipath or AppArmor.
 
-PATIENCE=1
+POLL_SECONDS=1
+COMMAND_SECONDS=300
 # The clock belongs to the shared kernel, so no container can synchronize it.
-HEALTHY_DOCTOR=$'^([0-9]+ checks, no problems found|warn +clock: [^\n]*)[.]?$'
+UNAVOIDABLE_FINDING='^warn +clock: '
 LUN=nbd://$LAN.254/vms
+
+host_seconds() { echo $SECONDS; }
 
 start_storage() {
     mkdir "$work/backup"

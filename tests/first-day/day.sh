@@ -26,7 +26,7 @@ describe_hosts() {
     local host
     for host in "${HOSTS[@]}"; do
         echo "== the state of $host"
-        timeout $((30 * PATIENCE)) ssh -F "$work/ssh_config" -n "$host" "journalctl --boot --no-pager --no-hostname --lines 120; systemctl --failed
+        timeout $((COMMAND_SECONDS / 5)) ssh -F "$work/ssh_config" -n "$host" "journalctl --boot --no-pager --no-hostname --lines 120; systemctl --failed
             virsh list --all; luna status; luna ha $VOLUME; luna protect $VOLUME; luna doctor" 2>&1 || true
     done
     tail -n 30 "$work"/*.log || true
@@ -97,19 +97,30 @@ says() {
     return 1
 }
 
+# doctor_is_content HOST EXPECTED: there is no finding, or each one matches this expression.
+doctor_is_content() {
+    local answer
+    answer=$(on "$1" 'luna doctor' 2>&1) && [[ $answer =~ ^[0-9]+\ checks,\ no\ problems\ found ]] && return
+    echo "$answer"
+    [ -n "$2" ] && ! grep -qvE "$2" <<<"$answer"
+}
+
+# wait_for_health [EXPECTED_FINDING]. The doctor also reports each problem of `luna status`.
 wait_for_health() {
-    local host
+    local host expected=$UNAVOIDABLE_FINDING
+    [ $# = 0 ] || expected+=${expected:+|}$1
     for host in "${HOSTS[@]}"; do
-        wait_until 180 "$host is in the cluster" says "$host" 'luna status' '^OK: vms, 2 hosts'
-        wait_until 180 "HA is ready on $host" says "$host" "luna ha $VOLUME" 'hosta: ready.*hostb: ready|hostb: ready.*hosta: ready'
-        wait_until 180 "the doctor has no complaint on $host" says "$host" 'luna doctor' "$HEALTHY_DOCTOR"
-        must "$host" 'systemctl is-active firewalld luna-ha luna-protect >/dev/null && systemctl is-system-running || ! systemctl --failed'
+        wait_until 180 "$host is in the cluster" says "$host" 'luna status || true' '^[A-Z]+: vms, 2 hosts'
+        wait_until 180 "HA is ready on $host" says "$host" "luna ha $VOLUME || true" 'hosta: ready.*hostb: ready|hostb: ready.*hosta: ready'
+        wait_until 180 "the doctor has no complaint on $host" doctor_is_content "$host" "$expected"
+        must "$host" 'systemctl is-active firewalld && systemctl is-active luna-ha && systemctl is-active luna-protect'
+        must "$host" 'systemctl is-system-running || ! systemctl --failed'
     done
 }
 
 read_journal() { on "$1" "dd if=$IMAGE iflag=skip_bytes,count_bytes skip=512 count=32K bs=32K status=none" | tr -d '\0'; }
 
-runs_guest() { on "$1" 'pgrep -f "^/usr/bin/qemu-system-x86_64 -name guest=vm1,"' >/dev/null; }
+count_guests() { on "$1" 'pgrep --count --full "^/usr/bin/qemu-system-x86_64 -name guest=vm1,"' || true; }
 
 # has_written HOST MORE_THAN LETTER
 has_written() {
@@ -136,16 +147,17 @@ check_guest() {
     wait_until 120 "the guest goes on writing on $1" has_written "$1" $(($(read_journal "$1" | wc -c) + 1)) "$2"
     note_flushed_writes "$1"
     [ "${flushed: -1}" = "$2" ] || fail "the guest has booted more often than expected: its journal is '$flushed', and should end in '$2'"
-    runs_guest "$1" || fail "$1 has no QEMU process"
+    [ "$(count_guests "$1")" = 1 ] || fail "$1 does not have exactly one QEMU process for the guest"
     for host in "${HOSTS[@]}"; do
-        if [ "$host" != "$1" ] && is_powered "$host" && runs_guest "$host"; then fail "the guest also runs on $host"; fi
+        if [ "$host" != "$1" ] && is_powered "$host" && [ "$(count_guests "$host")" != 0 ]; then fail "the guest also runs on $host"; fi
     done
     check_platform "$1"
 }
 
 restore_backup() {
     local backed_up=$flushed at_loss restored
-    type_on hosta "luna backup run $VOLUME/vm1 --to /mnt/backup"
+    # The service may be making its daily backup just now.
+    wait_until 120 "a new backup has been made" on hosta "luna backup run $VOLUME/vm1 --to /mnt/backup"
     must hosta 'virsh destroy vm1'
     at_loss=$(read_journal hosta)
     must hosta "virsh undefine vm1 && rm $IMAGE"
@@ -221,6 +233,8 @@ check_guest hosta e
 step "hostb returns"
 power_on hostb
 wait_for_boot hostb
-wait_for_health
+# For five minutes, HA suspects the VM of having crashed the host that had just started it.
+wait_for_health 'high availability is at risk: .* it is a suspect'
+wait_until 120 "hostb has removed its outdated definition" on hostb 'virsh list --all && ! virsh dominfo vm1'
 check_guest hosta e
 step "all is well"

@@ -2,23 +2,31 @@
 # Hosts that are guests of QEMU, with Debian's kernel, udev, AppArmor, open-iscsi and multipath. A third guest is the array (array.sh).
 # The CPUs are emulated, so no KVM is needed.
 
-# By this factor, the clocks of all guests are slower than real time.
+# By this factor, the clocks of all guests are slower than real time (slow_clock.c).
 SLOWDOWN=${LUNA_SLOWDOWN:-3}
-PATIENCE=$((3 * SLOWDOWN))
-HEALTHY_DOCTOR='^[0-9]+ checks, no problems found'
+POLL_SECONDS=$((2 * SLOWDOWN))
+COMMAND_SECONDS=3000
+UNAVOIDABLE_FINDING=
 BRIDGES=(lan san1 san2)
 SUBNETS=("$LAN" 198.51.100 203.0.113)
 started=$EPOCHSECONDS
 declare -A qemu_pid
 wwid=
 
+host_seconds() { echo $(($(od -An -td8 -N8 "$work/clock") / SLOWDOWN / 1000000000)); }
+
 start_storage() {
+    truncate -s 4096 "$work/clock"
     cc -O2 -Wall -Wextra -shared -fPIC -DSLOWDOWN="$SLOWDOWN" -o "$work/slow_clock.so" tests/first-day/slow_clock.c
     ip link add san1 up type bridge
     ip link add san2 up type bridge
     truncate -s 32G "$work/lun"
     power_on array
-    wait_until 120 "the array is ready" grep 'the array is ready' "$work/array.log"
+    # Only a running QEMU advances the clock, by which all later waits end.
+    until grep -qs 'the array is ready' "$work/array.log"; do
+        if ! is_powered array || [ "$(host_seconds)" -gt 300 ]; then fail "the array does not start"; fi
+        sleep 1
+    done
 }
 
 # The manual leaves the login to the administrator. All settings of open-iscsi and multipath keep their defaults.
@@ -74,7 +82,9 @@ power_on() {
     local options=(-drive "file=$work/$1.qcow2,if=virtio,format=qcow2")
     local arguments=(console=ttyS0 loglevel=4 net.ifnames=0 panic=-1 systemd.show_status=error)
     # Hardening and self-tests are expensive to emulate, and a starved CPU is no lockup.
-    arguments+=(mitigations=off init_on_alloc=0 cryptomgr.notests tsc=reliable no_timer_check nosoftlockup)
+    arguments+=(mitigations=off init_on_alloc=0 cryptomgr.notests no_timer_check nosoftlockup)
+    # The TSC is that of the real CPU, and would ignore the slow clock.
+    arguments+=(tsc=unstable clocksource=hpet)
     make_initrd "$1"
     if [ ! -e "$work/$1.qcow2" ]; then
         qemu-img create -q -f qcow2 -F raw -b "$cache/emulated/disk.raw" "$work/$1.qcow2"
@@ -95,8 +105,9 @@ power_on() {
         arguments+=(next_init=/usr/lib/systemd/systemd)
     fi
     # The hosts must agree on the time of day, whenever they boot.
-    now=$(date --utc --date "@$((started + (EPOCHSECONDS - started) / SLOWDOWN))" +%FT%T)
-    LD_PRELOAD=$work/slow_clock.so qemu-system-x86_64 -name "$1" -accel tcg,tb-size=512 -machine q35 -cpu Westmere,+rdrand -nodefaults \
+    now=$(date --utc --date "@$((started + $(host_seconds)))" +%FT%T)
+    SLOW_CLOCK=$work/clock LD_PRELOAD=$work/slow_clock.so \
+        qemu-system-x86_64 -name "$1" -accel tcg,tb-size=512 -machine q35 -cpu Westmere,+rdrand -nodefaults \
         -display none -no-reboot -rtc "base=$now,clock=vm" -uuid "$(printf '00000000-0000-4000-8000-%012d' "$number")" -serial stdio \
         -kernel "$cache/emulated/vmlinuz" -initrd "$work/$1.initrd" -append "${arguments[*]}" "${options[@]}" >>"$work/$1.log" 2>&1 &
     qemu_pid[$1]=$!

@@ -2,7 +2,7 @@
 # What both kinds of hosts have in common: their identity, the login with ssh, and waiting.
 #
 # containers.sh and emulated.sh each define start_storage, connect_to_storage, power_on, is_powered, cut_power, check_platform, adapt_command,
-# HEALTHY_DOCTOR, which the output of `luna doctor` must match, and PATIENCE, by which all time limits are multiplied.
+# host_seconds, POLL_SECONDS, the time limit COMMAND_SECONDS, and UNAVOIDABLE_FINDING, which matches what `luna doctor` may say anyway.
 
 HOSTS=(hosta hostb)
 declare -A HOST_NUMBER=([hosta]=1 [hostb]=2 [array]=20)
@@ -16,12 +16,12 @@ fail() {
     exit 1
 }
 
-# wait_until SECONDS WHAT COMMAND...
+# wait_until SECONDS WHAT COMMAND... counts the seconds on the clock of the hosts.
 wait_until() {
-    local deadline=$((SECONDS + $1 * PATIENCE)) output
+    local deadline=$(($(host_seconds) + $1)) output
     until output=$("${@:3}" 2>&1); do
-        [ $SECONDS -lt $deadline ] || fail "waited in vain until $2"$'\n'"$output"
-        sleep "$PATIENCE"
+        [ "$(host_seconds)" -lt $deadline ] || fail "waited in vain until $2"$'\n'"$output"
+        sleep "$POLL_SECONDS"
     done
 }
 
@@ -44,7 +44,7 @@ Host *
     BatchMode yes
     LogLevel error
     KexAlgorithms curve25519-sha256
-    ConnectTimeout $((20 * PATIENCE))
+    ConnectTimeout $((COMMAND_SECONDS / 10))
     ControlPath $work/%n.ssh
 END
     ip link set lo up
@@ -75,7 +75,7 @@ mask_units() {
     for unit in "${@:2}"; do ln -sf /dev/null "$1/etc/systemd/system/$unit"; done
 }
 
-connect() { timeout --foreground $((300 * PATIENCE)) ssh -F "$work/ssh_config" "$@"; }
+connect() { timeout --foreground "$COMMAND_SECONDS" ssh -F "$work/ssh_config" "$@"; }
 
 # on HOST COMMAND
 on() { connect -n "$1" "$2"; }
