@@ -58,20 +58,32 @@ fn firewalld(host: &Host, wanted: &[Ports]) -> Option<Vec<Gap>> {
     Some(wanted.iter().filter_map(gap).collect())
 }
 
-/// `status` is the output of `ufw status verbose`. A rule for only some sources counts, because somebody has chosen those.
+/// The first rule for a port decides, in `status`, the output of `ufw status verbose`. A rule for only some sources counts, because somebody
+/// has chosen those. Only IPv4 is examined.
 fn ufw_gap(status: &str, ports: &Ports) -> Option<Gap> {
-    let ranges_with = |verdicts: &[&str]| {
-        let rules = status.lines().filter(|line| verdicts.iter().any(|verdict| line.contains(verdict)));
-        // The ports may follow an address.
-        Vec::from_iter(rules.flat_map(|rule| rule.split_whitespace().take(2).flat_map(ranges)))
-    };
+    let rules = Vec::from_iter(status.lines().filter(|line| line.contains(" IN ") && !line.contains("(v6)") && !line.contains(" on lo ")));
+    // The ports may follow an address.
+    let names_port = |rule: &str, port: u16| rule.split_whitespace().take(2).flat_map(ranges).any(|range| range.contains(&port));
+    let allows = |rule: &&str| rule.contains("ALLOW IN");
+    // A ban of single sources, as by fail2ban, says nothing about the network of the hosts.
+    let is_for_whole_network = |rule: &&str| if allows(rule) { rule.starts_with("Anywhere") } else { rule.starts_with("Anywhere on ") };
+    let verdicts = Vec::from_iter(ports.range.clone().map(|port| rules.iter().find(|rule| names_port(rule, port)).map(allows)));
     let rule = ports.written(':');
-    let found = format!("ufw blocks {rule}");
-    if ranges_with(&["DENY IN", "REJECT IN"]).iter().any(|denied| ports.range.clone().any(|port| denied.contains(&port))) {
-        return Some(Gap::conflict("firewall", found, ports.why, "delete the rule that denies these ports; see 'ufw status numbered'"));
+    let found = format!("ufw has no rule that allows {rule}");
+    let is_open_by_default = status.contains("allow (incoming)");
+    if verdicts.contains(&Some(false)) {
+        Some(Gap::conflict("firewall", found, ports.why, "delete the rule that denies these ports; see 'ufw status numbered'"))
+    } else if is_open_by_default || !verdicts.contains(&None) {
+        None
+    } else if rules.iter().any(is_for_whole_network) {
+        let advice = format!(
+            "it treats networks differently, so name that of the hosts: ufw insert 1 allow from NETWORK to any port {} proto tcp",
+            rule.trim_end_matches("/tcp")
+        );
+        Some(Gap::conflict("firewall", found, ports.why, advice))
+    } else {
+        Some(Gap::new("firewall", found, ports.why, vec![Action::run(&["ufw", "allow", &rule])]))
     }
-    let is_open = status.contains("allow (incoming)") || ports.are_within(&ranges_with(&["ALLOW IN"]));
-    (!is_open).then(|| Gap::new("firewall", found, ports.why, vec![Action::run(&["ufw", "allow", &rule])]))
 }
 
 pub(crate) fn gaps(host: &Host, wanted: &[Ports]) -> Vec<Gap> {
@@ -108,6 +120,9 @@ mod tests {
         assert_eq!(actions("22/tcp   ALLOW IN   Anywhere\n7450:7469/tcp   ALLOW OUT   Anywhere"), Some(1));
         assert_eq!(actions("7450:7469/tcp (Luna)   ALLOW IN   10.0.0.0/24"), None);
         assert_eq!(actions("7455   DENY IN   Anywhere"), Some(0));
+        assert_eq!(actions("7450:7469/tcp   ALLOW IN   10.0.0.0/24\n7450:7469/tcp   DENY IN   Anywhere"), None);
+        assert_eq!(actions("Anywhere   ALLOW IN   10.0.0.0/24"), Some(0), "the ports must not be opened to everybody");
+        assert_eq!(actions("7450:7469/tcp (v6)   ALLOW IN   Anywhere (v6)\nAnywhere   REJECT IN   10.0.0.9"), Some(1));
     }
 
     #[test]

@@ -31,7 +31,8 @@ pub(crate) fn first_mount(goal: &Goal, command: Action) -> Result<Gap> {
 
 /// `lacking` are the options of fstab that the running mount does not have.
 pub(crate) fn added_options(goal: &Goal, lacking: &[String]) -> Option<Gap> {
-    let is_addable = |option: &&String| if subject(option) == "on_evict" { goal.running_on_evict().is_none() } else { restart_can_add(option) };
+    let is_addable =
+        |option: &&String| if subject(option) == "on_evict" { goal.running_on_evict().is_none() } else { restart_can_add(option) };
     let options = lacking.iter().filter(is_addable).cloned().collect::<Vec<_>>().join(",");
     let restart = Action::run(&["luna", "restart", &goal.dir.to_string_lossy(), "-o", &options]);
     let why = "a restart of its daemon adds that; VMs keep running, and their I/O pauses briefly";

@@ -32,7 +32,8 @@ fn firewall_gaps(host: &Host, options: &[String]) -> Vec<Gap> {
     let why = "the hosts send their messages through the LUN, which is much slower";
     let address = options.iter().rev().find_map(|option| option.strip_prefix("listen="));
     let port = address.and_then(|text| address::parse_without_dns(text, (Ipv4Addr::UNSPECIFIED, 0)).ok()).map(|address| address.port());
-    let mut ports = Vec::from_iter(host.has_libvirt().then_some(Ports { range: libvirt::MIGRATION_PORTS, why: "no VM can migrate to this host" }));
+    let mut ports =
+        Vec::from_iter(host.has_libvirt().then_some(Ports { range: libvirt::MIGRATION_PORTS, why: "no VM can migrate to this host" }));
     if port != Some(0) {
         ports.insert(0, Ports { range: port.map_or(PORTS, |port| port..=port), why });
         return firewall::gaps(host, &ports);
@@ -61,7 +62,9 @@ impl Plan {
     /// # Errors
     /// The volume cannot be mounted as wanted. Then nothing else is worth changing.
     pub fn new(host: &Host, goal: &Goal, lacking: &dyn Fn(&[String]) -> Result<Vec<String>>) -> Result<Self> {
-        ensure!(!host.has_proxmox() || host.has(proxmox::PLUGIN), "this Proxmox VE node lacks the storage plugin; install luna-proxmox");
+        if host.has_proxmox() {
+            proxmox::check(host, &goal.dir)?;
+        }
         let mut plan = Self::default();
         plan.gaps.extend(storage::multipath(host, goal)?);
         plan.gaps.extend(storage::iscsi_logins(host, goal));

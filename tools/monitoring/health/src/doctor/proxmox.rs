@@ -42,10 +42,7 @@ pub(super) fn storage(scene: &Scene) -> Vec<Finding> {
     if !is_node(scene) {
         return Vec::new();
     }
-    let host_name = scene.read("proc/sys/kernel/hostname");
-    let node = host_name.split('.').next().unwrap_or_default();
     let table = mounts::parse(scene.read("proc/self/mountinfo").as_bytes());
-    let is_used_here = |s: &Storage| !s.is_disabled && (s.nodes.is_empty() || s.nodes.split(',').any(|name| name.trim() == node));
     let is_on_luna = |s: &Storage| {
         // Of two mounts on one directory, `max_by_key` returns the later one, which is the visible one.
         let above = table.iter().filter(|mount| Path::new(&s.path).starts_with(&mount.dir));
@@ -59,7 +56,7 @@ pub(super) fn storage(scene: &Scene) -> Vec<Finding> {
         let advice = format!("mount the volume, or restrict the storage to the nodes that have it: pvesm set {} --nodes LIST", s.id);
         finding(state, &format!("storage {}", s.id), found, why, advice)
     };
-    storages(scene).into_iter().filter(|s| is_used_here(s) && !is_on_luna(s)).map(offline).collect()
+    storages(scene).into_iter().filter(|s| s.is_used_on(&scene.host()) && !is_on_luna(s)).map(offline).collect()
 }
 
 /// A virtual TPM needs a recent kernel.
