@@ -71,6 +71,8 @@ pub enum Command {
     },
     /// Makes everything durable that applications on any host have written. Reply: [`Flushed`](crate::reply::Flushed).
     Sync,
+    /// Says that this host was evicted, which the daemon cannot find out without the LUN and the network. Since release 0.6.0.
+    Dismiss,
     /// Replaces the daemon by the executable with this path. Reply: [`Restarted`](crate::reply::Restarted).
     Restart(Vec<u8>),
     /// Like [`Self::Restart`], and adds a mount option for `resume`. Since release 0.5.0.
@@ -277,6 +279,7 @@ impl fmt::Display for Command {
             Self::RestartResuming(program, mode) => write!(f, "restart-with {} {}", mode.daemon_option().unwrap_or_default(), hex(program)),
             Self::RestartAdding(program, options) => write!(f, "restart-adding {} {}", hex(options.as_bytes()), hex(program)),
             Self::Sync => f.write_str("sync"),
+            Self::Dismiss => f.write_str("dismiss"),
             Self::Set { key, value } => write!(f, "set {key} {value}"),
             Self::Label(label) => write!(f, "label {label}"),
             Self::Forget(host) => write!(f, "forget {host}"),
@@ -369,6 +372,7 @@ impl FromStr for Command {
             ("freeze", Some(ms)) => Self::PauseMetadata { ms: parse_freeze_limit(ms, MAX_METADATA_PAUSE_MS)? },
             ("freeze-volume", Some(ms)) => Self::FreezeVolume { ms: parse_freeze_limit(ms, MAX_VOLUME_FREEZE_MS)? },
             ("sync", None) => Self::Sync,
+            ("dismiss", None) => Self::Dismiss,
             ("restart", Some(hex)) => Self::Restart(parse_hex(hex).ok_or_else(|| ParseError::UnknownCommand(line.into()))?),
             ("restart-with", Some(words)) => words
                 .split_once(' ')
@@ -521,6 +525,7 @@ mod tests {
             (Command::PauseMetadata { ms: 30_000 }, "freeze 30000"),
             (Command::FreezeVolume { ms: 60_000 }, "freeze-volume 60000"),
             (Command::Sync, "sync"),
+            (Command::Dismiss, "dismiss"),
             (Command::Restart(b"/l".to_vec()), "restart 2f6c"),
             (Command::RestartResuming(b"/l".to_vec(), ResumeMode::Auto), "restart-with x-luna.resume=auto 2f6c"),
             (Command::RestartAdding(b"/l".to_vec(), "a,b".into()), "restart-adding 612c62 2f6c"),

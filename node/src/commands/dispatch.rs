@@ -58,6 +58,10 @@ fn execute(mount: &Arc<MountState>, line: &str, client: &UnixStream) -> String {
             tell(mount, EVENT_HA, number, &subject, "an event of luna ha");
             reply::success(json!({}))
         }
+        Command::Dismiss => {
+            super::dismissal::act_on(mount, "luna ha".into());
+            reply::success(json!({}))
+        }
         Command::Unattended(thread) => {
             mount.fs().inspect(|fs| fs.unattended_thread.store(thread.get(), Ordering::Relaxed));
             reply::success(json!({}))

@@ -6,6 +6,7 @@ mod administration;
 pub(crate) mod attach;
 pub mod control;
 mod defrag;
+pub(crate) mod dismissal;
 pub(crate) mod dispatch;
 mod error;
 pub(crate) mod freeze;

@@ -17,7 +17,7 @@ pub(crate) enum Exchange {
     FirstMap = 0xff,
     /// `commands::image_users`.
     ImageUsers = 0xfe,
-    /// `mount::dismissal`.
+    /// `commands::dismissal`.
     Dismissal = 0xfd,
     /// `commands::freeze`.
     Freeze = 0xf9,

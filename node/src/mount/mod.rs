@@ -12,7 +12,6 @@
 //! sees the other.
 
 mod continuity;
-mod dismissal;
 mod file_system;
 mod join;
 mod leave;

@@ -2,9 +2,9 @@
 //!
 //! The orders of a takeover wait in the same queue as the other notices, so that none overtakes a new epoch or the eviction of this host.
 
-use super::dismissal;
 use super::threads::{TICK, spawn};
 use crate::cluster::host::{Notice, RouterInput, now_ms};
+use crate::commands::dismissal;
 use crate::commands::{freeze, image_users, open_files, writer_reports};
 use crate::links::exchange::Exchange;
 use crate::luns::first_map;

@@ -52,6 +52,11 @@ pub(crate) fn obstacle(volume: &Volume, keeper: &Keeper, domain: &Domain) -> Opt
     obstacles.into_iter().flatten().next()
 }
 
+/// The volumes that a run has used, and that are gone, as when `stop-vms` has unmounted one after an eviction.
+fn unmounted_roots(mark: Option<&Mark>) -> Vec<PathBuf> {
+    mark.iter().flat_map(|mark| &mark.roots).filter(|root| root_of(root).as_ref() != Some(root)).cloned().collect()
+}
+
 impl<'a> Entry<'a> {
     pub(crate) fn lock(volume: &'a Volume, keeper: &'a Keeper, uuid: &'a str) -> Result<Self> {
         let locked = volume.store.lock_record(uuid)?;
@@ -78,7 +83,8 @@ impl<'a> Entry<'a> {
         let foreign_file = places.iter().find(|(_, root)| root.is_none()).map(|(path, _)| path.display().to_string());
         let obstacle = obstacle(self.volume, self.keeper, domain);
         // A disk whose volume or bind mount is missing here looks like a local one. Only a running domain proves the difference.
-        let is_doubtful = matches!(obstacle, Some(Obstacle::ForeignDisk(_))) && domain.live_disks.is_none() && !known.name.is_empty();
+        let proves_difference = domain.live_disks.is_some() && unmounted_roots(self.volume.marks.get(self.uuid).as_ref()).is_empty();
+        let is_doubtful = matches!(obstacle, Some(Obstacle::ForeignDisk(_))) && !proves_difference && !known.name.is_empty();
         let profile = Profile {
             name: domain.name.clone(),
             memory_bytes: domain.traits().memory_bytes,
@@ -173,6 +179,7 @@ impl<'a> Entry<'a> {
         if self.record().lists(&self.actor.host) && (mark.is_some() || run == Run::Running) {
             let mut new = self.new_mark(domain);
             new.has_run = run == Run::Running;
+            new.roots.extend(unmounted_roots(mark.as_ref()));
             if let Some(old) = &mark {
                 new = Mark {
                     created: old.created,

@@ -8,8 +8,8 @@ use crate::takeover::Demands;
 use anyhow::Result;
 use luna_client::absence::Absence;
 use luna_client::{daemon, failure, mounts, progress};
-use luna_control::Status;
 use luna_control::state::{HostState, Link, MemberState};
+use luna_control::{Command, Status};
 use luna_ha_core::{Contact, Membership, Treatment, treatment};
 use parking_lot::Mutex;
 use rustix::process::Signal;
@@ -135,10 +135,23 @@ impl Guard {
                     progress::notice(format!(
                         "killed {name}, because it has lost one volume, and another host needs its disks on the other"
                     ));
+                    dismiss_from_lost_volume(&all);
                     marks.set_suspended(uuid, false)?;
                 }
             }
         }
         Ok(())
     }
+}
+
+/// A killed QEMU keeps its locks until its I/O to the lost volume has failed, and that daemon would wait for its LUN forever. A demand
+/// proves an eviction, but does not say from which volume.
+fn dismiss_from_lost_volume(all: &BTreeMap<&PathBuf, News>) {
+    let isolated = all.iter().filter(|(_, news)| news.contact() == ISOLATED).map(|(root, _)| root.to_path_buf());
+    let Ok([root]) = <[PathBuf; 1]>::try_from(Vec::from_iter(isolated)) else { return };
+    std::thread::spawn(move || {
+        if let Err(error) = daemon::ask::<serde_json::Value>(&root, &Command::Dismiss) {
+            progress::warn(format!("{}: {}", root.display(), failure::one_line(&error)));
+        }
+    });
 }
