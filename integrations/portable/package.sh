@@ -24,7 +24,7 @@ trap 'rm -rf "$build"' EXIT
 # The archive has the layout of this tree, so that its installer can run integrations/install.sh.
 name=luna-$version-linux-$(uname -m)
 mkdir "$build/$name"
-cp -r --parents README.md LICENSE-* docs integrations/{install.sh,systemd-generator.sh,systemd,udev,libvirt/hook} \
+cp -r --parents README.md LICENSE-* docs integrations/{install.sh,systemd-generator.sh,systemd,udev,firewall,libvirt/hook} \
     integrations/{prometheus/luna-alerts.yml,grafana/luna-volume.json} "$build/$name"
 install "$binary" "$build/$name/luna"
 install integrations/portable/installer.sh "$build/$name/install.sh"

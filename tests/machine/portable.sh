@@ -72,7 +72,7 @@ install_in_usr_local() {
     touch /usr/local/share/doc/luna/obsolete
     {
         find /usr/local -path '*luna*' ! -type d ! -name installed-files
-        printf '%s\n' /sbin/*.luna /usr/libexec/luna/stop-vms /etc/libvirt/hooks/qemu.d/luna
+        printf '%s\n' /sbin/*.luna /usr/libexec/luna/stop-vms /etc/libvirt/hooks/qemu.d/luna /etc/ufw/applications.d/luna
     } >$list
 }
 
@@ -136,7 +136,7 @@ check_removed
 
 echo "== the RPM"
 # Debian's RPM database is empty, so the dependencies are checked here.
-rpm -qp --requires "$package" | grep -vE '^(rpmlib\(|rtld\(|/bin/(ba)?sh$|(ld-linux[^.]*|lib(c|m|dl|rt|util|pthread|gcc_s))\.so)' &&
+rpm -qp --requires "$package" | grep -vE '^(config\(luna\)|rpmlib\(|rtld\(|/bin/(ba)?sh$|(ld-linux[^.]*|lib(c|m|dl|rt|util|pthread|gcc_s))\.so)' &&
     fail "the RPM needs the above, which a minimal host may lack"
 rpm -qp --dump "$package" | awk '$5 !~ /^04/ { print $1 }' | same_files_as_debian RPM
 rpm --install --nodeps "$package"
