@@ -202,7 +202,7 @@ type_on hosta 'virsh vol-create-as vms vm1.raw 1G --allocation 0 --format raw'
 type_on hosta 'virsh vol-upload --pool vms vm1.raw installed.raw'
 type_on hosta 'virsh define vm1.xml && virsh start vm1'
 check_guest hosta a
-wait_until 420 "the service has protected the VM" says hostb "luna protect $VOLUME" 'VMs +1 protected'
+wait_until 420 "the service has protected the VM" says hostb "luna protect $VOLUME" $'VMs +1 protected.*\nvm1 +vm1 [^\n]* protected'
 
 step "a second setup changes nothing"
 for host in "${HOSTS[@]}"; do check_second_setup "$host"; done
