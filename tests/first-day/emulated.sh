@@ -98,7 +98,8 @@ power_on() {
         options+=(-device "virtio-net-pci,netdev=net$index,romfile=,mac=52:54:00:00:0$index:$(printf %02d "$number")")
     done
     if [ "$1" = array ]; then
-        options+=(-m 512 -drive "file=$work/lun,if=virtio,format=raw,discard=unmap")
+        # The target reports the write cache of this disk, and the doctor would warn about one.
+        options+=(-m 512 -drive "file=$work/lun,if=virtio,format=raw,discard=unmap,cache=writethrough")
         arguments+=(next_init=/array "array_addresses=${SUBNETS[0]}.$number,${SUBNETS[1]}.$number,${SUBNETS[2]}.$number")
     else
         options+=(-m 2048)
