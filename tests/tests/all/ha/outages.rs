@@ -139,7 +139,8 @@ fn a_host_that_loses_either_lun_of_a_vm_gives_it_up() -> Result {
             site.set_lun_link(host, volume, true)?;
             site.until(host, &format!("{IS_RETIRED} && luna ha /srv/vms | grep -E 'is a suspect|enough for'"))?;
         }
-        Ok(())
+        // Three failed starts would have delayed the VM by a minute.
+        site.sh(1, "test $(grep -c 'cannot start web' /run/luna/ha.log) -lt 3").map(drop)
     })
 }
 

@@ -69,7 +69,9 @@ fn a_host_has_no_mirror_until_it_can_resume() -> Result {
 fn an_added_on_evict_program_does_not_run_for_a_crash_that_is_survived() -> Result {
     let cluster = resuming("re-on-evict", two_hosts(), &[])?;
     let program = script(&cluster, "on-evict-program", "touch called")?;
-    earlier_files_survive(&cluster, || add(&cluster, &format!("on_evict={}", program.display())))?;
+    earlier_files_survive(&cluster, || {
+        add(&cluster, &format!("on_evict={}", program.display())).and_then(|()| wait_for_decision(&cluster))
+    })?;
     ensure!(has_runner(&program) && cluster.ask_status(0)?.on_evict == Some(true));
     cluster.umount(0)?;
     wait_until("the runner exits", LIMIT, || !has_runner(&program))?;

@@ -6,10 +6,11 @@ use crate::mount_options::{self, Settings};
 use anyhow::{Context, Result, bail, ensure};
 use luna_client::escape::escaped;
 use luna_client::luns::find;
+use luna_client::manual::page;
 use luna_client::{daemon, mounts, paste};
 use luna_control::state::{HostState, MemberState};
 use luna_health::doctor::{Finding, State, examine_san_lun, line};
-use luna_setup::{Gap, Goal, Host, Mounted, Plan, Remedy};
+use luna_setup::{Action, Gap, Goal, Host, Mounted, Plan, Remedy};
 use serde::Serialize;
 use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
@@ -92,7 +93,11 @@ fn running_mount(dir: &Path, id: &[u8; 16]) -> Result<Option<(Mounted, Settings)
         let is_own = |status: &luna_control::Status| status.members.iter().any(|host| Some(host.slot) == status.slot && host.name == name);
         let has_volume = |mount: &mounts::Mount| daemon::status(&mount.dir).is_ok_and(|status| is_volume(&status) && is_own(&status));
         if let Some(other) = mounts::all_members()?.into_iter().find(has_volume) {
-            bail!("the volume is already mounted on {}; specify that directory", escaped(other.dir));
+            bail!(
+                "the volume is already mounted on {}; specify that directory or, if it is the wrong one, undo that setup as {} says",
+                escaped(other.dir),
+                page("first-cluster.md")
+            );
         }
         return Ok(None);
     };
@@ -139,7 +144,7 @@ fn plan(args: &SetupArgs, dir: &Path) -> Result<Plan> {
 
 fn describe(gap: &Gap) -> String {
     let lines = match &gap.remedy {
-        Remedy::Actions(actions) => actions.iter().flat_map(luna_setup::Action::lines).collect(),
+        Remedy::Actions(actions) => actions.iter().flat_map(Action::lines).collect(),
         Remedy::Conflict(advice) => vec![format!("conflict; do this yourself: {advice}")],
     };
     let indented: String = lines.iter().flat_map(|line| ["    ", line, "\n"]).collect();
@@ -158,19 +163,27 @@ fn confirm(args: &SetupArgs) -> Result<()> {
     Ok(())
 }
 
+/// Some remedies take effect only after their command has returned, such as `multipathd reconfigure`.
+fn plan_after(applied: &[Gap], args: &SetupArgs, dir: &Path) -> Result<Plan> {
+    let deadline = Instant::now() + SETTLING_TIME;
+    loop {
+        let plan = plan(args, dir)?;
+        let is_applied = |action: &Action| applied.iter().any(|gap| gap.actions().contains(action));
+        let Some(gap) = plan.gaps.iter().find(|gap| !gap.actions().is_empty() && gap.actions().iter().all(is_applied)) else {
+            return Ok(plan);
+        };
+        let commands = Vec::from_iter(gap.actions().iter().flat_map(Action::lines));
+        ensure!(Instant::now() < deadline, "{}, even after this: {}", gap.found, commands.join("; "));
+        std::thread::sleep(POLL_INTERVAL);
+    }
+}
+
 fn close_gaps(args: &SetupArgs, dir: &Path) -> Result<Outcome> {
     let mut outcome = Outcome::default();
     for _ in 0..MAX_ROUNDS {
-        let Plan { gaps, todo } = plan(args, dir)?;
+        let Plan { gaps, todo } = plan_after(&outcome.changes, args, dir)?;
         let (conflicts, changes): (Vec<Gap>, Vec<Gap>) = gaps.into_iter().partition(|gap| gap.actions().is_empty());
         outcome = Outcome { conflicts, todo, ..outcome };
-        if let Some(gap) = changes.iter().find(|gap| outcome.changes.contains(gap)) {
-            bail!(
-                "{}, even after this: {}",
-                gap.found,
-                gap.actions().iter().flat_map(luna_setup::Action::lines).collect::<Vec<_>>().join("; ")
-            );
-        }
         let text: String = changes.iter().map(describe).collect();
         if args.json {
             eprint!("{text}")
@@ -182,7 +195,7 @@ fn close_gaps(args: &SetupArgs, dir: &Path) -> Result<Outcome> {
             return Ok(outcome);
         }
         confirm(args)?;
-        let applied = changes.iter().flat_map(Gap::actions).try_for_each(luna_setup::Action::apply);
+        let applied = changes.iter().flat_map(Gap::actions).try_for_each(Action::apply);
         applied.map_err(|error| anyhow::anyhow!("{error:#}; correct that, and run luna setup again to continue"))?;
         outcome.changed = true;
     }

@@ -220,7 +220,7 @@ fn describe_vm(volume: &Volume, uuid: &str, record: &Record, condition: &Conditi
         (Condition::Stopped, _) => (VmState::Stopped, "stopped".into()),
     };
     if let Some(file) = record.profile.foreign_file.as_ref().filter(|_| state == VmState::Running) {
-        text += &format!("; the other hosts need {file} too");
+        text += &format!("; each host needs its own {file}");
     }
     let host = match condition {
         Condition::Running(host) | Condition::Starting(host) => Some((*host).to_owned()),

@@ -116,7 +116,7 @@ impl Finding<'_> {
 
 impl fmt::Display for Finding<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        const ENABLE: &str = "run 'systemctl enable --now luna-protect'";
+        const ENABLE: &str = "if that lasts, run 'systemctl enable --now luna-protect'";
         match self {
             Self::Job(trouble) => trouble.fmt(f),
             Self::Defect(defect) => defect.fmt(f),

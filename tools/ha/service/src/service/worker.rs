@@ -44,6 +44,7 @@ struct Worker {
     /// The mount for which it has looked for a cold start.
     examined: Option<Membership>,
     demand: Option<JoinHandle<()>>,
+    releases: takeover::Releases,
     /// By UUID.
     starts: BTreeMap<String, JoinHandle<()>>,
 }
@@ -120,6 +121,7 @@ impl Worker {
         let mut planned = self.scheduler.starts(&survey.cluster, &volume.host, now_ms());
         planned.retain(|uuid| !self.starts.contains_key(uuid) && !self.local.is_active(volume, uuid));
         planned.retain(|uuid| self.checks.check(volume, keeper, &self.local.domains, uuid, &survey.cluster.records[uuid]));
+        planned.retain(|uuid| !self.releases.is_awaited(volume, uuid, &survey.cluster.records[uuid]));
         if !planned.is_empty() && !self.prober.is_libvirt_answering() {
             planned.clear();
         }

@@ -93,7 +93,7 @@ fn only_hosts_that_run_vms_are_told_about_on_evict() {
         assert_eq!(found(&scene), [("boot-mount", State::Warn), ("on-evict", State::Warn)]);
         let advice = super::boot::boot_mount(&scene).remove(0).advice;
         fs::write(root.0.join("etc/fstab"), advice.split_once("/etc/fstab: ").expect("a line").1).expect("a file");
-        assert_eq!(found(&scene), [], "the doctor complains about its own advice");
+        assert_eq!(only_finding(&scene).found, "the running mount lacks on_evict", "the suggested line is not enough");
     }
 }
 

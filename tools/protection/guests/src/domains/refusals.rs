@@ -57,7 +57,10 @@ pub fn explain(refusal: &Refusal, name: &str, host: &str, root: &Path) -> Explan
             ("its host unmounted the volume without recording how it ended".into(), "decide with --start or --stop".into())
         }
         Refusal::NameTaken => (format!("{host} has another VM with its name"), "rename one with 'virsh domrename'".into()),
-        Refusal::MissingFile(file) => (format!("{host} lacks {file}"), "provide that file, or remove it from the definition".into()),
+        Refusal::MissingFile(file) => (
+            format!("{host} lacks {file}"),
+            "provide that file, with the same mount points on all hosts, or remove it from the definition".into(),
+        ),
         Refusal::MissingNetwork(network) => (format!("{host} lacks the network {network}"), "create or start that there".into()),
         Refusal::NoDefinition => ("the volume has no definition of it".into(), "define it and start it with virsh".into()),
     };
