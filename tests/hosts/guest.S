@@ -22,7 +22,7 @@ _start: xorw    %ax, %ax
 next:   incl    %ebx                    # skip what is written
         movb    $0x42, %ah
         call    block
-        cmpl    %ebx, buffer
+        cmpl    %ebx, buffer + 4092     # the BIOS writes sector by sector, so a failure can tear the last block
         je      next
 write:  movl    %ebx, %eax
         call    fill
