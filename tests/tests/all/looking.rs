@@ -55,6 +55,7 @@ const LOOKS: &[(&str, Outcome)] = &[
     ("replica prune VOLUME/replica --before yesterday --dry-run", Skips),
     ("replica test VOLUME/replica --into VOLUME/test --dry-run", Skips),
     ("rollback IMAGE night --dry-run", Skips),
+    ("setup LUN VOLUME -o on_evict=/bin/true --dry-run", Ends),
     ("snapshot IMAGE --name other --dry-run", Skips),
     ("status VOLUME", Ends),
     ("status VOLUME --metrics", Ends),
@@ -110,7 +111,8 @@ fn start_looks(lab: &Lab, round: &str, outcomes: &[Outcome]) -> Result<Vec<Look>
         let output = lab.cluster.dir.join(format!("{round}-{number}.out"));
         let file = File::create(&output)?;
         let mut command = Command::new(luna_bin());
-        command.args(line.replace("IMAGE", "VOLUME/images/100/disk.raw").split(' ').map(|word| lab.expand(word)));
+        let expand = |word: &str| if word == "LUN" { lab.cluster.lun() } else { lab.expand(word) };
+        command.args(line.replace("IMAGE", "VOLUME/images/100/disk.raw").split(' ').map(expand));
         let process = command.stdin(Stdio::null()).stdout(file.try_clone()?).stderr(file).spawn()?;
         Ok(Look { line, outcome, process, output })
     };
