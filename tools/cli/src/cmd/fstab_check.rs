@@ -28,7 +28,18 @@ const MAX_THREADS: usize = 32;
 /// A line that awaits its check.
 struct Task {
     entry: FstabEntry,
+    number: u32,
+    differences: mpsc::Sender<Finding>,
     outcome: mpsc::Sender<Result<()>>,
+}
+
+impl Task {
+    fn run(self, claims: &Claims) -> Result<(), mpsc::SendError<Result<()>>> {
+        if let Some(finding) = difference(&self.entry, self.number) {
+            let _ = self.differences.send(finding);
+        }
+        self.outcome.send(check(&self.entry, claims))
+    }
 }
 
 /// What the lines of the table must not have in common.
@@ -62,7 +73,7 @@ fn start_checks(tasks: Vec<Task>) {
         let claims = Arc::clone(&claims);
         let queue = Arc::clone(&queue);
         let next_task = move || queue.lock().ok()?.next();
-        std::thread::spawn(move || std::iter::from_fn(next_task).try_for_each(|task| task.outcome.send(check(&task.entry, &claims))));
+        std::thread::spawn(move || std::iter::from_fn(next_task).try_for_each(|task| task.run(&claims)));
     }
 }
 
@@ -72,16 +83,16 @@ pub(super) fn failing_lines() -> Vec<Finding> {
     let mut findings = Vec::new();
     let mut running = Vec::new();
     let mut tasks = Vec::new();
+    let (difference_sender, differences) = mpsc::channel();
     for (number, line) in (1..).zip(text.split(|byte| *byte == b'\n')) {
         let readable = String::from_utf8_lossy(line);
         if let Some(error) = fstab::syntax_error(&readable) {
             findings.push(finding(State::Bad, readable.split_ascii_whitespace().nth(1).unwrap_or_default(), number, &error));
         } else if let Some(entry) = fstab::parse(line).pop() {
-            findings.extend(difference(&entry, number));
             let (sender, outcome) = mpsc::channel();
             let state = if mounts_at_boot(&entry) { State::Bad } else { State::Warn };
             running.push((state, entry.dir.display().to_string(), number, outcome));
-            tasks.push(Task { entry, outcome: sender });
+            tasks.push(Task { entry, number, differences: difference_sender.clone(), outcome: sender });
         }
     }
     start_checks(tasks);
@@ -97,6 +108,7 @@ pub(super) fn failing_lines() -> Vec<Finding> {
             }),
         }
     }
+    findings.extend(differences.try_iter());
     findings
 }
 
@@ -186,9 +198,14 @@ fn check(entry: &FstabEntry, claims: &Claims) -> Result<()> {
         }
     }
     check_source(source, status.as_ref())?;
-    // The check `setup` reports this for a mounted volume.
-    let gap = status.map_or_else(|| luna_setup::label_link(&luna_setup::Host::this(), source, &find::lun(source).ok()?), |_| None);
-    gap.map_or(Ok(()), |gap| bail!("{}; run: {}", gap.found, gap.actions().iter().flat_map(luna_setup::Action::lines).collect::<String>()))
+    // The check `setup` does this for a mounted volume.
+    if status.is_none() { check_label(source) } else { Ok(()) }
+}
+
+fn check_label(source: &str) -> Result<()> {
+    let gap = find::lun(source).ok().and_then(|lun| luna_setup::label_link(&luna_setup::Host::this(), source, &lun));
+    let Some(gap) = gap else { return Ok(()) };
+    bail!("{}; run: {}", gap.found, gap.actions().iter().flat_map(luna_setup::Action::lines).collect::<String>())
 }
 
 fn check_paths(dir: &Path, settings: &Settings, is_mounted: bool) -> Result<()> {
