@@ -78,6 +78,7 @@ const WITHOUT_CASE: &[(&str, &str)] = &[
     ("vm register --keep-shared", "it leaves a disk as it is"),
     ("vm rollback --keep-shared", "it leaves a disk as it is"),
     ("demo --keep", "it keeps the demo running"),
+    ("ha --forget", "it removes a record of HA, and no disk or definition"),
     ("quota --remove", "it removes a limit"),
     ("status --forget", "it clears a note"),
     ("receive --keep", "it runs as RECEIVER_KEEPING_A_DAY"),
