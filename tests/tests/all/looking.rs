@@ -66,6 +66,7 @@ const LOOKS: &[(&str, Outcome)] = &[
     ("undelete VOLUME --purge --dry-run", Ends),
     ("vm list VOLUME", Skips),
     ("vm register VOLUME web --dry-run", Skips),
+    ("vm restore SHARE 100 --into VOLUME/images --dry-run", Skips),
     ("vm rollback VOLUME 100 --dry-run", Skips),
     ("volume remove VOLUME 0 --dry-run", Ends),
     ("volume status VOLUME", Ends),

@@ -68,7 +68,7 @@ pub enum Command {
     Protect(cmd::protect::args::ProtectArgs),
     /// Restart the libvirt VMs of a failed host on the others (high availability)
     Ha(cmd::ha::HaArgs),
-    /// List whole VMs, roll them back, or register them on this host
+    /// List whole VMs, roll them back, restore them, or register them on this host
     Vm(cmd::vm::VmArgs),
     /// Back up VMs to other storage, and list, verify, restore or prune backups
     Backup(cmd::backup::args::BackupArgs),

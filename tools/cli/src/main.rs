@@ -81,6 +81,9 @@ fn luna(args: &[OsString]) -> u8 {
             // The message quotes the wrong argument, which may be any file name that the shell has matched.
             let printable: Vec<OsString> = args.iter().map(|arg| luna_client::escape::escaped(arg).into()).collect();
             let _ = parse(&printable).err().as_ref().unwrap_or(&e).print();
+            if e.use_stderr() && args.get(1).is_some_and(|command| command == "restore") {
+                luna_client::progress::notice(cmd::replication::restore::BACKUP_ADVICE);
+            }
             let fsck = args.get(1).is_some_and(|a| a == "fsck");
             return match e.exit_code() {
                 0 => 0,

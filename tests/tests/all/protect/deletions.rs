@@ -76,6 +76,8 @@ const WITHOUT_CASE: &[(&str, &str)] = &[
     ("replica test --keep-shared", "it leaves a disk as it is"),
     ("restore --keep-shared", "it leaves a disk as it is"),
     ("vm register --keep-shared", "it leaves a disk as it is"),
+    ("vm restore --removed-vms", "it restores"),
+    ("vm restore --keep-shared", "it leaves a disk as it is"),
     ("vm rollback --keep-shared", "it leaves a disk as it is"),
     ("demo --keep", "it keeps the demo running"),
     ("ha --forget", "it removes a record of HA, and no disk or definition"),

@@ -15,6 +15,23 @@ fn expect_equal(lab: &Lab, one: &str, other: &str) -> Result {
 }
 
 #[test]
+fn the_word_restore_leads_to_the_restore_of_a_backup() -> Result {
+    let lab = Lab::new("recover-by-word", 1)?;
+    let disk = lab.new_vm(100)?;
+    let content = fs::read(&disk)?;
+    lab.ok(RUN)?;
+    fs::remove_file(&disk)?;
+    for (line, code) in [("restore SHARE", 1), ("restore SHARE 100", 2), ("restore SHARE 100 --replace --register", 2)] {
+        let output = lab.run(line)?;
+        ensure!(output.code == code && output.err.contains("'luna vm restore "), "{line}: {output:?}");
+    }
+    ensure!(lab.json("vm restore SHARE 100 --dry-run")? == lab.json("backup restore SHARE 100 --dry-run")? && !disk.exists());
+    lab.ok("vm restore SHARE 100")?;
+    ensure!(fs::read(&disk)? == content);
+    lab.finish()
+}
+
+#[test]
 fn a_disk_or_a_vm_is_replaced_in_place_and_its_old_content_stays() -> Result {
     let lab = Lab::new("recover-in-place", 2)?;
     let first = lab.new_vm(100)?;

@@ -1,5 +1,6 @@
 //! `luna import`: chooses an importer by the kind of source, and prints its results.
 
+use crate::cmd::overrides::OVERRIDES;
 use anyhow::{Context, Result, ensure};
 use clap::Args;
 use clap::builder::{OsStringValueParser, TypedValueParser};
@@ -29,15 +30,15 @@ options from ~/.curlrc.
 
 Examples:
   luna import web.vmdk /srv/vms/web.raw
-  luna import web.ova /srv/vms/                  import all disks of an OVA
-  luna import export/web.ovf /srv/vms/           import all disks of an export folder
+  luna import web.ova /srv/vms/                # all disks of an OVA
+  luna import export/web.ovf /srv/vms/         # all disks of an export folder
   luna import web.ova /srv/vms/data.raw --only web-disk2.vmdk
   luna import 'https://esx1/folder/web/web.vmdk?dsName=datastore1' /srv/vms/
-  luna import /dev/vg0/web /srv/vms/web.raw      import a logical volume
-  luna import /dev/mapper/old /srv/vms/          copy all files of a format 0 volume
-  luna import vmfs:/dev/mapper/old               list the VMs on a datastore
-  luna import vmfs:/dev/mapper/old --vm web /srv/vms               copy a VM offline
-  luna import vmfs:/dev/mapper/old --vm web /srv/vms --start-now   migrate it online
+  luna import /dev/vg0/web /srv/vms/web.raw    # a logical volume
+  luna import /dev/mapper/old /srv/vms/        # all files of a format 0 volume
+  luna import vmfs:/dev/mapper/old             # list the VMs on a datastore
+  luna import vmfs:/dev/mapper/old --vm web /srv/vms              # copy offline
+  luna import vmfs:/dev/mapper/old --vm web /srv/vms --start-now  # migrate online
 
 A datastore (VMFS 5 or 6) is opened read-only, so ESXi can keep using it. With --start-now, the VM runs from the old LUN while libvirt or \
 Proxmox VE copies its data; the command prints the next steps. See vmware.md in the documentation.
@@ -70,7 +71,7 @@ pub struct ImportArgs {
     #[arg(long, value_name = "NAME", value_parser = OsStringValueParser::new().map(|name| name.into_string().unwrap_or_else(escaped)))]
     pub only: Vec<String>,
     /// Only warn if an OVA or OVF fails the checks of its checksums, sizes and completeness. The images may then be damaged
-    #[arg(long)]
+    #[arg(long, help_heading = OVERRIDES, hide_short_help = true)]
     pub no_verify: bool,
     /// Replace an existing image that is not in use. With --start-now or --finish, proceed even if the disk has changed in VMware
     #[arg(long, short)]

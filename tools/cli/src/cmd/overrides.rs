@@ -2,14 +2,17 @@
 
 use luna_recovery::Overrides;
 
+/// The heading of such flags. Only the long help shows them, because each refusal names the flag that overrides it.
+pub const OVERRIDES: &str = "Overrides";
+
 /// For the commands that change a single image.
 #[derive(Clone, Copy, Debug, Default, clap::Args)]
 pub struct ImageOverrides {
     /// Replace an image even if overlays build on it, which corrupts them
-    #[arg(long)]
+    #[arg(long, help_heading = OVERRIDES, hide_short_help = true)]
     ignore_overlays: bool,
     /// Go on even if a guest has saved memory, which you must then discard before it starts
-    #[arg(long)]
+    #[arg(long, help_heading = OVERRIDES, hide_short_help = true)]
     ignore_saved_memory: bool,
 }
 
@@ -19,10 +22,10 @@ pub struct VmOverrides {
     #[command(flatten)]
     image: ImageOverrides,
     /// Also replace the disks that other guests use
-    #[arg(long, conflicts_with = "keep_shared")]
+    #[arg(long, conflicts_with = "keep_shared", help_heading = OVERRIDES, hide_short_help = true)]
     overwrite_shared: bool,
     /// Leave the disks that other guests use as they are, even if they are not marked as shareable
-    #[arg(long)]
+    #[arg(long, help_heading = OVERRIDES, hide_short_help = true)]
     keep_shared: bool,
 }
 

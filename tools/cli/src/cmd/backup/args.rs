@@ -1,6 +1,6 @@
 //! The command line of `luna backup`.
 
-use crate::cmd::overrides::VmOverrides;
+use crate::cmd::overrides::{OVERRIDES, VmOverrides};
 use crate::values;
 use anyhow::Result;
 use luna_backup::catalog::Catalog;
@@ -51,20 +51,48 @@ pub struct BackupArgs {
 #[derive(Debug, clap::Subcommand)]
 pub enum Action {
     /// Back up VMs while they run, and delete their expired backups
+    #[command(after_help = "Images that you name one by one form one VM, which is named after the first. \
+After a run, 'luna status' expects a backup every day; to end that, run 'luna protect DIR --forget'.
+
+Examples:
+  luna backup run /srv/vms --to /mnt/backup
+  luna backup run /srv/vms/web --to /mnt/backup --full --compress")]
     Run(RunArgs),
     /// List the backups, and check that their files are present
+    #[command(after_help = "Examples:
+  luna backup list /mnt/backup
+  luna backup list /mnt/backup web")]
     List(Selection),
     /// Read the backups, and compare them with their checksums
+    #[command(after_help = "Examples:
+  luna backup verify /mnt/backup
+  luna backup verify /mnt/backup web")]
     Verify(Selection),
     /// Restore a disk, a VM or all VMs of a volume
+    #[command(after_help = "This is the same command as 'luna vm restore'. If it is interrupted, run it again before you start the VM.
+
+Examples:
+  luna backup restore /mnt/backup web --at yesterday --replace --register
+  luna backup restore /mnt/backup web --as web-test
+  luna backup restore /mnt/backup --into /srv/vms --register")]
     Restore(RestoreArgs),
     /// Show the disks of a backup read-only in a directory, to fetch single files; end it with umount
+    #[command(after_help = "Examples:
+  luna backup mount /mnt/backup web /mnt/view --at yesterday --allow-other")]
     Mount(MountArgs),
     /// Delete expired backups, or change the retention, for one volume at a time
+    #[command(after_help = "Examples:
+  luna backup prune /mnt/backup --volume /srv/vms --keep 14 --dry-run
+  luna backup prune /mnt/backup --volume /srv/vms --removed-vms")]
     Prune(PruneArgs),
     /// Keep a backup of each selected VM beyond its retention
+    #[command(after_help = "Examples:
+  luna backup hold /mnt/backup --at 2026-12-20
+  luna backup hold /mnt/backup web")]
     Hold(HoldArgs),
     /// Let held backups expire again, for one volume at a time
+    #[command(after_help = "Examples:
+  luna backup release /mnt/backup web")]
     Release {
         #[command(flatten)]
         args: HoldArgs,
@@ -73,6 +101,8 @@ pub enum Action {
         restores: bool,
     },
     /// Accept an empty directory as a repository, after its share was replaced
+    #[command(after_help = "Examples:
+  luna backup init /mnt/backup")]
     Init {
         /// The directory
         repository: PathBuf,
@@ -96,7 +126,7 @@ pub struct RunArgs {
     /// Make a full backup now
     #[arg(long, conflicts_with = "chain")]
     pub full: bool,
-    /// Compress the backups
+    /// Compress the backups, which saves space and uses one core
     #[arg(long)]
     pub compress: bool,
     /// How often you run this command, so that 'luna status' can report a late backup [default: unchanged, at first 1d]
@@ -185,6 +215,9 @@ pub struct RestoreArgs {
     #[arg(long, value_name = "DIR")]
     pub into: Option<PathBuf>,
     /// The name or number of a backup, 'latest', a time such as '2026-12-27 11:30', or a day such as 2026-12-27 or yesterday [default: the newest]
+    ///
+    /// A time can also be written as 18:47, as '18:47 +01:00', or as in the name of a snapshot (2026-12-28-202553Z). It chooses the last
+    /// backup up to that time, and a day chooses the last backup up to its end.
     #[arg(long, value_name = "BACKUP")]
     pub at: Option<String>,
     /// Replace files that have other content, and keep that content as the snapshot FILE@before-BACKUP
@@ -203,15 +236,15 @@ pub struct RestoreArgs {
     #[arg(long)]
     pub dry_run: bool,
     /// Start even if the space does not seem to suffice
-    #[arg(long)]
+    #[arg(long, help_heading = OVERRIDES, hide_short_help = true)]
     pub ignore_space: bool,
     /// Restore even if a checksum is wrong
-    #[arg(long)]
+    #[arg(long, help_heading = OVERRIDES, hide_short_help = true)]
     pub ignore_checksums: bool,
     #[command(flatten)]
     pub overrides: VmOverrides,
     /// The same as --ignore-checksums --ignore-overlays
-    #[arg(long)]
+    #[arg(long, help_heading = OVERRIDES, hide_short_help = true)]
     pub force: bool,
 }
 

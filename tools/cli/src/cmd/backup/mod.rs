@@ -6,7 +6,7 @@ pub mod args;
 mod list;
 mod mount;
 pub(super) mod outcome;
-mod restore;
+pub(super) mod restore;
 
 use anyhow::{Context, Result, ensure};
 use args::{Action, BackupArgs, HoldArgs, PruneArgs, RunArgs, Selection};

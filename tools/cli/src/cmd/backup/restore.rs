@@ -1,4 +1,4 @@
-//! `luna backup restore`.
+//! `luna backup restore`, which is also `luna vm restore`.
 
 use super::args::RestoreArgs;
 use super::outcome::{Outcome, report};
@@ -74,7 +74,7 @@ fn restore_vm(args: &RestoreArgs, restore: &Restore<'_>, choice: &Choice) -> Res
     })
 }
 
-pub(super) fn run(args: &RestoreArgs) -> Result<()> {
+pub(crate) fn run(args: &RestoreArgs) -> Result<()> {
     let selection = &args.selection;
     let mut catalog = selection.catalog()?;
     let into = args.into.clone().map_or_else(|| selection.selector(&catalog).home(), Ok)?;

@@ -16,7 +16,7 @@ use std::time::Duration;
 #[derive(Debug, clap::Args)]
 #[command(after_help = "A VM consists of what its definition in Proxmox VE or libvirt names. Without a definition, the disk images of \
 a directory count as one VM. The policy is stored on the volume, and covers new VMs by itself. \
-Options that you omit keep their values. To apply it, run 'systemctl enable --now luna-protect' on every host.
+Options that you omit keep their values. The service luna-protect applies it, and must run on every host; 'luna setup' enables it.
 
 Without options, the command shows the last snapshot, backup and recovery point of each VM, and exits with 1 if one needs attention.
 
@@ -68,6 +68,8 @@ pub struct StartArgs {
 #[group(requires = "dir")]
 pub struct PolicyArgs {
     /// Keep this many snapshots, for example hourly=24,daily=7,weekly=4, or 'off'
+    ///
+    /// The snapshots are named IMAGE@protect.TIME. Counts are lowered only with --shorten.
     #[arg(long, value_name = "PERIOD=COUNT,...", value_parser = parse_switch::<luna_schedule::Policy>)]
     snapshots: Option<Switch<luna_schedule::Policy>>,
     /// Allow lower counts than the present ones, and delete the snapshots that exceed them
@@ -98,27 +100,31 @@ pub struct PolicyArgs {
     #[arg(long, value_name = "TIME", value_parser = |text: &str| if switch::is_off(text) { Ok(Duration::ZERO) } else { parse_interval(text) })]
     backup_verify: Option<Duration>,
     /// A shell command that root runs after each backup of a VM, with the directory of its backups in $LUNA_BACKUP_DIR, or 'off'
+    ///
+    /// $LUNA_VM has the path of the VM, such as images/100, and $LUNA_REPOSITORY has the repository.
     #[arg(long, value_name = "COMMAND", value_parser = parse_command)]
     after_backup: Option<Switch<String>>,
     /// Kill that command, and report it as failed, after this time [at first: 6h]
     #[arg(long, value_name = "TIME", value_parser = parse_interval)]
     after_backup_timeout: Option<Duration>,
-    /// Compress the backups
+    /// Compress the backups [at first: no]
     #[arg(long)]
     compress: bool,
     /// Stop compressing them
     #[arg(long, conflicts_with = "compress")]
     no_compress: bool,
     /// Replicate each VM to a directory below this one, or 'off'. Repeat it for further hosts of that site
+    ///
+    /// With a policy on images, the VM images/100 is replicated to DIR/100. The hosts are tried in turn.
     #[arg(long, value_name = "HOST:DIR")]
     replicate: Vec<String>,
     /// The time between two recovery points [at first: 15min]
     #[arg(long, value_name = "TIME", value_parser = parse_interval)]
     every: Option<Duration>,
-    /// A shell command that leads to 'luna receive' instead of ssh, or 'off'
+    /// A shell command that leads to 'luna receive' instead of ssh, or 'off'. Then --replicate is only the directory
     #[arg(long, value_name = "COMMAND", value_parser = parse_command)]
     via: Option<Switch<String>>,
-    /// Freeze the file systems of each guest for all its copies, through the QEMU guest agent
+    /// Freeze the file systems of each guest for all its copies, through the QEMU guest agent [at first: no]
     #[arg(long)]
     freeze: bool,
     /// Freeze them only for backups

@@ -1,6 +1,6 @@
 //! The flags that turn off a check of a failover or a test.
 
-use crate::cmd::overrides::VmOverrides;
+use crate::cmd::overrides::{OVERRIDES, VmOverrides};
 use luna_recovery::Overrides;
 use luna_replication::restore::Allowances;
 
@@ -8,24 +8,28 @@ use luna_replication::restore::Allowances;
 #[derive(Clone, Copy, Debug, Default, clap::Args)]
 pub struct Checks {
     /// Fail over even if one of the sites may have newer data
-    #[arg(long)]
+    ///
+    /// That is the case if the recovery point is this site's own, or if the other site has taken over and none of its data has arrived.
+    #[arg(long, help_heading = OVERRIDES, hide_short_help = true)]
     allow_stale: bool,
     /// Fail over even to paths that the set has never had, which may belong to another VM
-    #[arg(long)]
+    ///
+    /// That is the case if an image is in a new directory, or in the place of a file that has not belonged to the set.
+    #[arg(long, help_heading = OVERRIDES, hide_short_help = true)]
     allow_new_paths: bool,
-    /// Accept a recovery point that lacks files
-    #[arg(long)]
+    /// Accept a recovery point that lacks files, even if it has lost all disks
+    #[arg(long, help_heading = OVERRIDES, hide_short_help = true)]
     allow_incomplete: bool,
     /// Use a test directory even if it has other files
-    #[arg(long)]
+    #[arg(long, help_heading = OVERRIDES, hide_short_help = true)]
     allow_other_files: bool,
     /// Rebuild a damaged set.json, without knowing which site is the primary one
-    #[arg(long)]
+    #[arg(long, help_heading = OVERRIDES, hide_short_help = true)]
     allow_damaged_state: bool,
     #[command(flatten)]
     vm: VmOverrides,
     /// The same as all --allow options and --ignore-overlays
-    #[arg(long)]
+    #[arg(long, help_heading = OVERRIDES, hide_short_help = true)]
     force: bool,
 }
 

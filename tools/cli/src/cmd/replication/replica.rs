@@ -43,8 +43,15 @@ impl ReplicaArgs {
 #[derive(Debug, clap::Subcommand)]
 enum Action {
     /// List the recovery points
+    #[command(after_help = "Examples:
+  luna replica list /srv/vms/replica
+  luna replica list /srv/vms/replica web")]
     List(Selection),
     /// Create instant test copies, while replication continues
+    #[command(after_help = "Examples:
+  luna replica test /srv/vms/replica web --as web-test --into /srv/vms/web-test
+  luna replica test /srv/vms/replica --into /srv/vms/test
+  luna replica test /srv/vms/replica/100 --into /srv/vms/files")]
     Test {
         #[command(flatten)]
         selection: Selection,
@@ -58,6 +65,11 @@ enum Action {
         point: PointArgs,
     },
     /// Create the images at their real paths, and make this site the primary one
+    #[command(after_help = "Make sure first that the VMs at the other site are off, and stay off.
+
+Examples:
+  luna replica failover /srv/vms/replica --register
+  luna replica failover /srv/vms/replica web --replace --at '2026-12-27 11:30'")]
     Failover {
         #[command(flatten)]
         selection: Selection,
@@ -68,8 +80,15 @@ enum Action {
         register: bool,
     },
     /// Begin a planned failover at the primary site: send the last recovery points of the stopped VMs
+    #[command(after_help = "When it has succeeded, run 'luna replica failover --replace' at the other site.
+
+Examples:
+  luna replica handover /srv/vms
+  luna replica handover /srv/vms web")]
     Handover(Selection),
     /// Delete old recovery points, except for last good copies
+    #[command(after_help = "Examples:
+  luna replica prune /srv/vms/replica --before 2026-12-01 --dry-run")]
     Prune {
         #[command(flatten)]
         selection: Selection,

@@ -5,6 +5,7 @@ use crate::cmd::patience::Patience;
 use crate::output::print_json;
 use crate::output::table::{self, fitted, left, right};
 use anyhow::{Result, bail, ensure};
+use luna_backup::repository::Repository;
 use luna_client::escape::escaped;
 use luna_client::failure::one_line;
 use luna_client::lun_check::require_lun_of;
@@ -19,9 +20,13 @@ use serde::Serialize;
 use std::io::{IsTerminal, stderr, stdin};
 use std::path::{Path, PathBuf};
 
+/// For those who type `luna restore` because they want a backup back.
+pub const BACKUP_ADVICE: &str =
+    "to restore a VM from a backup, use 'luna vm restore REPOSITORY VM', which is the same as 'luna backup restore'";
+
 /// Arguments of `luna restore`.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "This is the earlier form of 'luna replica'.
+#[command(after_help = "This is the earlier form of 'luna replica'. To restore a VM from a backup, use 'luna vm restore'.
 
 Creates the images of the newest recovery point instantly, as clones. They get the paths that they had on the other site, \
 relative to the mount point. This site becomes the primary one, and refuses further recovery points from the other site. For a test that leaves \
@@ -277,6 +282,8 @@ impl RestoreArgs {
 /// Runs the command.
 pub fn run(args: &RestoreArgs) -> Result<()> {
     let _lun = require_lun_of(&args.dir, Some(args.patience.into()))?;
+    let is_repository = Repository::at(&args.dir).is_ok_and(|repository| repository.require_mounted().is_ok());
+    ensure!(!is_repository, "{} is a backup repository, not a replica directory; {BACKUP_ADVICE}", escaped(&args.dir));
     if !args.is_selected_by_vm {
         list::require_unambiguous_directory(&args.dir)?;
     }

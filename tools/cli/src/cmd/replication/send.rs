@@ -1,5 +1,6 @@
 //! `luna send`: its arguments, signals and output.
 
+use crate::cmd::overrides::OVERRIDES;
 use crate::values;
 use anyhow::{Result, anyhow};
 use luna_client::escape::{escaped, json_line};
@@ -24,7 +25,8 @@ Exit status: 0 on success, 1 on failure, 3 if an administrator must decide, for 
 
 Examples:
   luna send /srv/vms/images/100 --to root@kvm-b1:/srv/vms/replica/100 --every 15min
-  luna send /srv/vms/web.raw --to /srv/vms/replica/web --via 'pv -qL 20M | ssh -C kvm-b1 luna receive'"
+  luna send /srv/vms/web.raw --to /srv/vms/replica/web \\
+      --via 'pv -qL 20M | ssh -C kvm-b1 luna receive'"
 )]
 pub struct SendArgs {
     /// The images of one VM (up to 32), or a directory with them. In a directory, hidden files, snapshots and auxiliary volumes are skipped
@@ -48,8 +50,8 @@ pub struct SendArgs {
     /// Compare all data with the other site, and send what is wrong there
     #[arg(long)]
     pub check: bool,
-    /// Make this site the primary one, even if the other site has newer data
-    #[arg(long, conflicts_with = "every")]
+    /// Make this site the primary one, even if the other site has newer data. Stop the VM and its replication there first
+    #[arg(long, conflicts_with = "every", help_heading = OVERRIDES, hide_short_help = true)]
     pub claim: bool,
     /// Confirm that the disks which have left the set are gone on purpose
     #[arg(long, conflicts_with = "every")]

@@ -5,6 +5,7 @@ mod register;
 mod rollback;
 mod volume;
 
+use crate::cmd::backup;
 use anyhow::Result;
 
 /// Arguments of `luna vm`.
@@ -12,6 +13,7 @@ use anyhow::Result;
 #[command(after_help = "Examples:
   luna vm list /srv/vms
   luna vm rollback /srv/vms web --at '2 hours ago'
+  luna vm restore /mnt/backup web --replace --register
   luna vm register /srv/vms web")]
 pub struct VmArgs {
     #[command(subcommand)]
@@ -31,6 +33,17 @@ enum Action {
     List(list::ListArgs),
     /// Roll all disks of a VM back to one snapshot, with its definition, UEFI variables and TPM state
     Rollback(rollback::RollbackArgs),
+    /// Restore a VM from a backup, or one of its disks, or all VMs of a volume
+    #[command(
+        after_help = "'luna backup list' shows the backups. Stop the VM first, and with libvirt, run the command on the host that is \
+to run it. If the command is interrupted, run it again before you start the VM. It is the same command as 'luna backup restore'.
+
+Examples:
+  luna vm restore /mnt/backup web --at yesterday --replace --register
+  luna vm restore /mnt/backup web --as web-test
+  luna vm restore /mnt/backup --into /srv/vms --register"
+    )]
+    Restore(backup::args::RestoreArgs),
     /// Define VMs of the volume on this host, for example after the loss of their own
     Register(register::RegisterArgs),
 }
@@ -40,6 +53,7 @@ pub fn run(args: &VmArgs) -> Result<()> {
     match &args.action {
         Action::List(args) => list::run(args),
         Action::Rollback(args) => rollback::run(args),
+        Action::Restore(args) => backup::restore::run(args),
         Action::Register(args) => register::run(args),
     }
 }

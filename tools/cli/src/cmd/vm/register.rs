@@ -2,6 +2,7 @@
 
 use super::volume::Volume;
 use crate::cmd::backup::outcome::{self, report};
+use crate::cmd::overrides::OVERRIDES;
 use anyhow::{Context, Result, ensure};
 use luna_client::escape::escaped;
 use luna_client::paste;
@@ -32,13 +33,13 @@ pub struct RegisterArgs {
     #[arg(long)]
     dry_run: bool,
     /// Go on even if a guest has saved memory, which you must then discard before it starts
-    #[arg(long)]
+    #[arg(long, help_heading = OVERRIDES, hide_short_help = true)]
     ignore_saved_memory: bool,
     /// Go on even if other guests use one of the disks
-    #[arg(long)]
+    #[arg(long, help_heading = OVERRIDES, hide_short_help = true)]
     keep_shared: bool,
     /// Go on even if an overlay builds on one of the disks, which corrupts it when the VM starts
-    #[arg(long)]
+    #[arg(long, help_heading = OVERRIDES, hide_short_help = true)]
     ignore_overlays: bool,
     /// Print JSON
     #[arg(long)]
