@@ -1,4 +1,4 @@
-//! `docs/encryption.md`, command by command.
+//! The encryption of a disk in `docs/images.md`, command by command.
 
 use super::site::{running_guest, sh, with_sites};
 use anyhow::ensure;
@@ -13,7 +13,7 @@ fn an_encrypted_disk_is_restored_but_needs_its_secret() -> Result {
         let web = running_guest(&machines.all[0])?;
         let before = web.change_secrets(SECRET)?;
         web.virsh("destroy")?;
-        let mut page = Recipe::new("docs/encryption.md", machines)?;
+        let mut page = Recipe::new("docs/images.md", machines)?;
         for heading in ["Create a passphrase", "Define the secret", "Encrypt a disk"] {
             page.run(heading)?;
         }
