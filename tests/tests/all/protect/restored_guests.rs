@@ -112,7 +112,7 @@ fn the_manual_moves_a_vm_to_another_volume_without_multiplying_it() -> Result {
     let lab = Lab::new("guests-move", 1)?.with_second_site()?;
     let image = lab.new_vm(100)?;
     lab.ok("protect VOLUME/images --snapshots daily=3 --run")?;
-    let page = fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/snapshots.md"))?;
+    let page = fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/snapshots.md"))?;
     for (index, line) in page.lines().filter(|line| line.contains("/srv/fast/moving")).enumerate() {
         if line.contains("--final") {
             scribble(&image, 0, 4096, index as u64)?;

@@ -30,7 +30,7 @@ fn copy(guest: Judge<'_>, policy: &str) -> Result<Copy> {
 }
 
 /// Starts the guest unless the manual has done so. It must boot, and have all that it had at the earlier verdict.
-fn boot(guest: Judge<'_>, earlier: &Verdict) -> Result<Verdict> {
+pub(super) fn boot(guest: Judge<'_>, earlier: &Verdict) -> Result<Verdict> {
     let verdict = if guest.virsh("domstate")? == "running" { guest.verdict()? } else { guest.start()? };
     ensure!(verdict.boot_id != earlier.boot_id, "the guest has not booted: {verdict:?}");
     ensure!((verdict.uuid == earlier.uuid) == (guest.domain == earlier.name), "only a copy gets a new UUID: {verdict:?} after {earlier:?}");

@@ -17,12 +17,12 @@ pub(super) struct Step {
 pub(super) const MOUNT_BACKUP: Step = Step { heading: "Files inside a guest", words: "backup mount" };
 pub(super) const UNMOUNT_BACKUP: Step = Step { heading: "Files inside a guest", words: "umount" };
 pub(super) const ROLL_BACK: Step = Step { heading: "The content of a disk", words: "vm rollback" };
-pub(super) const RESTORE_DISK: Step = Step { heading: "The content of a disk", words: "backup restore" };
+pub(super) const RESTORE_DISK: Step = Step { heading: "The content of a disk", words: "vm restore" };
 pub(super) const UNDELETE: Step = Step { heading: "A deleted image", words: "undelete" };
 pub(super) const RESTORE_VM: Step = Step { heading: "A VM", words: "--replace" };
 pub(super) const RESTORE_BESIDE: Step = Step { heading: "A VM", words: "--as" };
 pub(super) const REGISTER: Step = Step { heading: "A host", words: "vm register" };
-pub(super) const RESTORE_VOLUME: Step = Step { heading: "The volume", words: "backup restore" };
+pub(super) const RESTORE_VOLUME: Step = Step { heading: "The volume", words: "vm restore" };
 pub(super) const TEST_FAILOVER: Step = Step { heading: "The site", words: "replica test" };
 pub(super) const FAIL_OVER: Step = Step { heading: "The site", words: "replica --register" };
 pub(super) const HAND_OVER: Step = Step { heading: "The site", words: "replica handover" };
@@ -79,7 +79,7 @@ impl Step {
 }
 
 const RECOVERIES: [&str; 6] =
-    ["luna backup restore", "luna replica failover", "luna replica test", "luna undelete", "luna vm register", "luna vm rollback"];
+    ["luna replica failover", "luna replica test", "luna undelete", "luna vm register", "luna vm restore", "luna vm rollback"];
 
 /// A running guest changes its disks, so their content counts only if there is none.
 const FINGERPRINT: &str = r#"find /srv/vms -name .luna-protect -prune -o -print | sort

@@ -1,5 +1,6 @@
 //! Whole VMs under real libvirt. A recovery counts only if the guest of [`luna_tests::judge`] boots and approves.
 
+mod backup_guide;
 mod controls;
 mod encryption;
 mod interruptions;
