@@ -41,14 +41,14 @@ finish() {
     fi
 }
 
-# The files that the administrator has brought along: the package, an installed system, and the domain of the libvirt guide.
+# The files that the administrator has brought along: the package, an installed system, and the domain of the page.
 prepare_downloads() {
     mkdir "$work/downloads"
     DPKG_DEB_COMPRESSOR_TYPE=none integrations/debian/package.sh "$LUNA_BIN" "$work/packages" >/dev/null
     mv "$work"/packages/luna_*.deb "$work/downloads/"
     as --32 -o "$work/guest.o" tests/first-day/guest.S
     ld -m elf_i386 -Ttext 0x7c00 --oformat binary -o "$work/downloads/installed.raw" "$work/guest.o"
-    sed -n '/^<domain/,/^<\/domain>/p' docs/use/libvirt.md | sed "s/type='kvm'/type='qemu'/; s/>1024</>32</" >"$work/downloads/vm1.xml"
+    sed -n '/^<domain/,/^<\/domain>/p' $PAGE | sed "s/type='kvm'/type='qemu'/; s/>1024</>32</" >"$work/downloads/vm1.xml"
 }
 
 # Prints "HOST COMMAND" for each line of the page's blocks that name a host or "all". Each block runs on one host after the other.
@@ -73,6 +73,17 @@ follow_page() {
         [[ ${commands[*]} = *"hosta $expected "* ]] || fail "$PAGE no longer runs '$expected' on hosta"
     done
     for command in "${commands[@]}"; do type_on "${command%% *}" "${command#* }"; done
+}
+
+# follow_section HOST HEADING: types the section's blocks that name no host, because checks must run between them. The image is made smaller.
+follow_section() {
+    local commands command
+    mapfile -t commands < <(awk -v heading="## $2" '
+        /^## / { is_section = $0 == heading }
+        /^```/ { is_block = is_section && $0 == "```sh"; next }
+        is_block { sub(/ 20G /, " 1G "); print }' $PAGE)
+    [ ${#commands[@]} != 0 ] || fail "$PAGE has no commands in the section '$2'"
+    for command in "${commands[@]}"; do type_on "$1" "$command"; done
 }
 
 # A file that was replaced by an equal one has a new inode number and change time.
@@ -198,9 +209,7 @@ follow_page
 wait_for_health
 
 step "a VM starts, and gets a backup"
-type_on hosta 'virsh vol-create-as vms vm1.raw 1G --allocation 0 --format raw'
-type_on hosta 'virsh vol-upload --pool vms vm1.raw installed.raw'
-type_on hosta 'virsh define vm1.xml && virsh start vm1'
+follow_section hosta 'Create a VM'
 check_guest hosta a
 wait_until 420 "the service has protected the VM" says hostb "luna protect $VOLUME" $'VMs +1 protected.*\nvm1 +vm1 [^\n]* protected'
 
@@ -213,7 +222,7 @@ restore_backup
 check_guest hosta b
 
 step "the VM migrates"
-type_on hosta 'virsh migrate --live --persistent --undefinesource vm1 qemu+ssh://hostb/system'
+follow_section hosta 'Migrate it'
 check_guest hostb b
 wait_for_health
 

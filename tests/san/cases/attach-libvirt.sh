@@ -1,5 +1,5 @@
 #!/bin/bash
-# "FUSE bypass" of docs/use/libvirt.md, with libvirt, QEMU and udev. guest/libvirt has more settings.
+# "FUSE bypass" of docs/reference/libvirt.md, with libvirt, QEMU and udev. guest/libvirt has more settings.
 #   san.sh run -n 2 -s 8G cases/attach-libvirt.sh
 # shellcheck disable=SC1091,SC2016,SC2317
 . check

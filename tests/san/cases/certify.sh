@@ -1,7 +1,7 @@
 #!/bin/bash
 # `luna certify` on two hosts, with all steps of the administrator. Then a volume is made and mounted. It runs in both guests.
 #   san.sh run -n 2 -s 256M cases/certify.sh
-# With SAN_time=10m and 4G, /out/honest.json is the report for docs/certify.md.
+# With SAN_time=10m and 4G, /out/honest.json is the report for docs/tested.md.
 # shellcheck source=tests/san/guest/check
 . check
 # shellcheck source=tests/san/guest/certify

@@ -407,11 +407,11 @@ fn a_host_that_wakes_up_leaves_a_new_volume_alone() -> Result {
 #[test]
 fn the_manual_has_each_check() -> Result {
     let c = empty_lun("certify-docs", Kind::Luna)?;
-    let (report, page) = (report(&c.lun(), 1, &[], 0)?, fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/certify.md"))?);
+    let (report, page) = (report(&c.lun(), 1, &[], 0)?, fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/fencing.md"))?);
     let checks: Vec<&str> = report["checks"].as_array().into_iter().flatten().filter_map(|one| one["check"].as_str()).collect();
     let section = page.split("\n## ").find(|section| section.starts_with("The checks")).context("no section about the checks")?;
     let described: Vec<&str> = section.lines().filter_map(|line| line.strip_prefix("| `")?.split('`').next()).collect();
-    ensure!(described == checks, "docs/certify.md has {described:?}, the command has {checks:?}");
+    ensure!(described == checks, "docs/fencing.md has {described:?}, the command has {checks:?}");
     c.discard();
     Ok(())
 }

@@ -1,5 +1,6 @@
-//! `docs/use/libvirt.md`, command by command, on two simulated hosts: a guest moves between them, and never loses a write. Also the refusals
-//! of `luna attach` on which the hook relies; those that need device-mapper are in `tests/san/cases/attach-libvirt.sh`.
+//! `docs/use/libvirt.md`, command by command, on two simulated hosts: a guest moves between them, and never loses a write. The hosts are
+//! prepared by hand, as `docs/reference/libvirt.md` says; `first_day.rs` covers `luna setup`. Also the refusals of `luna attach` on which
+//! the hook relies; those that need device-mapper are in `tests/san/cases/attach-libvirt.sh`.
 //!
 //! `tests/hosts/setup.sh` has unpacked the libvirt of this Debian release, and that of its backports if it is another one.
 
@@ -22,8 +23,9 @@ use std::{
 
 /// The first version that knows `shared_filesystems`, as far as Debian is concerned.
 const KNOWS_SHARED: u32 = 11;
-const NEWER: &str = "libvirt 11.3 and others that know `shared_filesystems`";
+const NEWER: &str = "Live migration";
 const OLDER: &str = "Older versions";
+const DECLARE_SHARED: &str = "Declare the volume as shared";
 const BLOCK: usize = 4096;
 const DISK: &str = "/srv/vms/vm1.raw";
 
@@ -63,17 +65,16 @@ fn has(disk: &Path, n: u32) -> bool {
     File::open(disk).and_then(|f| f.read_exact_at(&mut block, u64::from(n) * BLOCK as u64)).is_ok() && number(&block) == n
 }
 
-/// Two libvirt hosts, and the page.
+/// Two libvirt hosts.
 struct Hosts<'a> {
     machines: &'a Machines,
-    page: Recipe<'a>,
 }
 
 impl Hosts<'_> {
-    /// Runs a part of the page. Then the guest must still write, without another boot, and its disk must have the same owner and mode.
-    fn run_and_check(&mut self, part: &str, is_same_boot: bool) -> Result {
+    /// Runs a part of a page. Then the guest must still write, without another boot, and its disk must have the same owner and mode.
+    fn run_and_check(&self, page: &mut Recipe<'_>, part: &str, is_same_boot: bool) -> Result {
         let (before, owner) = (records(&self.disk(0))?, self.owner(0)?);
-        self.page.run(part)?;
+        page.run(part)?;
         let after = self.guest_writes().context(part.to_owned())?;
         ensure!(!is_same_boot || after.boots == before.boots, "{part}: the guest was started again: {before:?}, {after:?}");
         for n in 0..2 {
@@ -108,26 +109,34 @@ fn run_page(layer: &Path, way: &str, other: &str) -> Result {
     machines.start_libvirt()?;
     let image = machines.all[0].path("installed.raw");
     build_guest(&image)?;
-    let page = Recipe::new("docs/use/libvirt.md", &machines)?;
-    let mut hosts = Hosts { machines: &machines, page };
-    for part in ["Mount the volume", "Create a storage pool", "Create a virtual machine"] {
-        hosts.page.run(part)?;
-    }
+    let mut guide = Recipe::new("docs/use/libvirt.md", &machines)?;
+    let mut by_hand = Recipe::new("docs/reference/libvirt.md", &machines)?;
+    let hosts = Hosts { machines: &machines };
+    by_hand.run("Mount the volume")?;
+    by_hand.run("Create a storage pool")?;
+    guide.run("Create a virtual machine")?;
     hosts.guest_writes()?;
-    hosts.run_and_check("Live migration", true)?;
-    hosts.run_and_check(way, way == NEWER)?;
-    hosts.page.skip(other);
-    hosts.run_and_check("Only one host can use a disk", true)?;
+    hosts.run_and_check(&mut by_hand, "Why a migration is refused", true)?;
+    if way == NEWER {
+        hosts.run_and_check(&mut by_hand, DECLARE_SHARED, true)?;
+    } else {
+        by_hand.skip(DECLARE_SHARED);
+    }
+    by_hand.finish()?;
+    hosts.run_and_check(&mut guide, way, way == NEWER)?;
+    guide.skip(other);
+    hosts.run_and_check(&mut guide, "Only one host can use a disk", true)?;
     lock_ends_with_qemu(&hosts)?;
-    hosts.page.run("Snapshots and clones")?;
+    guide.run("Snapshots and clones")?;
     hosts.guest_writes()?;
     let clone = machines.all[1].path("/srv/vms/vm2.raw");
     let start = records(&clone)?;
     wait_until("records of the clone", Duration::from_secs(60), || has(&clone, start.last + 3))?;
-    hosts.page.run("Protect the VMs")?;
+    guide.run("Protect the VMs")?;
+    hosts.guest_writes().context("after the rollback")?;
     guest_is_restored_by_its_name(&machines)?;
     hot_plugged_disks_are_noticed(&machines)?;
-    hosts.page.finish()?;
+    guide.finish()?;
     for machine in &machines.all {
         machine.sh("for vm in $(virsh list --name); do virsh destroy $vm; done; virsh pool-destroy vms")?.ok("switching off")?;
     }

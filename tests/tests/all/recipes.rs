@@ -38,7 +38,7 @@ fn run(pages: &[Page], prepare: &str, mount: &str, check: &str) -> Result {
     machines.finish(mount)
 }
 
-/// Commands that mount a new volume on both hosts, as the README says.
+/// Commands that mount a new volume on both hosts.
 const MOUNT: &str = "[ $(hostname) != hosta ] || luna mkfs --label vms /dev/mapper/mpatha
 mkdir -p /srv/vms
 luna mount /dev/mapper/mpatha /srv/vms";
@@ -70,8 +70,10 @@ fn ovirt() -> Result {
 #[test]
 fn kubevirt() -> Result {
     let prepare = format!("{MOUNT}\nqemu-img create -q -f qcow2 debian.qcow2 64M");
-    let guide =
-        Page { path: "docs/kubernetes.md", sections: &["Create a directory for each disk", "Create the volume and the virtual machine"] };
+    let guide = Page {
+        path: "docs/reference/kubernetes.md",
+        sections: &["Create a directory for each disk", "Create the volume and the virtual machine"],
+    };
     run(&[guide], &prepare, "/srv/vms", FITS)
 }
 
@@ -95,9 +97,6 @@ END"#;
 fn what_is_not_run_says_so() -> Result {
     for entry in fs::read_dir(tree().join("docs/use"))?.flatten() {
         let page = format!("docs/use/{}", entry.file_name().to_string_lossy());
-        if page.ends_with("README.md") {
-            continue;
-        }
         let text = recipe::read(&page)?;
         let status = text.lines().find(|line| line.starts_with("**Status:**")).with_context(|| format!("{page} has no status line"))?;
         for block in recipe::blocks(&page)?.iter().filter(|block| block.kind() == Kind::NotRun) {
