@@ -11,12 +11,13 @@
 #   make test-release  everything: also the slow tests, test-kubernetes, test-xen, test-first-day, test-dist, test-old-kernel, model-large and san. Takes about five hours on two cores
 #   make bench         measures Luna, and for comparison the bare LUN and ext4 on it
 #   make book          builds the searchable manual in target/book, and checks its links
+#   make manual        rewrites the pages of the manual that are generated from the source code
 #   make lint          checks formatting and runs the linter of each language; make fix applies what rustfmt and clippy can correct
 #
 # Open-ended tests: soak, busy, linear, rounds, fuzz. make fstests FSTESTS=DIR runs a built fstests tree. make deny checks the dependencies.
 SHELL := /bin/bash
 export PATH := $(HOME)/.cargo/bin:$(PATH)
-.PHONY: demo test test-unit test-all test-release test-esxi test-proxmox test-csi test-kubernetes test-old-kernel test-xen test-first-day built packages tests safety clippy rest doc book bench bench-csi bench-micro bench-san soak busy linear san rounds model-large fuzz fstests lint fix build deny setup-% install deb dist test-dist repo csi-image
+.PHONY: demo test test-unit test-all test-release test-esxi test-proxmox test-csi test-kubernetes test-old-kernel test-xen test-first-day built packages tests safety clippy rest doc book manual bench bench-csi bench-micro bench-san soak busy linear san rounds model-large fuzz fstests lint fix build deny setup-% install deb dist test-dist repo csi-image
 
 setup-%:
 	@tests/setup.sh $*
@@ -127,8 +128,12 @@ rest: built
 
 # tests/setup.sh installs mdBook in target/mdbook unless a suitable one is on PATH.
 book: setup-book
-	PATH="$(CURDIR)/target/mdbook/bin:$$PATH" mdbook build
+	PATH="$(CURDIR)/target/mdbook/bin:$$PATH" sh -c 'mdbook build && mdbook build docs/internals'
 	python3 tests/book/check_links.py target/book
+
+# Rewrites the pages of the manual that are generated from the source code. A unit test checks that they are current.
+manual: built
+	LUNA_MANUAL_UPDATE=1 tests/nextest.sh run -E 'test(the_generated_pages_are_current)'
 
 doc: lint book
 	$(TIMED) "documentation" env RUSTDOCFLAGS="-D warnings" tests/idle.sh cargo doc --workspace --no-deps --locked -q

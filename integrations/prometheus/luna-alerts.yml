@@ -1,4 +1,4 @@
-# Alert rules for Luna volumes. Add this file to `rule_files` in prometheus.yml. docs/monitoring.md describes the metrics.
+# Alert rules for Luna volumes. Add this file to `rule_files` in prometheus.yml. docs/reference/metrics.md lists the metrics.
 groups:
   - name: luna
     rules:

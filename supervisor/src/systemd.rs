@@ -1,4 +1,4 @@
-//! What a mount and systemd tell each other. On a host without systemd, nothing here has an effect. `docs/install.md` describes the
+//! What a mount and systemd tell each other. On a host without systemd, nothing here has an effect. `docs/reference/boot.md` describes the
 //! order of a shutdown; `tests/tests/all/systemd.rs` boots systemd and checks it.
 //!
 //! systemd gets no watchdog messages: a daemon that waits for its LUN is healthy, and must not be killed for that.

@@ -246,4 +246,9 @@ wait_for_boot hostb
 wait_for_health 'high availability is at risk: .* it is a suspect'
 wait_until 120 "hostb has removed its outdated definition" on hostb 'virsh list --all && ! virsh dominfo vm1'
 check_guest hosta e
+# CI has no five minutes to spare for the containers.
+if [ "$rig" = emulated ]; then
+    wait_until 360 "HA has stopped suspecting the VM" doctor_is_content hosta "$UNAVOIDABLE_FINDING"
+    wait_for_health
+fi
 step "all is well"

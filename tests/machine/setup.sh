@@ -37,7 +37,7 @@ luna setup "/shared/a 1.lun" "$dir" --dry-run --json >/shared/out
 json "not r['changed'] and [change['check'] for change in r['changes']] == ['fstab', 'mount']"
 cmp /etc/fstab /shared/original
 luna setup "/shared/a 1.lun" "$dir/" --yes --json >/shared/out
-json "r['changed'] and not r['conflicts'] and not [f for f in r['findings'] if f['check'] in ('boot-mount', 'on-evict') or 'running mount' in f['found']]"
+json "r['changed'] and not r['conflicts'] and not [f for f in r['findings'] if f['check'] in ('fstab', 'late-lun', 'boot-mount', 'on-evict')]"
 cmp /etc/fstab.before-luna.1 /shared/original
 cmp --bytes="$(wc -c </shared/original)" /etc/fstab /shared/original
 echo after >&5

@@ -1,4 +1,4 @@
-//! Retained images: deleted or overwritten disk images that `luna undelete` can restore (`docs/undelete.md`).
+//! Retained images: deleted or overwritten disk images that `luna undelete` can restore (`docs/reference/images.md`).
 //!
 //! A retained image is an orphan with [`FLAG_RETAINED`], which the reaper spares. `volume::retention` decides when it is freed after all.
 //!

@@ -1,4 +1,4 @@
-//! The soak's availability mode: only the faults that `docs/failures.md` calls tolerable on a busy NBD cluster, alone and in pairs.
+//! The soak's availability mode: only the faults that `docs/reference/outages.md` calls tolerable on a busy NBD cluster, alone and in pairs.
 //!
 //! Each comes with a remount, a restart, a LUN move or a migration, and the guests take snapshots throughout. An eviction, an error of a
 //! guest, or a pause that outlasts the fault by [`MAX_EXTRA_PAUSE`] fails the run.

@@ -1,7 +1,7 @@
 //! The documents lead somewhere: links, their anchors, the files of this tree that they name, and the tests of the assumptions.
 
 use super::tidy::sources;
-use anyhow::{Context, ensure};
+use anyhow::ensure;
 use luna_tests::{Result, copied_machine::tree};
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -84,10 +84,11 @@ fn links_lead_somewhere() -> Result {
 /// mdBook silently leaves out a page that the table of contents does not list.
 #[test]
 fn the_book_has_every_page() -> Result {
-    let summary = fs::read_to_string(tree().join("docs/SUMMARY.md"))?;
     for page in pages()? {
-        let Some(name) = page.path.strip_prefix("docs/") else { continue };
-        ensure!(name == "SUMMARY.md" || summary.contains(&format!("]({name})")), "docs/SUMMARY.md does not list {name}");
+        let book = if page.path.starts_with("docs/internals/") { "docs/internals/" } else { "docs/" };
+        let Some(name) = page.path.strip_prefix(book) else { continue };
+        let summary = fs::read_to_string(tree().join(book).join("SUMMARY.md"))?;
+        ensure!(name == "SUMMARY.md" || summary.contains(&format!("]({name})")), "{book}SUMMARY.md does not list {name}");
     }
     Ok(())
 }
@@ -126,29 +127,6 @@ fn named_files_exist() -> Result {
     }
     ensure!(names > 100, "only {names} names found: the search is broken");
     ensure!(missing.is_empty(), "files that do not exist:\n  {}", missing.join("\n  "));
-    Ok(())
-}
-
-/// The words in quotes that a function of `source` returns, one in each arm of a `match`.
-fn arms<'s>(source: &'s str, function: &str) -> Result<Vec<&'s str>> {
-    let (_, body) = source.split_once(function).with_context(|| format!("there is no '{function}' any more"))?;
-    let body = body.split("\n    }\n").next().unwrap_or(body);
-    Ok(body.lines().filter_map(|line| line.split_once("=> \"")?.1.strip_suffix("\",")).collect())
-}
-
-/// `luna status` sends its readers to this page. It has each state, the words of each problem with an explanation, and the named section.
-#[test]
-fn the_page_for_troubles_explains_what_luna_status_says() -> Result {
-    let source = fs::read_to_string(tree().join("tools/monitoring/health/src/verdict.rs"))?;
-    let page = fs::read_to_string(tree().join("docs/troubleshooting.md"))?;
-    let (states, words) = (arms(&source, "impl fmt::Display for Health")?, arms(&source, "fn words(self)")?);
-    let sections = arms(&source, "fn section(self)")?;
-    ensure!(states.len() == 4 && words.len() > 10 && sections.len() > 5, "the search is broken: {states:?} {words:?} {sections:?}");
-    let row =
-        |text: &str| page.lines().any(|line| line.starts_with("| `") && line.split(" | ").next().is_some_and(|cell| cell.contains(text)));
-    let mut missing: Vec<&str> = states.into_iter().chain(words).filter(|text| !row(text)).collect();
-    missing.extend(sections.into_iter().filter(|title| !page.contains(&format!("\n## {title}\n"))));
-    ensure!(missing.is_empty(), "docs/troubleshooting.md does not explain:\n  {}", missing.join("\n  "));
     Ok(())
 }
 

@@ -80,7 +80,8 @@ const OTHERS: &str = "backup hold, backup init, backup release, backup run, back
 
 /// The commands at and below this one that have no subcommands, each with its help.
 fn leaves(command: &str) -> Result<Vec<(String, String)>> {
-    let help = tool(&luna_bin().to_string_lossy(), &command.split_whitespace().chain(["-h"]).collect::<Vec<_>>())?;
+    let words = if command.is_empty() { vec!["help", "--all"] } else { command.split(' ').chain(["-h"]).collect() };
+    let help = tool(&luna_bin().to_string_lossy(), &words)?;
     let Some((_, rest)) = help.split_once("<COMMAND>\n") else { return Ok(vec![(command.to_owned(), help)]) };
     let rows = rest.lines().take_while(|line| *line != "Options:").filter_map(|line| line.strip_prefix("  "));
     let names = rows.filter_map(|row| row.split(' ').next()).filter(|name| !["", "help"].contains(name));

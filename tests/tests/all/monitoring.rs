@@ -31,7 +31,7 @@ fn json(args: &[&str]) -> Result<Value> {
 
 /// The names in the first column of the tables of a document that begin with `prefix`.
 fn documented(prefix: &str) -> Result<BTreeSet<String>> {
-    let text = fs::read_to_string(root().join("docs/monitoring.md"))?;
+    let text = fs::read_to_string(root().join("docs/reference/metrics.md"))?;
     let rows = text.lines().filter_map(|line| line.strip_prefix("| `")?.split(" |").next());
     let names = rows.flat_map(|cell| cell.split(", ")).map(|name| name.trim_matches('`').to_owned());
     Ok(names.filter(|name| name.starts_with(prefix) && !name.contains(' ')).collect())
@@ -57,7 +57,7 @@ fn states(c: &Cluster) -> Result<Vec<Value>> {
 fn the_documented_keys_exist() -> Result {
     let c = Cluster::with("keys", Setup { hosts: 1, ..Setup::default() })?;
     let status = c.status(0)?;
-    let text = fs::read_to_string(root().join("docs/monitoring.md"))?;
+    let text = fs::read_to_string(root().join("docs/reference/monitoring.md"))?;
     let table = text.split("| key of `luna status --json` | meaning |").nth(1).context("the table of keys")?;
     let keys: Vec<&str> =
         table.lines().filter_map(|l| l.strip_prefix("| `")?.split('|').next()).flat_map(|cell| cell.split(", ")).collect();

@@ -51,7 +51,7 @@ macro_rules! checks {
         impl Check {
             $($(pub(crate) const $constant: Self = Self { area: $area, name: $name, promise: $promise };)*)*
 
-            /// All checks, in the order of the table. `docs/certify.md` describes each; a test compares the names.
+            /// All checks, in the order of the table. `docs/fencing.md` describes each; a test compares the names.
             pub const ALL: &[Self] = &[$($(Self::$constant),*),*];
         }
     };

@@ -14,13 +14,15 @@ use std::path::PathBuf;
 /// discover each other through the LUN.
 #[derive(Debug, Parser)]
 #[command(name = "luna", version = crate::version::VERSION, max_term_width = 100)]
-#[command(after_help = "Run 'luna help COMMAND' for the options of a command, with examples.")]
+#[command(after_help = "\
+'luna help --all' lists all commands. 'luna help COMMAND' shows options and examples.
+'luna help problems' explains what 'luna status' reports.")]
 pub struct Cli {
     #[command(subcommand)]
     pub command: Command,
 }
 
-/// The subcommands. Each visible one also belongs to a group in `help.rs`.
+/// The subcommands. Each visible one also belongs to a group in [`crate::help`].
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// Test an empty LUN from several hosts to verify that the array is safe for Luna
@@ -82,7 +84,7 @@ pub enum Command {
     Receive(cmd::replication::receive::ReceiveArgs),
     /// List, test or prune the recovery points of replicated VMs, or fail over to them
     Replica(cmd::replication::replica::ReplicaArgs),
-    /// Fail over or fail back to a recovery point, or list or test them
+    /// The earlier form of luna replica; for a backup, see luna vm restore
     Restore(cmd::replication::restore::RestoreArgs),
     /// List, restore or purge deleted disk images
     Undelete(cmd::undelete::UndeleteArgs),

@@ -37,7 +37,7 @@ use luna_supervisor::{abort, guard, on_evict, restart};
 use luna_sys::heap::LazyZeroing;
 use luna_sys::request_buffers::AlignedPayloads;
 use output::finish;
-use std::{ffi::OsString, path::Path, process::ExitCode};
+use std::{ffi::OsString, io::Write, path::Path, process::ExitCode};
 
 fn main() -> ExitCode {
     abort::on_panic();
@@ -75,6 +75,11 @@ fn check_mount_command(args: &[OsString]) -> anyhow::Result<()> {
 
 /// Parses and runs a `luna` command line. Returns the exit code.
 fn luna(args: &[OsString]) -> u8 {
+    if let Some(text) = help::topics::text(args.get(1..).unwrap_or_default()) {
+        // Like the rest of the help, this may be piped into a reader that stops early.
+        let _ = std::io::stdout().write_all(text.as_bytes());
+        return 0;
+    }
     let (cli, matches) = match parse(args) {
         Ok(parsed) => parsed,
         Err(e) => {

@@ -9,7 +9,8 @@ use std::time::SystemTime;
 const UNITS: &str = "etc/systemd/system";
 
 impl Host {
-    pub(crate) fn has_systemd(&self) -> bool {
+    /// Whether systemd has booted this host.
+    pub fn has_systemd(&self) -> bool {
         self.has("run/systemd/system")
     }
 

@@ -1,4 +1,4 @@
-//! Only the faults that `docs/failures.md` calls tolerable, alone and in pairs, with production timing and fencing by the storage.
+//! Only the faults that `docs/reference/outages.md` calls tolerable, alone and in pairs, with production timing and fencing by the storage.
 //!
 //! Hosts mount, unmount and restart meanwhile. Every [`FILES_EVERY`]th seed runs the file system, with snapshots and a move between LUNs,
 //! but without restarts. Besides the usual safety properties, these must hold:

@@ -1,4 +1,4 @@
-//! Draws one or two tolerable faults, and an operation beside them. The limits are those of the table in `docs/failures.md`.
+//! Draws one or two tolerable faults, and an operation beside them. The limits are those of the table in `docs/reference/outages.md`.
 
 use fastrand::Rng;
 use luna_cluster::Timing;

@@ -99,7 +99,7 @@ fn a_command_that_fails_or_hangs_is_reported_and_repeated_without_a_new_backup()
 
 /// The first shell script below a heading of the manual, with a local directory as the other site.
 fn recipe(lab: &Lab, heading: &str, mirror: &Path) -> Result<String> {
-    let manual = fs::read_to_string(luna_tests::copied_machine::tree().join("docs/reference/protection.md"))?;
+    let manual = fs::read_to_string(luna_tests::copied_machine::tree().join("docs/backup.md"))?;
     let script = manual.split_once(heading).and_then(|(_, section)| section.split_once("```sh\n")?.1.split_once("```"));
     let script = script.with_context(|| format!("the manual has no script below '{heading}'"))?.0;
     let script = script.replace("vault:/srv/luna", &mirror.to_string_lossy()).replace("/mnt/backup", &lab.expand("SHARE"));

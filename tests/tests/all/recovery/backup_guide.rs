@@ -10,6 +10,8 @@ use luna_tests::{Result, wait_until};
 use std::time::Duration;
 
 const PAGE: &str = "docs/backup.md";
+/// `protect/long_term.rs` runs these.
+const OFFSITE_RECIPES: [&str; 2] = ["Keep an offsite copy", "Replace a lost share"];
 const PROMPT: &str = "$ ";
 const OMISSION: &str = "...";
 const FIRST_COPIES_TIMEOUT: Duration = Duration::from_secs(180);
@@ -79,7 +81,8 @@ fn a_reader_tests_a_backup_undoes_a_change_and_brings_back_a_vm() -> Result {
         boot(web, &good)?;
         // The report exits with 1 if the test VM or the restored one has left anything that needs attention.
         sh(host, "luna protect /srv/vms --run; luna protect /srv/vms")?;
-        ensure!(reader.blocks.next().is_none(), "{PAGE} has a block that this test does not run");
+        let remaining = Vec::from_iter(reader.blocks.map(|block| block.heading));
+        ensure!(remaining == OFFSITE_RECIPES, "{PAGE} has a block that no test runs: {remaining:?}");
         Ok(())
     })
 }

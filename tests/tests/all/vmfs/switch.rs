@@ -64,7 +64,7 @@ impl Mirroring {
         let record = json!({ "name": "web", "words": words, "vmid": null, "network": [], "only": [], "disks": [disk] });
         fs::write(vm.dir.join(".web.vmfs"), format!("{record}\n"))?;
         let domain = |source: &Path, mirror: &str| {
-            format!("<domain><devices><disk><source file='{}'/>{mirror}</disk></devices></domain>", text(source))
+            format!("<domain><name>web</name><devices><disk><source file='{}'/>{mirror}</disk></devices></domain>", text(source))
         };
         fs::write(
             vm.state.join("live"),

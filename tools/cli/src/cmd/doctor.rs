@@ -12,14 +12,15 @@ const MAX_HINTS: usize = 3;
 
 const HELP: &str = "Prints one line per finding, with its impact and the recommended action, and changes nothing. 'bad' needs action \
 now; 'warn' can cause trouble later. If there are no findings, only the number of checks is printed. For a mount, the cluster is checked \
-as seen from this host, so run the command on every host. docs/reference/doctor.md lists the checks.
+as seen from this host, so run the command on every host. docs/reference/doctor.md lists the checks. --json lists all checks, with \
+the keys check, state (ok, warn or bad), subject, found, why and do.
 
 The exit status is 1 if any finding is 'bad', and 0 otherwise.
 
 Examples:
-  luna doctor                        this host and all its Luna mounts
-  luna doctor /srv/vms               one mount
-  luna doctor /dev/mapper/WWID       a LUN, before the first mount
+  luna doctor                        # this host and all its Luna mounts
+  luna doctor /srv/vms               # one mount
+  luna doctor /dev/mapper/WWID       # a LUN, before the first mount
   luna doctor --json | jq '.[] | select(.state != \"ok\")'";
 
 /// Arguments of `luna doctor`.

@@ -20,7 +20,7 @@ about a thousand events; the oldest are overwritten, except for the last 32 host
 
 Examples:
   luna events /srv/vms
-  luna events /dev/mapper/mpatha   works even if no host can mount the volume"
+  luna events /dev/mapper/mpatha   # works even if no host can mount the volume"
 )]
 pub struct EventsArgs {
     /// A mount point or a LUN [default: the only Luna mount on this host]

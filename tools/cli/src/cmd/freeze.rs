@@ -50,7 +50,7 @@ be frozen, in which case COMMAND was not run.
 Examples:
   luna freeze /srv/vms -- ssh array snapshot create vms
   luna freeze /srv/vms --timeout 20s -- ./snapshot-all-luns
-  luna freeze /srv/vms                 only flush all hosts")]
+  luna freeze /srv/vms                 # only flush all hosts")]
 pub struct FreezeArgs {
     /// Mount point of the volume [default: the only Luna mount on this host]
     pub dir: Option<PathBuf>,

@@ -1,7 +1,7 @@
 //! `luna fsck`: checks a volume and repairs it. The exit codes are those of fsck(8).
 //!
 //! Each finding is one line: code, severity, place, expected and found values. Each repair is one line: what was changed and what was lost.
-//! `docs/reference/fsck.md` explains every code.
+//! `docs/reference/fsck-codes.md` explains every code.
 //!
 //! - `-n` only checks. If a mounted volume has findings, it checks again while metadata changes are paused on all hosts.
 //! - `-p` (at boot) does a quick check first, and a full check only if that finds a reason. It repairs only if all repairs are safe.
@@ -49,9 +49,9 @@ const MAX_LINES: u64 = 1000;
 #[command(after_help = "Exit status, as fsck(8): 0 no errors, 1 errors repaired, 4 errors left, 8 operational error, 16 usage error.
 
 Examples:
-  luna fsck -n LABEL=vms      check, even while the volume is mounted
-  luna fsck -n /srv/vms       the same, given the mount point
-  luna fsck -p LABEL=vms      repair only if nothing would be lost")]
+  luna fsck -n LABEL=vms      # check, even while the volume is mounted
+  luna fsck -n /srv/vms       # the same, given the mount point
+  luna fsck -p LABEL=vms      # repair only if nothing would be lost")]
 pub struct FsckArgs {
     #[arg(value_name = "LUN", help = super::LUN_WITH_DIR_HELP)]
     pub lun: String,

@@ -8,70 +8,14 @@ use std::ffi::{OsStr, OsString};
 use std::os::unix::{ffi::OsStrExt, fs::MetadataExt};
 use std::path::{Path, PathBuf};
 
-const MOUNT_HELP: &str = "Mount options:
-  ro                 Mount read-only, as a member of the cluster. If the LUN is read-only or a
-                     copy, this falls back to standalone
-  standalone         Mount read-only without ever writing to the LUN or joining the cluster, for
-                     example to restore an image from an array snapshot. No host may be using the
-                     LUN. Specify all other LUNs of the snapshot with lun=
-  discard, nodiscard Whether to discard freed blocks on the LUN (default: only if 'luna certify'
-                     recommended it before 'luna mkfs')
-  discard=force      Discard even if 'luna certify' has found that this destroys data
-  sync               Make every write and other change durable before it returns, for
-                     applications that never flush (slow; implies dirsync)
-  dirsync            Make create, rename, link and unlink durable before they return
-  noautodefrag       Do not defragment images in the background. Snapshots then take less space,
-                     but sequential reads become slower over time (default: autodefrag)
-  cache=SIZE         Memory for extent maps, metadata and write buffers (at least 64M; default: follows the host's memory)
-  lanes=N            The most threads that serve I/O in parallel (1 to 16; default: auto)
-  suid, dev          Honor set-user-ID bits and device nodes (default: ignore them)
-  noexec             Do not allow execution of binaries on the volume
-  nosymfollow        Do not follow symbolic links
-  context=, fscontext=, defcontext=, rootcontext=
-                     SELinux contexts, as in mount(8). Put one that has commas in double quotes
-  remount            Change ro, rw, suid, dev, noexec or nosymfollow of an existing mount
-  name=HOST, listen=ADDR:PORT, log=FILE
-                     Same as --name, --listen and --log
-  metrics=ADDR:PORT  Serve Prometheus metrics at http://ADDR:PORT/metrics
-  lun=LUN            Another LUN of the volume, if it is not found automatically; may be repeated
-  resume             Keep VMs running after a daemon crash or an eviction, unless another host
-                     has used their images meanwhile. Needs Linux 6.9 and feature level 9
-  resume=auto        The same wherever it is known to work safely, and no warning elsewhere;
-                     'luna doctor' explains the decision (default: noresume)
-  resume_within=TIME Resume only within this time of the host's last heartbeat (default: 30s with
-                     resume=auto, 10min with resume)
-  on_evict           When this host has lost the volume for good, kill the VMs that use it, so that
-                     HA restarts them, and mount it again from /etc/fstab
-  on_evict=PROGRAM   Run this program instead of /usr/libexec/luna/stop-vms. It receives the mount
-                     point and the reason
-  x-luna.wait        In /etc/fstab, together with noauto: mount at boot as soon as the LUN appears,
-                     however late. VMs wait for the mount, but logins do not
-  fence_cmd=PROGRAM  Program that powers off a failed host. It receives the slot, host name and
-                     incarnation, and must exit with 0 only if the host is off. It also runs if
-                     only the host's luna daemon has crashed, 1 s after the last heartbeat
-  fence_qmp=SOCKET   QMP socket of the qemu-storage-daemon that serves the LUN. Each host then gets
-                     its own export, and is fenced by deleting that export
-  fence=watchdog, fence=lease
-                     How to fence on a LUN without persistent reservations; see below
-  quick_evict        Have this host evicted 3 s after it loses both the LUN and the network. Recovery
-                     from a power loss is faster, but a short outage costs the host its VMs
-  trust_lun          Let fence_cmd power off the hosts that did not unmount, even if the LUN has no
-                     WWID to show that it is no copy. Needed to restart unattended on such a LUN
-  preempt_abort=auto|yes|no
-                     Whether to fence with PREEMPT AND ABORT, or with PREEMPT and a wait of 5 s.
-                     The default, auto, avoids ABORT on targets that hang at it or ignore it
-Generic mount(8) and fstab options, such as noatime and _netdev, are accepted and ignored.
-SIGHUP makes the daemon reopen its log file.
+const MOUNT_HELP: &str = "Put a value that contains commas in double quotes. Generic mount(8) and fstab options, such as noatime and \
+_netdev, are accepted and ignored.
 
 Fencing on block devices:
 The kernel of a failed host can hold a write for minutes, for example while all paths are down, and send it after the host has been \
 recovered. Such a late write would overwrite newer data, and fsck could not detect it. Luna therefore uses persistent reservations, with \
 which the array rejects writes from a failed host. If a LUN does not support them and may be shared with other hosts, you must choose one \
-of these options:
-  fence_cmd=PROGRAM  Power off the failed host; set this on every host
-  fence=watchdog     Let /dev/watchdog reset a host whose lease has expired
-  fence=lease        Accept the risk that a late write overwrites newer data
-The last two are stored as volume settings (see 'luna tune --help'). Loop devices and NBD exports need none of these options.
+of fence_cmd (on every host), fence=watchdog and fence=lease. The last two are stored as volume settings (see 'luna tune --help'). Loop devices and NBD exports need none of these options.
 
 Examples:
   luna mount LABEL=vms /srv/vms
@@ -79,11 +23,16 @@ Examples:
   luna mount /dev/mapper/snapshot /mnt/restore -o standalone
 
 To mount the volume at boot, run 'luna setup', or add a line like this to /etc/fstab:
-  LABEL=vms  /srv/vms  luna  discard,_netdev,noauto,x-luna.wait,x-systemd.mount-timeout=10min,on_evict  0  0";
+  LABEL=vms /srv/vms luna discard,_netdev,noauto,x-luna.wait,x-systemd.mount-timeout=10min,on_evict";
+
+fn help() -> String {
+    let options = mount_options::table::OPTIONS.iter().map(|entry| (entry.spellings().join(", "), entry.help));
+    format!("Mount options:\n{}{MOUNT_HELP}", crate::help::layout::definitions(options))
+}
 
 /// Arguments of `luna mount`.
 #[derive(Clone, Debug, clap::Args)]
-#[command(after_help = MOUNT_HELP)]
+#[command(after_help = help())]
 pub struct MountArgs {
     #[arg(value_name = "LUN", help = super::LUN_HELP)]
     pub lun: String,

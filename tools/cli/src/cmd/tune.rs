@@ -21,21 +21,42 @@ use serde::Serialize;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-const TUNE_HELP: &str = "Settings, with their defaults:
-  fence=exact      How to fence on a LUN without persistent reservations. 'exact' uses fence_cmd.
-                   'lease' only waits, so a late write from a failed host may overwrite newer data
-  lease=12s        A host that answers nobody is evicted after this long without a heartbeat, if
-                   another host waits for it or the storage cannot fence it
-  failover=75s     Replaces the lease while no other host waits, and for a SAN host that still
-                   responds on the network. The default applies only where the storage fences
-  beat=400ms       Heartbeat interval; at most 1/15 of the lease
-  undelete=off     How long deleted disk images are kept for 'luna undelete', for example 24h or 7d.
-                   Needs level 5. 'off' frees the images that are kept now
-  level=9          Feature level. Raise it after upgrading all hosts, to enable new features.
-                   It cannot be lowered, and older versions can then no longer mount the volume
-  label=           Volume label for LABEL= in fstab and on the command line; up to 63 bytes.
-                   An empty value removes the label
-Write times as 400ms, 30s, 2min or 1h; a bare number means seconds. The value 'default' resets any setting except level and label. Settings \
+/// Each setting with its default, and its effect. `docs/reference/options.md` is generated from this.
+pub const SETTINGS: [(&str, &str); 7] = [
+    (
+        "fence=exact",
+        "How to fence on a LUN without persistent reservations. 'exact' uses fence_cmd. 'lease' only waits, so a late write from a failed \
+         host may overwrite newer data. 'watchdog' can be set only by a mount option",
+    ),
+    (
+        "lease=12s",
+        "A host that answers nobody is evicted after this long without a heartbeat, if another host waits for it or the storage cannot \
+         fence it (6s to 5min)",
+    ),
+    (
+        "failover=75s",
+        "Replaces the lease while no other host waits, and for a SAN host that still responds on the network (5s to 1h). The default \
+         applies only where the storage fences",
+    ),
+    ("beat=400ms", "Heartbeat interval (100ms to 5s); at most 1/15 of the lease"),
+    (
+        "undelete=off",
+        "How long deleted disk images are kept for 'luna undelete', for example 24h or 7d; JSON output has it in seconds. Needs level 5. \
+         'off' frees the images that are kept now",
+    ),
+    (
+        "level=9",
+        "Feature level. Raise it after upgrading all hosts, to enable new features. It cannot be lowered, and older versions can then no \
+         longer mount the volume",
+    ),
+    (
+        "label=",
+        "Volume label for LABEL= in fstab and on the command line; up to 63 bytes. An empty value removes it. It is refused if this host \
+         sees another volume with that label. Update /etc/fstab on every host as well, writing spaces as \\040",
+    ),
+];
+
+const TUNE_HELP: &str = "Write times as 400ms, 30s, 2min or 1h; a bare number means seconds. The value 'default' resets any setting except level and label. Settings \
 are stored on the LUN and reach every host within 1 s.
 
 Examples:
@@ -43,9 +64,13 @@ Examples:
   luna tune /srv/vms lease=30s
   luna tune /srv/vms label=vms";
 
+fn help() -> String {
+    format!("Settings, with their defaults:\n{}{TUNE_HELP}", crate::help::layout::definitions(SETTINGS))
+}
+
 /// Arguments of `luna tune`.
 #[derive(Debug, Args)]
-#[command(after_help = TUNE_HELP)]
+#[command(after_help = help())]
 pub struct TuneArgs {
     /// Mount point of the volume [default: the only Luna mount on this host]
     pub dir: Option<PathBuf>,

@@ -40,10 +40,10 @@ A restored image has its former owner, permissions, extended attributes and limi
 is never overwritten. If several images had the same path, the last one is restored.
 
 Examples:
-  luna undelete /srv/vms                    list the retained images
-  luna undelete /srv/vms/web.raw            restore one
+  luna undelete /srv/vms                    # list the retained images
+  luna undelete /srv/vms/web.raw            # restore one
   luna undelete /srv/vms/web.raw --id 5123 --to /srv/vms/web-old.raw
-  luna undelete /srv/vms --purge            free all of them now"
+  luna undelete /srv/vms --purge            # free all of them now"
 )]
 pub struct UndeleteArgs {
     /// The former path of an image to restore, or a directory whose retained images to list [default: the only Luna mount on this host]

@@ -11,7 +11,7 @@ use luna_fsck::check::{Code, Quick, quick};
 pub struct WreckArgs {
     #[arg(value_name = "LUN", help = super::LUN_HELP)]
     pub lun: String,
-    /// The damage to cause: a code from docs/reference/fsck.md
+    /// The damage to cause: a code from docs/reference/fsck-codes.md
     pub code: String,
     /// Seed that selects the location to damage
     #[arg(long, default_value_t = 0)]
@@ -24,7 +24,7 @@ pub struct WreckArgs {
 /// Runs the command.
 pub fn run(args: &WreckArgs) -> Result<()> {
     let Some(code) = Code::ALL.iter().find(|c| c.as_str() == args.code) else {
-        bail!("unknown code '{}'; {} lists them", args.code, page("reference/fsck.md"));
+        bail!("unknown code '{}'; {} lists them", args.code, page("reference/fsck-codes.md"));
     };
     if !args.yes {
         bail!("this damages the volume on {}; confirm with --yes", args.lun);

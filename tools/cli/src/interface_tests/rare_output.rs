@@ -6,12 +6,10 @@ use anyhow::Result;
 use luna_certify::{Advice, Facts as HostFacts, Finding, Grade, Report, Verdict};
 use luna_control::Reply;
 use luna_health::assessment::judged;
+use luna_health::doctor::checks::{CHECKS, Group};
 use luna_health::replication::problems;
 use luna_health::replication::sets::{Replication, Set};
 use serde_json::{Value, json};
-
-/// The table of checks is private, and those for a LUN run only on a SAN.
-const DOCTOR_SOURCE: &str = include_str!("../../../monitoring/health/src/doctor/mod.rs");
 
 fn word_fact(name: &str, word: &Value) -> String {
     format!("value {name}: {}", word.as_str().unwrap_or("(not a string)"))
@@ -54,9 +52,7 @@ fn troubled_replies() -> Vec<Value> {
 }
 
 fn observe_problems(facts: &mut Facts) {
-    // No reply has this one.
-    use luna_health::verdict::Kind::{HaAtRisk, SocketLost, VmDown};
-    facts.extend([SocketLost, VmDown, HaAtRisk].map(|kind| word_fact("status problem kind", &json!(kind))));
+    facts.extend(luna_health::kinds::Kind::ALL.iter().map(|kind| word_fact("status problem kind", &json!(kind))));
     for reply in troubled_replies() {
         let (_, problems) = judged(&Reply::new(reply), "/srv/vms");
         for problem in problems {
@@ -109,8 +105,8 @@ fn observe_certify(facts: &mut Facts) {
 }
 
 fn observe_doctor(facts: &mut Facts) {
-    let name = |line: &'static str| line.trim_start().strip_prefix("check(\"")?.split_once("\", Group::Lun,").map(|(name, _)| name);
-    facts.extend(DOCTOR_SOURCE.lines().filter_map(name).map(|name| format!("value doctor check (on a SAN): {name}")));
+    let on_a_san = CHECKS.iter().filter(|check| check.group == Group::Lun);
+    facts.extend(on_a_san.map(|check| format!("value doctor check (on a SAN): {}", check.name)));
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! The table of all checks: permanent code, severity, one line of text, and how it is repaired.
 //!
-//! `docs/reference/fsck.md` has a paragraph for each code: what is wrong, what the repair does and what is lost. Tests keep this table, the
-//! document, the injected damage (`corrupt`) and the repairs consistent.
+//! `explanations.rs` has a paragraph for each code: what is wrong, what the repair does and what is lost. Tests keep this table, those
+//! paragraphs, the injected damage (`corrupt`) and the repairs consistent.
 //!
 //! Invariant: the meaning of a code never changes. A code that is no longer checked stays in the table.
 
@@ -220,42 +220,11 @@ mod tests {
     }
 
     #[test]
-    fn the_document_names_the_repair_of_each_code() {
-        let text = include_str!("../../../../docs/reference/fsck.md");
-        for part in text.split("\n### ").skip(1) {
-            let code = part.split(' ').next().unwrap_or("");
-            let found = Code::ALL.iter().find(|c| c.as_str() == code).unwrap_or_else(|| panic!("{code} is unknown"));
-            let says = part.split("\n**Repair:** ").nth(1).unwrap_or_else(|| panic!("{code} does not say how it is repaired"));
-            let none = says.starts_with("none");
-            let nothing = matches!(found.repair(), Repair::Nothing(_));
-            assert!(none == nothing, "{code}: the table says {:?}, the page '{}'", found.repair(), says.lines().next().unwrap_or(""));
-            // safe repairs have no loss
-            assert!(!found.repair().is_safe() || !says.contains("Lost: the"), "{code} is safe, but the page names a loss");
-        }
-    }
-
-    #[test]
     fn codes_without_a_repair_have_a_reason() {
         for code in Code::ALL {
             if let Repair::Nothing(why) = code.repair() {
                 assert!(why.len() > 10, "{code}: the reason is missing");
             }
-        }
-    }
-
-    #[test]
-    fn the_document_has_a_paragraph_for_each_code_and_no_other() {
-        let text = include_str!("../../../../docs/reference/fsck.md");
-        let mut documented = BTreeSet::new();
-        for line in text.lines() {
-            let Some(head) = line.strip_prefix("### ") else { continue };
-            let (code, rest) = head.split_once(' ').expect("a heading is a code and a line");
-            let found = Code::ALL.iter().find(|c| c.as_str() == code).unwrap_or_else(|| panic!("{code} is documented but unknown"));
-            assert_eq!(rest, format!("{} ({})", found.line(), found.severity().word()), "heading of {code}");
-            assert!(documented.insert(code), "{code} is documented twice");
-        }
-        for code in Code::ALL {
-            assert!(documented.contains(code.as_str()), "{code} has no paragraph");
         }
     }
 }

@@ -13,6 +13,7 @@
 
 pub(crate) mod bits;
 mod codes;
+pub mod explanations;
 pub(crate) mod family;
 pub(crate) mod finding;
 mod fingerprint;

@@ -9,6 +9,7 @@
 pub mod assessment;
 pub mod doctor;
 pub mod ha;
+pub mod kinds;
 pub mod metrics;
 pub mod protection;
 pub mod replication;

@@ -4,8 +4,9 @@
 
 use crate::verdict::{Health, Kind, Problem};
 use luna_client::escape::escaped;
+use luna_client::jobs::JobKind;
 use luna_client::paste;
-use luna_protect::report::Report;
+use luna_protect::report::{Report, State, VmReport};
 use serde::Serialize;
 use std::path::Path;
 
@@ -47,7 +48,8 @@ impl Protection {
         let see_all = || format!("correct the cause; 'luna protect {}' shows all VMs", paste::path(dir));
         let vms = self.report.vms.iter().filter(|vm| vm.state.needs_attention());
         let vms = vms.map(|vm| {
-            problem(Kind::VmUnprotected, format!("the VM in {} is not protected: {}", path(&vm.vm), vm.reasons.join("; ")), see_all())
+            let why = format!("the VM in {} is not protected: {}", path(&vm.vm), vm.reasons.join("; "));
+            problem(Kind::VmUnprotected, why, if vm.state == State::Removed { way_back(vm, dir) } else { see_all() })
         });
         let jobs = self.report.other_jobs.iter().filter(|report| !report.problems.is_empty()).map(|report| {
             let source = path(&report.job.source);
@@ -69,6 +71,20 @@ impl Protection {
         });
         first_few(vms).into_iter().chain(unknown).chain(first_few(errors.chain(jobs))).collect()
     }
+}
+
+/// How to bring back a VM whose disks are gone. A retained image has the newest data, so that comes first.
+fn way_back(vm: &VmReport, dir: &Path) -> String {
+    let source = paste::path(&dir.join(&vm.vm));
+    let backup = vm.jobs.iter().find(|report| report.job.kind == JobKind::Backup && report.age_seconds.is_some());
+    let restore = match backup {
+        Some(report) => format!(", or restore its backup: luna vm restore {} {source} --replace", paste::word(&report.job.target)),
+        None => String::new(),
+    };
+    format!(
+        "if that was a mistake, look for its images with 'luna undelete {}'{restore}; otherwise run: luna protect {source} --forget",
+        paste::path(dir)
+    )
 }
 
 pub(crate) fn first_few(mut problems: impl Iterator<Item = Problem>) -> Vec<Problem> {

@@ -1,8 +1,8 @@
 //! Derives the health of a volume from a status report, with the cause and the recommended action for each problem.
 //!
-//! Invariants: a command in `action` can be copied to a shell as it is. `docs/troubleshooting.md` explains each state and each [`Kind`] of
-//! problem (a test compares them).
+//! Invariant: a command in `action` can be copied to a shell as it is.
 
+pub use crate::kinds::Kind;
 use luna_client::duration::outage;
 use luna_client::earlier_daemons::withdrawal_cause;
 use luna_client::fstab;
@@ -43,180 +43,6 @@ impl fmt::Display for Health {
             Self::Degraded => "DEGRADED",
             Self::Stopped => "STOPPED",
         })
-    }
-}
-
-/// What a problem is about.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum Kind {
-    /// This host has stopped using the volume.
-    Stopped,
-    /// The LUN is unreachable, and I/O is paused.
-    LunAway,
-    /// The LUN refuses all writes, and I/O is paused.
-    WriteProtected,
-    /// Heartbeats are so late that the lease is about to expire.
-    LunSlow,
-    /// The storage behind a thin-provisioned LUN is full.
-    StorageFull,
-    /// A damaged register prevents all changes of membership.
-    DamagedSlot,
-    /// This host has found damaged metadata.
-    Damage,
-    /// Several hosts write to one image.
-    TwoWriters,
-    /// An image was deleted while a VM uses it.
-    DeletedInUse,
-    /// A process still has a file open that was not resumed.
-    NotResumed,
-    /// The mount option `resume` has no effect.
-    CannotResume,
-    /// The direct mapping of an image cannot be revoked.
-    BypassStuck,
-    /// A failed host is being fenced.
-    BeingFenced,
-    /// The journal of a failed host is being replayed.
-    BeingReplayed,
-    /// That replay fails.
-    ReplayFailing,
-    /// A write of a failed host may still be in flight.
-    WriteInStorage,
-    /// No fencing method works for a failed host.
-    CannotBeFenced,
-    /// The target has not confirmed the fencing test.
-    FenceInDoubt,
-    /// A host has stopped its heartbeats, but is not evicted yet.
-    Silent,
-    /// `luna restart` is replacing the daemon of a host.
-    Restarting,
-    /// The LUN shows a host that has stopped without unmounting.
-    NotLeft,
-    /// The volume is nearly full.
-    LowSpace,
-    /// The free space is too fragmented for metadata.
-    LowMetadataSpace,
-    /// A recovered host has not mounted the volume again.
-    Missing,
-    /// A failed host may still return with its VMs.
-    MayResume,
-    /// A host can be reached only through the LUN.
-    NoConnection,
-    /// The network drops messages to a host.
-    LossyNetwork,
-    /// The newest recovery point of a set is too old.
-    ReplicationLate,
-    /// A set still has no recovery point.
-    ReplicationNoFirstCopy,
-    /// Another site has taken over a set.
-    ReplicationSuperseded,
-    /// An image is open for writing at the replica site.
-    ReplicationSplitBrain,
-    /// The newest recovery point lacks something that its VM needs.
-    ReplicationIncomplete,
-    /// A disk has left the set, and nobody has acknowledged that.
-    ReplicationDiskDeparted,
-    /// The lag cannot be trusted, because a clock is wrong.
-    ReplicationWrongClock,
-    /// The replica site is nearly full.
-    ReplicationLowSpace,
-    /// The state of a set cannot be read.
-    ReplicationUnreadable,
-    /// A VM under a policy cannot be restored as that policy demands.
-    VmUnprotected,
-    /// A snapshot schedule or a backup outside a policy is late, failing or incomplete.
-    JobFailing,
-    /// The daemon is of an earlier release than the installed command.
-    UpgradePending,
-    /// The extent maps of the images in use do not fit the cache.
-    CacheTooSmall,
-    /// Most I/O of an attached image passes through the daemon.
-    AttachIneffective,
-    /// The daemon serves the mount, but commands cannot reach it.
-    SocketLost,
-    /// A VM that high availability covers does not run.
-    VmDown,
-    /// A VM might not come back after a failure, or is paused by an error.
-    HaAtRisk,
-}
-
-impl Kind {
-    /// A phrase that occurs in every message of this kind, and in `docs/troubleshooting.md`.
-    #[cfg(test)]
-    pub(super) fn words(self) -> &'static str {
-        match self {
-            Self::Stopped => "this host has stopped using the volume",
-            Self::LunAway => "has been unreachable from this host for",
-            Self::WriteProtected => "has been write-protected for",
-            Self::LunSlow => "I/O on this host will be paused",
-            Self::StorageFull => "the backing storage is out of space for",
-            Self::DamagedSlot => "is damaged, so no host can mount, unmount or be recovered",
-            Self::Damage => "this host found damaged metadata",
-            Self::TwoWriters => "concurrently, which corrupts the image",
-            Self::NotResumed => "was not resumed",
-            Self::CannotResume => "the mount option resume has no effect",
-            Self::DeletedInUse => "was deleted, but is still in use on",
-            Self::BypassStuck => "others that need the image are waiting",
-            Self::BeingFenced => "has failed and is being fenced",
-            Self::BeingReplayed => "its journal is being replayed",
-            Self::ReplayFailing => "its journal cannot be replayed",
-            Self::WriteInStorage => "one of its writes may still be in flight in the storage",
-            Self::CannotBeFenced => "failed and cannot be fenced",
-            Self::FenceInDoubt => "the files it was writing would stay blocked",
-            Self::Silent => "has not written a heartbeat for",
-            Self::Restarting => "its I/O waits for the new daemon",
-            Self::NotLeft => "has stopped writing heartbeats without unmounting the volume",
-            Self::LowSpace => "guests will get write errors when the volume is full",
-            Self::LowMetadataSpace => "is left for metadata",
-            Self::Missing => "it has not mounted the volume since",
-            Self::MayResume => "may still resume its VMs until",
-            Self::NoConnection => "messages go through the LUN, which slows down locking",
-            Self::LossyNetwork => "the network is dropping messages to",
-            Self::ReplicationLate => "replication is late for",
-            Self::VmUnprotected => "is not protected",
-            Self::VmDown => "should be running",
-            Self::HaAtRisk => "high availability is at risk",
-            Self::JobFailing => "a recurring job needs attention",
-            Self::UpgradePending => "is installed, but this mount still runs",
-            Self::CacheTooSmall => "the cache is too small",
-            Self::AttachIneffective => "gains nothing from being attached",
-            Self::SocketLost => "its control socket is missing",
-            Self::ReplicationNoFirstCopy => "has not completed its first copy",
-            Self::ReplicationSuperseded => "another site has taken over as the primary site of",
-            Self::ReplicationSplitBrain => "a VM is running at the replica site of",
-            Self::ReplicationIncomplete => "a VM could not start from the newest recovery point of",
-            Self::ReplicationDiskDeparted => "a disk has left the replication set",
-            Self::ReplicationWrongClock => "a wrong clock affects the replication of",
-            Self::ReplicationLowSpace => "the replica site is nearly full for",
-            Self::ReplicationUnreadable => "cannot read the replication state of",
-        }
-    }
-
-    /// The section of `docs/troubleshooting.md` that explains this kind.
-    pub fn section(self) -> &'static str {
-        match self {
-            Self::Stopped => "This host has stopped",
-            Self::LunAway | Self::LunSlow | Self::BypassStuck => "The LUN is unreachable",
-            Self::WriteProtected => "The LUN is write-protected",
-            Self::Damage | Self::DamagedSlot => "The volume is damaged",
-            Self::SocketLost => "The control socket is missing",
-            Self::NotResumed => "A file was not resumed",
-            Self::CannotResume => "VMs would not survive a crash",
-            Self::DeletedInUse => "An image was deleted",
-            Self::TwoWriters => "Two hosts write to the same image",
-            Self::BeingFenced | Self::BeingReplayed | Self::Silent | Self::NotLeft | Self::Missing | Self::MayResume => "A host has failed",
-            Self::WriteInStorage | Self::CannotBeFenced | Self::FenceInDoubt | Self::ReplayFailing => "Recovery is stuck",
-            Self::LowSpace | Self::StorageFull => "The volume is full",
-            Self::LowMetadataSpace => "Metadata has no room",
-            Self::NoConnection | Self::LossyNetwork => "The network fails",
-            Self::VmDown | Self::HaAtRisk => "A VM is down or would stay down",
-            Self::VmUnprotected | Self::JobFailing => "A VM is not protected",
-            Self::UpgradePending | Self::CacheTooSmall | Self::AttachIneffective | Self::Restarting => "What `luna status` says",
-            Self::ReplicationLate | Self::ReplicationNoFirstCopy => "Replication needs attention",
-            Self::ReplicationSplitBrain | Self::ReplicationIncomplete | Self::ReplicationDiskDeparted => "Replication needs attention",
-            Self::ReplicationWrongClock | Self::ReplicationLowSpace => "Replication needs attention",
-            Self::ReplicationSuperseded | Self::ReplicationUnreadable => "Replication needs attention",
-        }
     }
 }
 
@@ -632,7 +458,10 @@ fn silent_hosts(r: &Status, _: &str) -> Vec<Problem> {
         };
         let why =
             format!("{host} has not written a heartbeat for {seconds} s; it will be evicted and recovered if it stays silent{condition}");
-        Problem { kind: Kind::Silent, health: Health::Degraded, why, action: format!("check {host} and its paths to the LUN") }
+        let action = format!(
+            "check {host} and its paths to the LUN; unless it is off, do not start its VMs elsewhere yet, because they may survive"
+        );
+        Problem { kind: Kind::Silent, health: Health::Degraded, why, action }
     };
     // without a slot, the report was read from the LUN: unmounted hosts are not members there
     let can_know = r.slot.is_some() && r.state == HostState::Member && r.silent_luns.is_empty();

@@ -1,4 +1,4 @@
-//! Backups of VMs in a *repository* on any file system, the engine of `luna backup`. `docs/backup.md` describes the layout.
+//! Backups of VMs in a *repository* on any file system, the engine of `luna backup`. `docs/reference/protection.md` describes the layout.
 //!
 //! Each VM has a [`set::BackupSet`] there. A backup is one export for each of the VM's files, and a [`manifest::Manifest`].
 //!

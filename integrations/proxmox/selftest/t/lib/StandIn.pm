@@ -49,7 +49,7 @@ sub path_of {
     return "$DIR/$storage/images/$name";
 }
 
-# Whether an attached image has FUSE bypass on this node. It starts after 128 reads of written blocks (docs/attach.md).
+# Whether an attached image has FUSE bypass on this node. It starts after 128 reads of written blocks (docs/reference/attach.md).
 sub is_direct {
     my ($path) = @_;
 

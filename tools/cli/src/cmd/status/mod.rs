@@ -237,10 +237,9 @@ fn heading(r: &Status, health: Health, problems: &[Problem]) -> String {
         let kind = if p.health == Health::Ok { "note" } else { "why" };
         let _ = writeln!(t, "{kind:<10}{}\n{:<10}{}", escaped(&p.why), "do", escaped(&p.action));
     }
-    let sections: BTreeSet<String> = problems.iter().map(|p| format!("\"{}\"", p.kind.section())).collect();
-    if !sections.is_empty() {
-        let sections = sections.into_iter().collect::<Vec<_>>().join(", ");
-        let _ = writeln!(t, "{:<10}{}: {sections}", "more", luna_client::manual::page("troubleshooting.md"));
+    let kinds: BTreeSet<&str> = problems.iter().map(|p| p.kind.name()).collect();
+    if !kinds.is_empty() {
+        let _ = writeln!(t, "{:<10}luna help {}", "more", Vec::from_iter(kinds).join(" "));
     }
     t
 }

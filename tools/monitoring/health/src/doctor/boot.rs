@@ -77,8 +77,8 @@ pub(super) fn fstab(scene: &Scene) -> Vec<Finding> {
                 "add the option _netdev, then run: systemctl daemon-reload",
             );
         }
-        // It waits for no failed host, and no VM depends on it.
-        if line.has("standalone") {
+        // A standalone mount waits for no failed host, and no VM depends on it.
+        if line.has("standalone") || !scene.host().has_systemd() {
             continue;
         }
         if !line.has("x-systemd.mount-timeout") {
@@ -101,6 +101,10 @@ pub(super) fn fstab(scene: &Scene) -> Vec<Finding> {
 
 /// Finds fstab lines that do not cope with storage that starts later than this host.
 pub(super) fn late_lun(scene: &Scene) -> Vec<Finding> {
+    // Without systemd, nothing would mount a line with noauto.
+    if !scene.host().has_systemd() {
+        return Vec::new();
+    }
     let check = |line: &FstabLine| {
         let (options, why) = match (line.waits_for_lun(), line.has("noauto")) {
             (_, true) => return None,

@@ -1,12 +1,13 @@
 //! The engine of `luna doctor`: finds misconfigurations and faults, and recommends a fix for each. It changes nothing.
 //!
-//! `CHECKS` is the table of all checks. A check is a function of a `Scene`: what [`examine`] has found on the host. Unit tests pass a
+//! [`CHECKS`] is the table of all checks. A check is a function of a `Scene`: what [`examine`] has found on the host. Unit tests pass a
 //! scene with a small copy of `/sys`, `/proc` and `/dev`.
 //!
 //! Invariants: each check is about something that has a cost, which its findings name. `luna mount` runs the checks of the group `Lun` on
 //! SAN LUNs. There they read only sysfs, so they do not wait for a LUN that does not reply.
 
 mod boot;
+pub mod checks;
 mod cluster;
 pub mod fragmentation;
 mod host;
@@ -23,6 +24,7 @@ mod signature;
 use crate::assessment::problems_in;
 use crate::replication;
 use anyhow::{Context, Result, ensure};
+use checks::{CHECKS, Group};
 use luna_client::luns::find;
 use luna_client::{daemon, hidden_files, mounts};
 use luna_label::identity::{Mismatch, Origin};
@@ -39,77 +41,6 @@ use std::{
 
 /// Timeout for reading a LUN, which never responds while all paths are down.
 const LUN_TIMEOUT: Duration = Duration::from_secs(3);
-
-/// Which checks run for what.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Group {
-    /// Always.
-    Host,
-    /// For a block device that other hosts may write to.
-    Lun,
-    /// For a LUN that was given.
-    Given,
-    /// For a LUN that was given, and for a mount.
-    Volume,
-    /// For a mount.
-    Mount,
-}
-
-struct Check {
-    name: &'static str,
-    group: Group,
-    run: fn(&Scene) -> Vec<Finding>,
-}
-
-const fn check(name: &'static str, group: Group, run: fn(&Scene) -> Vec<Finding>) -> Check {
-    Check { name, group, run }
-}
-
-/// All checks. `docs/reference/doctor.md` describes each; a test compares the names.
-const CHECKS: &[Check] = &[
-    check("fuse", Group::Host, host::fuse),
-    check("fuse-timeout", Group::Host, host::fuse_timeout),
-    check("kernel", Group::Host, kernel::features),
-    check("host-name", Group::Host, host::name),
-    check("clock", Group::Host, host::clock),
-    check("run-dir", Group::Host, host::run_dir),
-    check("dead-mounts", Group::Host, host::dead_mounts),
-    check("held-volumes", Group::Host, mount_points::held_volumes),
-    check("fstab", Group::Host, boot::fstab),
-    check("late-lun", Group::Host, boot::late_lun),
-    check("lvm-filter", Group::Host, lvm::filter),
-    check("proxmox-plugin", Group::Host, proxmox::plugin),
-    check("proxmox-storage", Group::Host, proxmox::storage),
-    check("proxmox-kernel", Group::Host, proxmox::kernel),
-    check("whole-lun", Group::Lun, lun::is_whole),
-    check("paths", Group::Lun, lun::paths),
-    check("path-timeouts", Group::Lun, lun::timeouts),
-    check("reconnect", Group::Lun, lun::reconnect),
-    check("path-policy", Group::Lun, lun::policy),
-    check("flushes", Group::Lun, lun::flushes),
-    check("keys", Group::Lun, lun::keys),
-    check("queue", Group::Lun, lun::queue),
-    check("format", Group::Given, lun::format),
-    check("copy", Group::Given, lun::copy),
-    check("signature", Group::Volume, signature::check),
-    check("state", Group::Mount, cluster::state),
-    check("fencing", Group::Mount, cluster::fencing),
-    check("resume", Group::Mount, cluster::resume),
-    check("watchdog", Group::Mount, cluster::watchdog),
-    check("network", Group::Mount, cluster::network),
-    check("versions", Group::Mount, cluster::versions),
-    check("memory", Group::Mount, cluster::memory),
-    check("async-io", Group::Mount, cluster::async_io),
-    check("attached-disks", Group::Mount, cluster::attached_disks),
-    check("leftovers", Group::Mount, cluster::leftovers),
-    check("hidden-files", Group::Mount, mount_points::hidden_files),
-    check("fragmentation", Group::Mount, fragmentation::check),
-    check("boot-mount", Group::Mount, boot::boot_mount),
-    check("on-evict", Group::Mount, boot::on_evict),
-    check("setup", Group::Mount, boot::drift),
-    check("migration", Group::Mount, migration::check),
-    check("proxmox-ha", Group::Mount, proxmox::high_availability),
-];
 
 impl Scene {
     fn has(&self, group: Group) -> bool {

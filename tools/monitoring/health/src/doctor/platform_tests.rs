@@ -48,6 +48,14 @@ fn each_missing_fstab_option_is_named() {
 }
 
 #[test]
+fn a_host_without_systemd_needs_none_of_its_options() {
+    let (root, scene) = scene(&[("etc/fstab", "LABEL=vms ROOT/mnt luna _netdev 0 0")], status());
+    assert_eq!(found(&scene).len(), 2);
+    fs::remove_dir_all(root.0.join("run/systemd")).expect("a directory");
+    assert_eq!(found(&scene), []);
+}
+
+#[test]
 fn the_suggested_fstab_line_is_the_documented_one_and_passes() {
     let mut status = status();
     status["volume"] = json!({ "label": "my vms", "lun": "/dev/mapper/mpatha" });

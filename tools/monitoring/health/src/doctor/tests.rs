@@ -19,6 +19,7 @@ const WELL: &[(&str, &str)] = &[
     ("dev/fuse", ""),
     ("dev/watchdog", ""),
     ("run/luna/x", ""),
+    ("run/systemd/system/x", ""),
     (
         "etc/fstab",
         "# /dev/sdb /old luna\n/dev/sda1 / ext4\nLABEL=vms ROOT/mnt luna discard,_netdev,noauto,x-luna.wait,x-systemd.mount-timeout=10min\n\
@@ -298,13 +299,4 @@ fn a_host_behind_a_firewall_is_named_with_its_port() {
     let network = all.iter().find(|f| f.check == "network").expect("a finding");
     let port = address.rsplit_once(':').expect("a port").1;
     assert!(network.state == State::Bad && network.subject == "kvm2" && network.advice.contains(&format!("port {port}")), "{network:?}");
-}
-
-#[test]
-fn the_documentation_has_every_check() {
-    let text = std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../docs/reference/doctor.md"))
-        .expect("docs/reference/doctor.md");
-    let documented: Vec<&str> = text.lines().filter_map(|l| l.strip_prefix("| `")?.split('`').next()).collect();
-    let checks: Vec<&str> = CHECKS.iter().map(|c| c.name).collect();
-    assert_eq!(documented, checks);
 }

@@ -1,7 +1,7 @@
 //! The cause and the recommended action for each replication set that needs attention.
 //!
-//! Invariant: these problems appear only in `luna status`. They say nothing about whether this host can use the volume, so `luna doctor` and
-//! the metric `luna_health` leave them out; the latter would otherwise raise an alert for every host.
+//! Invariant: these problems say nothing about whether this host can use the volume, so the metric `luna_health` leaves them out. It would
+//! otherwise raise an alert for every host.
 
 use super::sets::{Replication, Set, SetHealth};
 use crate::verdict::{Health, Kind, Problem};

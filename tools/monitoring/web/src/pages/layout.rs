@@ -130,7 +130,7 @@ fn problem(problem: &Problem) -> Markup {
             dd {
                 @if problem.kind == Kind::Missing { p { "Its VMs have lost their disks. Make sure that they are stopped there, then start them on another host. " a href="events" { "Show the failure" } } }
                 (escaped(&problem.action))
-                small { "Troubleshooting guide: " (problem.kind.section()) }
+                small { "Explanation: " code { "luna help " (problem.kind.name()) } }
             }
         }
     }

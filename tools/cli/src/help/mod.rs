@@ -1,7 +1,14 @@
-//! The layout of `luna --help`: the commands in groups.
+//! `luna --help` and `luna help`: the commands in groups, and the topics that are not commands.
 //!
 //! clap prints subcommands as a single list, so the grouped list goes into its help template. Only the grouping is declared here; names,
 //! aliases and summaries come from the command definitions.
+
+#[cfg(test)]
+mod examples;
+pub mod layout;
+#[cfg(test)]
+mod manual;
+pub mod topics;
 
 use clap::Command;
 use std::fmt::Write;
@@ -11,7 +18,15 @@ struct Group {
     commands: &'static [&'static str],
 }
 
-const GROUPS: [Group; 7] = [
+/// What most administrators need, by task.
+const COMMON: [Group; 4] = [
+    Group { heading: "Get started", commands: &["demo", "certify", "mkfs", "setup", "mount", "umount"] },
+    Group { heading: "Watch the cluster", commands: &["status", "doctor", "web"] },
+    Group { heading: "Manage VMs", commands: &["vm", "snapshot", "clone", "import", "ha"] },
+    Group { heading: "Back up and replicate", commands: &["protect", "backup", "replica"] },
+];
+
+const ALL: [Group; 7] = [
     Group {
         heading: "Volumes",
         commands: &["mkfs", "setup", "mount", "umount", "restart", "grow", "trim", "freeze", "volume", "resignature", "tune"],
@@ -19,18 +34,22 @@ const GROUPS: [Group; 7] = [
     Group { heading: "Disk images", commands: &["import", "attach", "detach", "limit", "quota", "undelete"] },
     Group { heading: "Snapshots and clones", commands: &["snapshot", "clone", "rollback", "diff", "du", "split", "defrag"] },
     Group { heading: "High availability", commands: &["ha"] },
-    Group { heading: "Backup and replication", commands: &["protect", "vm", "backup", "replica", "export", "send"] },
+    Group { heading: "Backup and replication", commands: &["protect", "vm", "backup", "replica", "export", "send", "receive", "restore"] },
     Group { heading: "Monitoring and repair", commands: &["status", "disks", "top", "events", "web", "doctor", "fsck", "confirm-dead"] },
     Group { heading: "Testing and debugging", commands: &["certify", "serve", "demo", "dump"] },
 ];
 
-/// Makes the help of the top-level command list its subcommands in groups.
+/// Makes the help of the top-level command list the common subcommands.
 pub fn with_groups(luna: Command) -> Command {
+    listing(luna, &COMMON)
+}
+
+fn listing(luna: Command, groups: &[Group]) -> Command {
     let header = *luna.get_styles().get_header();
     let literal = *luna.get_styles().get_literal();
-    let width = GROUPS.iter().flat_map(|group| group.commands).map(|name| name.len()).max().unwrap_or(0);
+    let width = groups.iter().flat_map(|group| group.commands).map(|name| name.len()).max().unwrap_or(0);
     let mut template = String::from("{about-with-newline}\n{usage-heading} {usage}\n");
-    for group in &GROUPS {
+    for group in groups {
         let _ = writeln!(template, "\n{header}{}:{header:#}", group.heading);
         for command in group.commands.iter().filter_map(|name| luna.find_subcommand(name)) {
             let _ = writeln!(template, "  {literal}{:<width$}{literal:#}  {}", command.get_name(), summary(command));
@@ -64,9 +83,8 @@ mod tests {
     fn every_visible_command_is_in_exactly_one_group() {
         let luna = Cli::command();
         let mut visible: Vec<&str> = luna.get_subcommands().filter(|command| !command.is_hide_set()).map(Command::get_name).collect();
-        let mut grouped: Vec<&str> = GROUPS.iter().flat_map(|group| group.commands).copied().collect();
-        // These have man pages, but only ssh runs the first, and `replica` has superseded the second.
-        grouped.extend(["receive", "restore"]);
+        let mut grouped: Vec<&str> = ALL.iter().flat_map(|group| group.commands).copied().collect();
+        assert!(COMMON.iter().flat_map(|group| group.commands).all(|name| grouped.contains(name)));
         visible.sort_unstable();
         grouped.sort_unstable();
         assert_eq!(grouped, visible);
@@ -76,10 +94,13 @@ mod tests {
     fn the_overview_shows_the_groups_and_fits_into_100_columns() {
         for line in ["luna help", "luna --help", "luna -h"] {
             let text = help_for(line);
-            assert!(text.contains("\nSnapshots and clones:\n  snapshot      Create read-only snapshots"), "{text}");
-            assert!(text.contains("[alias: unmount]") && text.contains("--version") && !text.contains("wreck"), "{text}");
+            assert!(text.contains("\nManage VMs:\n  vm ") && text.contains("luna help --all") && !text.contains("resignature"), "{text}");
+            assert!(text.contains("[alias: unmount]") && text.contains("--version"), "{text}");
             assert!(text.lines().all(|row| row.len() <= 100), "{text}");
         }
+        let text = topics::text(&["help".into(), "--all".into()]).expect("a topic");
+        assert!(text.contains("\nSnapshots and clones:\n  snapshot      Create read-only snapshots") && !text.contains("wreck"), "{text}");
+        assert!(text.lines().all(|row| row.len() <= 100), "{text}");
     }
 
     #[test]

@@ -1,12 +1,13 @@
 //! The state of a mount as metrics for Prometheus: for the text file collector of its node exporter (`luna status --metrics`), and over HTTP
 //! (`luna mount -o metrics=ADDR:PORT`).
-//!
-//! Invariant: names and labels are an interface like the JSON keys: they are only ever added. `docs/monitoring.md` lists them.
+
+pub mod catalog;
 
 use crate::ha::Ha;
 use crate::protection::Protection;
 use crate::replication::query::Readings;
 use crate::replication::sets::{Replication, Set};
+use catalog::Metric;
 use luna_client::escape::escaped;
 use luna_control::Status;
 use luna_control::counters::{Latency, TimeOf};
@@ -24,6 +25,8 @@ use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::Registry;
 
 type Labels = Vec<(&'static str, String)>;
+/// The values of a metric's labels, in their order, and its own value.
+type Row = (Vec<String>, f64);
 
 /// The replies of the daemon to `status` and `disks`, and the replication sets.
 #[derive(Debug)]
@@ -89,15 +92,16 @@ struct Writer<'a> {
 
 impl Writer<'_> {
     /// One metric with several label sets. Nothing if there are none.
-    fn family(&mut self, name: &str, help: &str, kind: MetricType, rows: Vec<(Labels, f64)>) -> Result<(), Error> {
+    fn family(&mut self, metric: &Metric, rows: Vec<Row>) -> Result<(), Error> {
         if rows.is_empty() {
             return Ok(());
         }
-        let mut metric = self.encoder.encode_descriptor(name, help, None, kind)?;
-        for (mut labels, value) in rows {
-            labels.push(("volume", self.volume.clone()));
-            let mut row = metric.encode_family(&labels)?;
-            match kind {
+        let mut family = self.encoder.encode_descriptor(metric.name, metric.help, None, metric.kind)?;
+        for (values, value) in rows {
+            debug_assert_eq!(values.len(), metric.labels.len(), "{metric:?}");
+            let labels: Labels = metric.labels.iter().copied().zip(values).chain([("volume", self.volume.clone())]).collect();
+            let mut row = family.encode_family(&labels)?;
+            match metric.kind {
                 MetricType::Counter => row.encode_counter::<Labels, _, u64>(&value, None)?,
                 _ => row.encode_gauge(&value)?,
             }
@@ -106,12 +110,12 @@ impl Writer<'_> {
     }
 
     /// A metric with one value; nothing if the daemon does not know it.
-    fn gauge(&mut self, name: &str, help: &str, value: Option<f64>) -> Result<(), Error> {
-        self.family(name, help, MetricType::Gauge, value.map(|v| (Labels::new(), v)).into_iter().collect())
+    fn single(&mut self, metric: &Metric, value: Option<f64>) -> Result<(), Error> {
+        self.family(metric, value.map(|value| (Vec::new(), value)).into_iter().collect())
     }
 
     /// Times as a histogram in seconds.
-    fn times(&mut self, name: &str, help: &str, times: Option<&Latency>) -> Result<(), Error> {
+    fn times(&mut self, metric: &Metric, times: Option<&Latency>) -> Result<(), Error> {
         let Some(times) = times else { return Ok(()) };
         let mut buckets: Vec<(f64, u64)> = (0..).zip(&times.buckets).map(|(n, c)| (2_f64.powi(n) / 1e6, *c)).collect();
         if let Some(last) = buckets.last_mut() {
@@ -119,9 +123,9 @@ impl Writer<'_> {
         }
         let sum = times.nanos as f64 / 1e9;
         let count = times.count;
-        let mut metric: MetricEncoder<'_> = self.encoder.encode_descriptor(name, help, None, MetricType::Histogram)?;
+        let mut family: MetricEncoder<'_> = self.encoder.encode_descriptor(metric.name, metric.help, None, metric.kind)?;
         let labels: Labels = vec![("volume", self.volume.clone())];
-        metric.encode_family(&labels)?.encode_histogram::<Labels>(sum, count, &buckets, None)
+        family.encode_family(&labels)?.encode_histogram::<Labels>(sum, count, &buckets, None)
     }
 }
 
@@ -130,45 +134,41 @@ impl Collector for Reply {
         let s = &self.status;
         let volume = if s.volume.label.is_empty() { &s.volume.id } else { &s.volume.label }.clone();
         let mut w = Writer { encoder, volume };
-        w.gauge("luna_health", "Health of the volume on this host: 0 OK, 1 RECOVERING, 2 DEGRADED, 3 STOPPED", Some(self.health.into()))?;
+        w.single(catalog::HEALTH, Some(self.health.into()))?;
         let lease = s.lease.as_ref();
         let space = s.space.as_ref();
         let journal = s.journal.as_ref();
-        w.gauge(
-            "luna_lease_margin_seconds",
-            "Time left on this host's lease; I/O is paused when it expires",
-            lease.map(|l| l.margin_ms as f64 / 1000.0),
-        )?;
-        w.gauge("luna_lease_seconds", "Length of the lease", lease.map(|l| l.length_ms as f64 / 1000.0))?;
-        w.gauge("luna_space_bytes", "Size of the volume", space.map(|s| s.total_bytes as f64))?;
-        w.gauge("luna_space_free_bytes", "Free space on the volume", space.map(|s| s.free_bytes as f64))?;
-        w.gauge("luna_space_retained_bytes", "Part of the free space that deleted images occupy", space.map(|s| s.retained_bytes as f64))?;
+        w.single(catalog::LEASE_MARGIN_SECONDS, lease.map(|l| l.margin_ms as f64 / 1000.0))?;
+        w.single(catalog::LEASE_SECONDS, lease.map(|l| l.length_ms as f64 / 1000.0))?;
+        w.single(catalog::SPACE_BYTES, space.map(|s| s.total_bytes as f64))?;
+        w.single(catalog::SPACE_FREE_BYTES, space.map(|s| s.free_bytes as f64))?;
+        w.single(catalog::SPACE_RETAINED_BYTES, space.map(|s| s.retained_bytes as f64))?;
         let metadata_free = space.and_then(|s| s.metadata_free_bytes).map(|bytes| bytes as f64);
-        w.gauge("luna_space_metadata_free_bytes", "Part of the free space that metadata can use", metadata_free)?;
-        w.gauge("luna_journal_blocks", "Size of this host's journal in blocks", journal.map(|j| j.total_blocks as f64))?;
-        w.gauge("luna_journal_used_blocks", "Blocks in use in this host's journal", journal.map(|j| j.used_blocks as f64))?;
+        w.single(catalog::SPACE_METADATA_FREE_BYTES, metadata_free)?;
+        w.single(catalog::JOURNAL_BLOCKS, journal.map(|j| j.total_blocks as f64))?;
+        w.single(catalog::JOURNAL_USED_BLOCKS, journal.map(|j| j.used_blocks as f64))?;
         self.background(&mut w)?;
         self.hosts(&mut w)?;
         self.disks(&mut w)?;
         self.protection(&mut w)?;
         self.ha(&mut w)?;
         self.replication(&mut w)?;
-        for (kind, name, help) in TIMES {
-            w.times(name, help, s.times.as_ref().and_then(kind))?;
+        for (kind, metric) in TIMES {
+            w.times(metric, s.times.as_ref().and_then(kind))?;
         }
         Ok(())
     }
 }
 
-/// The `times` of the status, with the name and the description of the metric.
-const TIMES: [(TimeOf, &str, &str); 7] = [
-    (|t| t.read.as_ref(), "luna_read_seconds", "Latency of application reads"),
-    (|t| t.write.as_ref(), "luna_write_seconds", "Latency of application writes"),
-    (|t| t.lock_wait.as_ref(), "luna_lock_wait_seconds", "Time spent waiting for locks that this host did not hold"),
-    (|t| t.journal_wait.as_ref(), "luna_journal_wait_seconds", "Time spent waiting for journal commits"),
-    (|t| t.lun_read.as_ref(), "luna_lun_read_seconds", "Latency of reads from the LUN"),
-    (|t| t.lun_write.as_ref(), "luna_lun_write_seconds", "Latency of writes to the LUN, excluding FUA writes"),
-    (|t| t.lun_flush.as_ref(), "luna_lun_flush_seconds", "Latency of flushes and FUA writes to the LUN"),
+/// The `times` of the status, with their metrics.
+const TIMES: [(TimeOf, &Metric); 7] = [
+    (|t| t.read.as_ref(), catalog::READ_SECONDS),
+    (|t| t.write.as_ref(), catalog::WRITE_SECONDS),
+    (|t| t.lock_wait.as_ref(), catalog::LOCK_WAIT_SECONDS),
+    (|t| t.journal_wait.as_ref(), catalog::JOURNAL_WAIT_SECONDS),
+    (|t| t.lun_read.as_ref(), catalog::LUN_READ_SECONDS),
+    (|t| t.lun_write.as_ref(), catalog::LUN_WRITE_SECONDS),
+    (|t| t.lun_flush.as_ref(), catalog::LUN_FLUSH_SECONDS),
 ];
 
 impl Reply {
@@ -177,22 +177,17 @@ impl Reply {
             return Ok(());
         }
         let report = &self.ha.report;
-        w.gauge("luna_ha_known", "1 if this host could read the state of high availability in time", Some(report.is_enabled.into()))?;
+        w.single(catalog::HA_KNOWN, Some(report.is_enabled.into()))?;
         let has_reserve = report.is_enabled.then(|| report.shortfalls.is_empty().into());
-        w.gauge("luna_ha_reserve", "1 if the other hosts have room for the VMs of any one host", has_reserve)?;
-        let problems = report.hosts.iter().map(|host| (vec![("host", escaped(&host.name))], host.problems.len() as f64));
-        w.family(
-            "luna_ha_host_problems",
-            "What a host lacks for high availability, and its VMs in trouble",
-            MetricType::Gauge,
-            problems.collect(),
-        )?;
-        let labels = |vm: &Vm| vec![("vm", escaped(&vm.name)), ("uuid", escaped(&vm.uuid))];
+        w.single(catalog::HA_RESERVE, has_reserve)?;
+        let problems = report.hosts.iter().map(|host| (vec![escaped(&host.name)], host.problems.len() as f64));
+        w.family(catalog::HA_HOST_PROBLEMS, problems.collect())?;
+        let labels = |vm: &Vm| vec![escaped(&vm.name), escaped(&vm.uuid)];
         let covered = report.vms.iter().filter(|vm| vm.state != VmState::Uncovered);
         let down = covered.map(|vm| (labels(vm), (!matches!(vm.state, VmState::Running | VmState::Stopped)).into()));
-        w.family("luna_vm_down", "1 if a VM should run, but does not yet", MetricType::Gauge, down.collect())?;
+        w.family(catalog::VM_DOWN, down.collect())?;
         let restarts = report.vms.iter().filter_map(|vm| Some((labels(vm), vm.restarted_ms? as f64 / 1000.0)));
-        w.family("luna_vm_restarted_timestamp_seconds", "When a VM came back from its last failure", MetricType::Gauge, restarts.collect())
+        w.family(catalog::VM_RESTARTED_TIMESTAMP_SECONDS, restarts.collect())
     }
 
     fn protection(&self, w: &mut Writer<'_>) -> Result<(), Error> {
@@ -201,21 +196,18 @@ impl Reply {
         }
         let Report { vms, other_jobs, errors, .. } = &self.protection.report;
         let is_known = self.protection.unknown.is_none() && errors.is_empty();
-        w.gauge("luna_protection_known", "1 if this host could read all policies and jobs in time", Some(is_known.into()))?;
+        w.single(catalog::PROTECTION_KNOWN, Some(is_known.into()))?;
         let state = |vm: &VmReport| {
             let number =
                 [State::Protected, State::Pending, State::Unprotected, State::Removed].iter().position(|state| *state == vm.state)?;
-            Some((vec![("vm", escaped(&vm.vm))], number as f64))
+            Some((vec![escaped(&vm.vm)], number as f64))
         };
-        let help = "State of a VM under a policy: 0 protected, 1 pending, 2 unprotected, 3 removed";
-        w.family("luna_vm_protection", help, MetricType::Gauge, vms.iter().filter_map(state).collect())?;
-        let labels = |JobReport { job, .. }: &JobReport| {
-            vec![("kind", job.kind.name().to_owned()), ("source", escaped(&job.source)), ("target", escaped(&job.target))]
-        };
+        w.family(catalog::VM_PROTECTION, vms.iter().filter_map(state).collect())?;
+        let labels = |JobReport { job, .. }: &JobReport| vec![job.kind.name().to_owned(), escaped(&job.source), escaped(&job.target)];
         let ages = vms.iter().flat_map(|vm| &vm.jobs).chain(other_jobs).filter_map(|job| Some((labels(job), job.age_seconds? as f64)));
-        w.family("luna_job_age_seconds", "Age of the newest copy that a recurring job has made", MetricType::Gauge, ages.collect())?;
+        w.family(catalog::JOB_AGE_SECONDS, ages.collect())?;
         let problems = other_jobs.iter().map(|job| (labels(job), job.problems.len() as f64));
-        w.family("luna_job_problems", "Problems of a snapshot schedule or backup outside a policy", MetricType::Gauge, problems.collect())
+        w.family(catalog::JOB_PROBLEMS, problems.collect())
     }
 
     fn background(&self, w: &mut Writer<'_>) -> Result<(), Error> {
@@ -223,33 +215,30 @@ impl Reply {
         // A daemon of an earlier release reports none of these.
         let Some(counters) = files.filter(|counters| counters.cache_budget_bytes > 0) else { return Ok(()) };
         let used_bytes = counters.cache_extent_bytes + counters.cache_metadata_bytes + counters.cache_write_bytes;
-        let gauges = [
-            ("luna_cache_bytes", "Memory limit of this host's caches", counters.cache_budget_bytes),
-            ("luna_cache_used_bytes", "Memory in use by this host's caches", used_bytes),
-            ("luna_freeing_backlog_bytes", "Deleted data that this host has yet to free, estimated", counters.freeing_backlog_bytes),
-            ("luna_discard_backlog_bytes", "Free space that this host has yet to discard", counters.discard_backlog_bytes),
-            ("luna_defrag_backlog_bytes", "Parts of images that this host has yet to defragment", counters.defrag_backlog_bytes),
+        let values = [
+            (catalog::CACHE_BYTES, counters.cache_budget_bytes),
+            (catalog::CACHE_USED_BYTES, used_bytes),
+            (catalog::FREEING_BACKLOG_BYTES, counters.freeing_backlog_bytes),
+            (catalog::DISCARD_BACKLOG_BYTES, counters.discard_backlog_bytes),
+            (catalog::DEFRAG_BACKLOG_BYTES, counters.defrag_backlog_bytes),
+            (catalog::CACHE_MISSES, counters.cache_misses),
+            (catalog::CACHE_EVICTIONS, counters.cache_evictions),
         ];
-        gauges.into_iter().try_for_each(|(name, help, bytes)| w.gauge(name, help, Some(bytes as f64)))?;
-        let totals = [
-            ("luna_cache_misses", "Random reads and writes whose extent was not cached", counters.cache_misses),
-            ("luna_cache_evictions", "Parts of extent maps that were evicted for lack of memory", counters.cache_evictions),
-        ];
-        totals.into_iter().try_for_each(|(name, help, count)| w.family(name, help, MetricType::Counter, vec![(Vec::new(), count as f64)]))
+        values.into_iter().try_for_each(|(metric, value)| w.single(metric, Some(value as f64)))
     }
 
     fn hosts(&self, w: &mut Writer<'_>) -> Result<(), Error> {
         let members = &self.status.members;
-        let host = |m: &Member| vec![("host", m.name.clone())];
+        let host = |m: &Member| vec![m.name.clone()];
         let in_state = |state: MemberState| members.iter().filter(|m| m.state == state).count() as f64;
-        w.gauge("luna_hosts", "Hosts that have the volume mounted", Some(in_state(MemberState::Member)))?;
-        let failed = [MemberState::Evicted, MemberState::Fenced].map(|state| (vec![("state", state.to_string())], in_state(state)));
-        w.family("luna_failed_hosts", "Failed hosts that have not been recovered yet", MetricType::Gauge, failed.into())?;
+        w.single(catalog::HOSTS, Some(in_state(MemberState::Member)))?;
+        let failed = [MemberState::Evicted, MemberState::Fenced].map(|state| (vec![state.to_string()], in_state(state)));
+        w.family(catalog::FAILED_HOSTS, failed.into())?;
         let ages = members.iter().filter_map(|m| Some((host(m), m.beat_age_ms? as f64 / 1000.0))).collect();
-        w.family("luna_host_heartbeat_age_seconds", "Time since each host's last heartbeat", MetricType::Gauge, ages)?;
+        w.family(catalog::HOST_HEARTBEAT_AGE_SECONDS, ages)?;
         let others = members.iter().filter(|m| m.state == MemberState::Member && m.link != Link::Own);
         let links = others.map(|m| (host(m), f64::from(u8::from(m.link == Link::Tcp)))).collect();
-        w.family("luna_host_connected", "1 if this host has a TCP connection to the other host", MetricType::Gauge, links)
+        w.family(catalog::HOST_CONNECTED, links)
     }
 
     /// A set that could not be read has no figures. Role, peer and error are labels of one metric only, so that the others keep their series.
@@ -258,34 +247,24 @@ impl Reply {
             return Ok(());
         }
         let is_known = f64::from(u8::from(self.replication.unknown.is_none()));
-        w.gauge("luna_replication_known", "1 if this host could read all replication sets in time", Some(is_known))?;
+        w.single(catalog::REPLICATION_KNOWN, Some(is_known))?;
         let sets = &self.replication.sets;
         let info = |set: &Set| {
             let peer = set.report().and_then(|report| report.peer.as_ref()).map(escaped).unwrap_or_default();
             let error = set.short_error().unwrap_or_default();
-            (vec![("set", set.name.clone()), ("role", set.role().to_owned()), ("peer", peer), ("error", error)], 1.0)
+            (vec![set.name.clone(), set.role().to_owned(), peer, error], 1.0)
         };
-        let help = "Role of this site, peer and last error of a replication set";
-        w.family("luna_replication_info", help, MetricType::Gauge, sets.iter().map(info).collect())?;
-        let rows = |value: fn(&Set) -> Option<u64>| -> Vec<(Labels, f64)> {
-            sets.iter().filter_map(|set| Some((vec![("set", set.name.clone())], value(set)? as f64))).collect()
+        w.family(catalog::REPLICATION_INFO, sets.iter().map(info).collect())?;
+        let rows = |value: fn(&Set) -> Option<u64>| -> Vec<Row> {
+            sets.iter().filter_map(|set| Some((vec![set.name.clone()], value(set)? as f64))).collect()
         };
-        for (rows, name, help) in [
-            (
-                rows(|set| Some(set.health()? as u64)),
-                "luna_replication_health",
-                "State of a replication set: 0 OK, 1 late, 2 no first copy, 3 superseded, 4 unreadable, 5 split brain, 6 incomplete, \
-                7 disk departed, 8 wrong clock, 9 low space",
-            ),
-            (
-                rows(Set::unprotected_seconds),
-                "luna_replication_lag_seconds",
-                "Age of the newest recovery point on the replica site, or the time spent waiting for the first one",
-            ),
-            (rows(|set| set.report()?.interval_seconds), "luna_replication_interval_seconds", "Scheduled time between recovery points"),
-            (rows(|set| Some(set.report()?.recovery_points as u64)), "luna_replication_recovery_points", "Recovery points on this site"),
+        for (rows, metric) in [
+            (rows(|set| Some(set.health()? as u64)), catalog::REPLICATION_HEALTH),
+            (rows(Set::unprotected_seconds), catalog::REPLICATION_LAG_SECONDS),
+            (rows(|set| set.report()?.interval_seconds), catalog::REPLICATION_INTERVAL_SECONDS),
+            (rows(|set| Some(set.report()?.recovery_points as u64)), catalog::REPLICATION_RECOVERY_POINTS),
         ] {
-            w.family(name, help, MetricType::Gauge, rows)?;
+            w.family(metric, rows)?;
         }
         Ok(())
     }
@@ -293,27 +272,23 @@ impl Reply {
     /// The disk images that this host has open.
     fn disks(&self, w: &mut Writer<'_>) -> Result<(), Error> {
         let conflicts = self.status.conflicts.len();
-        w.gauge("luna_disks_with_two_writers", "Disk images that several hosts are writing to concurrently", Some(conflicts as f64))?;
+        w.single(catalog::DISKS_WITH_TWO_WRITERS, Some(conflicts as f64))?;
         let deleted = self.status.deleted_in_use.len();
-        w.gauge("luna_disks_deleted_in_use", "Disk images that were deleted while VMs use them", Some(deleted as f64))?;
+        w.single(catalog::DISKS_DELETED_IN_USE, Some(deleted as f64))?;
         let own: Vec<&OpenDisk> = self.disks.disks.iter().filter(|d| Some(d.slot) == self.status.slot).collect();
         let names = disk_labels(&own);
-        let rows = |value: fn(&OpenDisk) -> Option<u64>| -> Vec<(Labels, f64)> {
-            own.iter().zip(&names).filter_map(|(d, name)| Some((vec![("disk", name.clone())], value(d)? as f64))).collect()
+        let rows = |value: fn(&OpenDisk) -> Option<u64>| -> Vec<Row> {
+            own.iter().zip(&names).filter_map(|(d, name)| Some((vec![name.clone()], value(d)? as f64))).collect()
         };
-        for (rows, name, help) in [
-            (rows(|d| Some(d.read.count)), "luna_disk_reads", "Reads from a disk image since this host opened it"),
-            (rows(|d| Some(d.read.bytes)), "luna_disk_read_bytes", "Bytes read from a disk image since this host opened it"),
-            (rows(|d| Some(d.write.count)), "luna_disk_writes", "Writes to a disk image since this host opened it"),
-            (rows(|d| Some(d.write.bytes)), "luna_disk_written_bytes", "Bytes written to a disk image since this host opened it"),
+        for (rows, metric) in [
+            (rows(|d| Some(d.read.count)), catalog::DISK_READS),
+            (rows(|d| Some(d.read.bytes)), catalog::DISK_READ_BYTES),
+            (rows(|d| Some(d.write.count)), catalog::DISK_WRITES),
+            (rows(|d| Some(d.write.bytes)), catalog::DISK_WRITTEN_BYTES),
+            (rows(|d| d.size), catalog::DISK_SIZE_BYTES),
+            (rows(|d| d.allocated), catalog::DISK_ALLOCATED_BYTES),
         ] {
-            w.family(name, help, MetricType::Counter, rows)?;
-        }
-        for (rows, name, help) in [
-            (rows(|d| d.size), "luna_disk_size_bytes", "Size of a disk image that this host has open"),
-            (rows(|d| d.allocated), "luna_disk_allocated_bytes", "Space allocated to a disk image that this host has open"),
-        ] {
-            w.family(name, help, MetricType::Gauge, rows)?;
+            w.family(metric, rows)?;
         }
         Ok(())
     }
