@@ -250,5 +250,11 @@ check_guest hosta e
 if [ "$rig" = emulated ]; then
     wait_until 360 "HA has stopped suspecting the VM" doctor_is_content hosta "$UNAVOIDABLE_FINDING"
     wait_for_health
+
+    step "hostb has lost its multipath map, and is set up again"
+    remove_map hostb
+    type_on hostb "luna setup LABEL=vms $VOLUME"
+    wait_for_health
+    check_platform hosta
 fi
 step "all is well"

@@ -41,6 +41,12 @@ connect_to_storage() {
     done
 }
 
+# The host then sees only the single paths, like one whose administrator has not told multipath about the LUN.
+remove_map() {
+    must "$1" "systemctl stop luna-ha luna-protect && umount $VOLUME && udevadm settle && multipath -w $wwid && multipath -f $wwid"
+    must "$1" "test ! -e /dev/mapper/$wwid"
+}
+
 adapt_command() { sed "s|/dev/mapper/WWID|/dev/mapper/$wwid|"; }
 
 # check_platform HOST: the guest, which runs there, is confined, and the volume has both paths and is fenced by reservations.

@@ -2,7 +2,7 @@
 
 use crate::action::Action;
 use serde::Serialize;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 /// One volume on this host.
 #[derive(Clone, Debug, Default)]
@@ -26,9 +26,17 @@ pub struct Mounted {
     pub options: Vec<String>,
     /// The names of all hosts that have the volume mounted.
     pub members: Vec<String>,
+    /// The addresses of all LUNs of the volume, which only a mount knows.
+    pub luns: Vec<String>,
 }
 
 impl Goal {
+    /// The volume needs each of its LUNs at boot, and they may come from different arrays.
+    pub(crate) fn luns(&self) -> Vec<&Path> {
+        let others = self.mounted.iter().flat_map(|mounted| &mounted.luns).filter(|lun| **lun != self.lun);
+        [&self.lun].into_iter().chain(others).map(Path::new).collect()
+    }
+
     pub(crate) fn running_options(&self) -> &[String] {
         self.mounted.as_ref().map_or(&[], |mounted| &mounted.options)
     }

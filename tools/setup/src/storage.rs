@@ -65,8 +65,23 @@ fn queueing(host: &Host, wwid: &str) -> Result<Gap> {
     })
 }
 
-pub(crate) fn multipath(host: &Host, goal: &Goal) -> Result<Option<Gap>> {
-    let lun = Path::new(&goal.lun);
+/// One LUN may be listed under two names, and two logins may share a portal.
+fn distinct(gaps: impl IntoIterator<Item = Gap>) -> Vec<Gap> {
+    let mut distinct = Vec::new();
+    for gap in gaps {
+        if !distinct.contains(&gap) {
+            distinct.push(gap);
+        }
+    }
+    distinct
+}
+
+pub(crate) fn multipath(host: &Host, goal: &Goal) -> Result<Vec<Gap>> {
+    let gaps: Result<Vec<Option<Gap>>> = goal.luns().into_iter().map(|lun| multipath_of(host, lun)).collect();
+    Ok(distinct(gaps?.into_iter().flatten()))
+}
+
+fn multipath_of(host: &Host, lun: &Path) -> Result<Option<Gap>> {
     let Ok((dir, _)) = device::sysfs_dirs(lun) else { return Ok(None) };
     let uuid = host.text(dir.join("dm/uuid"));
     let Some(wwid) = uuid.strip_prefix("mpath-") else { return Ok(None) };
@@ -90,13 +105,12 @@ fn session_login(host: &Host, session: &str) -> Option<Gap> {
 }
 
 pub(crate) fn iscsi_logins(host: &Host, goal: &Goal) -> Vec<Gap> {
-    let paths = device::sysfs_dirs(Path::new(&goal.lun)).map(|(_, paths)| paths).unwrap_or_default();
+    let paths = Vec::from_iter(goal.luns().into_iter().filter_map(|lun| device::sysfs_dirs(lun).ok()).flat_map(|(_, paths)| paths));
     let sessions = Vec::from_iter(paths.iter().filter_map(|path| match transport(path)? {
         Transport::Iscsi(session) => Some(session),
         Transport::FibreChannel(_) => None,
     }));
-    let mut gaps = Vec::from_iter(sessions.iter().filter_map(|session| session_login(host, session)));
-    gaps.dedup();
+    let mut gaps = distinct(sessions.iter().filter_map(|session| session_login(host, session)));
     if !sessions.is_empty() {
         let unit = if host.has("lib/systemd/system/open-iscsi.service") { "open-iscsi.service" } else { "iscsi.service" };
         gaps.extend(systemd::service(host, unit, Needed::AtBoot, WITHOUT_LOGIN).map(|gap| Gap { check: "iscsi-login", ..gap }));

@@ -32,6 +32,24 @@ fn the_word_restore_leads_to_the_restore_of_a_backup() -> Result {
 }
 
 #[test]
+fn the_advice_for_a_deleted_disk_brings_it_back() -> Result {
+    let lab = Lab::new("recover-by-advice", 1)?;
+    let disk = lab.new_vm(100)?;
+    let content = fs::read(&disk)?;
+    lab.ok("protect VOLUME/images --backup SHARE --run")?;
+    fs::remove_file(&disk)?;
+    let report = lab.ok("status VOLUME")?.out;
+    let words_after = |start: &str| report.split_once(start).and_then(|(_, rest)| rest.split([';', '\n']).next());
+    let (Some(restore), Some(help)) = (words_after("restore its backup: luna "), words_after("\nmore      luna ")) else {
+        anyhow::bail!("status names no way back: {report}");
+    };
+    ensure!(lab.ok(help)?.out.contains("vm-unprotected: A VM is not protected"), "{report}");
+    lab.ok(restore)?;
+    ensure!(fs::read(&disk)? == content);
+    lab.finish()
+}
+
+#[test]
 fn a_disk_or_a_vm_is_replaced_in_place_and_its_old_content_stays() -> Result {
     let lab = Lab::new("recover-in-place", 2)?;
     let first = lab.new_vm(100)?;

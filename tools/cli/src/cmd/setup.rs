@@ -23,7 +23,7 @@ const SETTLING_TIME: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 const HELP: &str = "Run this on every host. It shows each change, asks, makes the changes, and checks the host as 'luna doctor' does. It \
-covers multipath and the iSCSI login for this LUN, firewalld or ufw, /etc/fstab, the mount, Luna's services, and libvirt or Proxmox VE.
+covers multipath and the iSCSI login for the volume's LUNs, firewalld or ufw, /etc/fstab, the mount, Luna's services, and libvirt or Proxmox VE.
 
 It is safe while VMs run, and can be repeated. It never formats or unmounts, and reports a conflict instead of replacing a value that \
 somebody has set. The former content of each edited FILE stays in FILE.before-luna.N. docs/first-cluster.md says how to undo a setup.
@@ -112,7 +112,7 @@ fn running_mount(dir: &Path, id: &[u8; 16]) -> Result<Option<(Mounted, Settings)
     let mut options = args.options_for_fstab()?;
     options.extend(flags.into_iter().filter(|(_, is_set)| *is_set).map(|(flag, _)| flag.to_owned()));
     options.extend(settings.security_options.clone());
-    Ok(Some((Mounted { options, members }, settings)))
+    Ok(Some((Mounted { options, members, luns: status.volume.addresses() }, settings)))
 }
 
 fn plan(args: &SetupArgs, dir: &Path) -> Result<Plan> {

@@ -55,7 +55,7 @@ with 3 to skip it.
   restart         restart the controller that serves the LUN
 
 The report contains the vendor, model, firmware, kernel and multipath settings, but no host names, addresses or serial numbers. \
-/usr/share/doc/luna/docs/certify.md describes the checks and the report.
+/usr/share/doc/luna/docs/fencing.md describes the checks and the report.
 
 Exit status: 0 verdict ok or warn, 3 verdict unsafe, 1 no verdict, 2 usage error.
 

@@ -201,7 +201,8 @@ pub(super) fn drift(scene: &Scene) -> Vec<Finding> {
         return Vec::new();
     }
     let setup = format!("luna setup {} {}", paste::word(&line.device), paste::path(&mount.dir));
-    let mounted = Mounted { members: status.members.iter().map(|member| member.name.clone()).collect(), ..Mounted::default() };
+    let members = status.members.iter().map(|member| member.name.clone()).collect();
+    let mounted = Mounted { members, luns: status.volume.addresses(), options: Vec::new() };
     let lun = status.volume.first_lun().to_owned();
     let goal = Goal { source: line.device, lun, dir: mount.dir.clone(), options: Vec::new(), mounted: Some(mounted) };
     let report = |gap: Gap| {
