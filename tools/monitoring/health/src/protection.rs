@@ -49,7 +49,7 @@ impl Protection {
         let vms = self.report.vms.iter().filter(|vm| vm.state.needs_attention());
         let vms = vms.map(|vm| {
             let why = format!("the VM in {} is not protected: {}", path(&vm.vm), vm.reasons.join("; "));
-            problem(Kind::VmUnprotected, why, if vm.state == State::Removed { way_back(vm, dir) } else { see_all() })
+            problem(Kind::VmUnprotected, why, if vm.state == State::Removed { self.way_back(vm, dir) } else { see_all() })
         });
         let jobs = self.report.other_jobs.iter().filter(|report| !report.problems.is_empty()).map(|report| {
             let source = path(&report.job.source);
@@ -71,20 +71,26 @@ impl Protection {
         });
         first_few(vms).into_iter().chain(unknown).chain(first_few(errors.chain(jobs))).collect()
     }
-}
 
-/// How to bring back a VM whose disks are gone. A retained image has the newest data, so that comes first.
-fn way_back(vm: &VmReport, dir: &Path) -> String {
-    let source = paste::path(&dir.join(&vm.vm));
-    let backup = vm.jobs.iter().find(|report| report.job.kind == JobKind::Backup && report.age_seconds.is_some());
-    let restore = match backup {
-        Some(report) => format!(", or restore its backup: luna vm restore {} {source} --replace", paste::word(&report.job.target)),
-        None => String::new(),
-    };
-    format!(
-        "if that was a mistake, look for its images with 'luna undelete {}'{restore}; otherwise run: luna protect {source} --forget",
-        paste::path(dir)
-    )
+    /// How to bring back a VM whose disks are gone. A retained image has the newest data, so that comes first.
+    fn way_back(&self, vm: &VmReport, dir: &Path) -> String {
+        let path = dir.join(&vm.vm);
+        let source = paste::path(&path);
+        let backup = vm.jobs.iter().find(|report| report.job.kind == JobKind::Backup && report.age_seconds.is_some());
+        // A restore by this path would also set back the VMs below it.
+        let contains_others = self.report.vms.iter().any(|other| other.vm != vm.vm && dir.join(&other.vm).starts_with(&path));
+        let restore = match backup.map(|report| paste::word(&report.job.target)) {
+            None => String::new(),
+            Some(repository) if contains_others => format!(", or for its backup with: luna backup list {repository}"),
+            Some(repository) => {
+                format!(
+                    ", or restore its backup: luna vm restore {repository} {source} --replace; add --register if it is no longer defined"
+                )
+            }
+        };
+        let undelete = format!("luna undelete {}", paste::path(dir));
+        format!("if that was a mistake, look for its images with '{undelete}'{restore}. Otherwise run: luna protect {source} --forget")
+    }
 }
 
 pub(crate) fn first_few(mut problems: impl Iterator<Item = Problem>) -> Vec<Problem> {
@@ -93,4 +99,25 @@ pub(crate) fn first_few(mut problems: impl Iterator<Item = Problem>) -> Vec<Prob
         last.why = format!("{} (and {further} more)", last.why);
     }
     first
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    fn advice(removed: &str, other: &str) -> String {
+        let jobs = json!([{ "source": removed, "kind": JobKind::Backup, "target": "/backup", "age_seconds": 1, "problems": [] }]);
+        let vm = |path, state| json!({ "vm": path, "state": state, "jobs": jobs, "reasons": [], "notes": [] });
+        let vms = serde_json::from_value(json!([vm(removed, State::Removed), vm(other, State::Protected)])).expect("two VMs");
+        Protection { report: Report { vms, ..Report::default() }, ..Protection::default() }.problems(Path::new("/vms")).remove(0).action
+    }
+
+    #[test]
+    fn the_advised_restore_sets_back_no_other_vm() {
+        assert!(advice("web", "web2").contains("luna vm restore /backup /vms/web --replace"));
+        for text in [advice("images", "images/100"), advice(".", "web")] {
+            assert!(text.contains("luna backup list /backup") && !text.contains("restore"), "{text}");
+        }
+    }
 }

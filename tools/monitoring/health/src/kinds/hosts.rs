@@ -5,13 +5,16 @@ use super::explanation::Explanation;
 pub(super) const STOPPED: Explanation = Explanation {
     title: "This host has stopped",
     cause: "This host has withdrawn from the volume. Either the other hosts have evicted and fenced it, or it has lost the LUN for good, \
-        or a write or a flush has failed, or its daemon has exited. The `why` line and the log give the cause.",
-    impact: "All I/O on the mount fails. For the VMs this is like a power failure: their images are crash-consistent, and can be used on \
-        another host once this one has been recovered.",
-    response: "The mount never works again by itself. With the mount option `on_evict`, which `luna setup` adds, Luna stops the VMs and \
-        mounts the volume again, so that HA can restart them.",
+        or a write or a flush has failed, or its daemon has exited. Status also reports this if the daemon merely does not reply. The \
+        `why` line and the log give the cause.",
+    impact: "Unless the daemon is only stopped or hung, all I/O on the mount fails. For the VMs this is like a power failure: their \
+        images are crash-consistent, and can be used on another host once this one has been recovered.",
+    response: "A mount that has withdrawn never works again by itself. With the mount option `on_evict`, which `luna setup` adds, Luna \
+        stops the VMs and mounts the volume again, so that HA can restart them.",
     steps: &[
-        "Correct the cause. The troubleshooting guide lists the messages that need more than a new mount.",
+        "If the daemon does not reply, do not stop the VMs yet. Try the `kill -CONT` command in the message. Unless the other hosts have \
+         evicted this one, everything resumes.",
+        "Otherwise, correct the cause. The troubleshooting guide lists the messages that need more than a new mount.",
         "Stop the VMs and other processes that use the mount. `fuser -vm DIR` lists them.",
         "Run `luna umount DIR`, and mount the volume again with the same options.",
     ],
@@ -40,15 +43,17 @@ pub(super) const SILENT: Explanation = Explanation {
     cause: "Another host has stopped writing heartbeats. It may have lost its paths to the LUN, be hung, or have failed.",
     impact: "Its VMs may well be alive. After a short outage, they continue without an error. VMs on other hosts pause only if they need \
         one of its locks.",
-    response: "If the host stays silent, the others evict and recover it: by default after 75 s, or after 12 s if a process waits for its \
-        files. High availability restarts its VMs elsewhere after 20 s if it does not respond on the network either.",
+    response: "If the host does not respond on the network either, the others evict and recover it: by default after 75 s, or after 12 s \
+        if a process waits for its files. High availability restarts its VMs after 20 s. A host that still responds may get longer, as \
+        the `why` line says.",
     steps: &[
         "Do not start its VMs elsewhere yet, and do not examine their images. That counts as waiting for the host, gets it evicted \
          sooner, and kills VMs that would have survived.",
         "Check the host, its network and its paths to the LUN.",
-        "If you know that it has lost power, you can start its VMs on another host. They wait until it has been recovered.",
+        "If you know that it has lost power, you can start its VMs on another host, where they wait until it has been recovered. With \
+         libvirt, first run `luna vm register DIR VM` there, or the guest gets blank UEFI variables and a new TPM.",
     ],
-    pages: &["failures.md"],
+    pages: &["failures.md", "restore.md"],
 };
 
 pub(super) const BEING_FENCED: Explanation = Explanation {
@@ -58,12 +63,13 @@ pub(super) const BEING_FENCED: Explanation = Explanation {
     impact: "Its VMs have lost their disks, as in a power failure. The files that it was writing are blocked until it has been recovered.",
     response: "Recovery normally takes a few seconds. High availability, if it is enabled, then restarts the VMs on other hosts.",
     steps: &[
-        "Without HA, start its VMs on other hosts. If status says that the host may still resume them, read `luna help may-resume` first.",
+        "Without HA, start its VMs on other hosts. With libvirt, first run `luna vm register DIR VM` there, or the guest gets blank UEFI \
+         variables and a new TPM. If status says that the host may still resume them, read `luna help may-resume` first.",
         "If this state lasts, run `luna status` on the coordinator, which knows why fencing fails. On the other hosts, `luna status` \
          names the coordinator.",
         "To bring the host back, reboot it. If only its daemon has exited, follow `luna help stopped` there.",
     ],
-    pages: &["failures.md", "fencing.md"],
+    pages: &["restore.md", "failures.md", "fencing.md"],
 };
 
 pub(super) const BEING_REPLAYED: Explanation = Explanation {
@@ -160,11 +166,12 @@ pub(super) const MISSING: Explanation = Explanation {
     response: "High availability, if it is enabled, restarts them on other hosts. The note disappears when the host mounts the volume \
         again.",
     steps: &[
-        "Without HA, start its VMs on other hosts.",
+        "Without HA, start its VMs on other hosts. With libvirt, first run `luna vm register DIR VM` there, or the guest gets blank UEFI \
+         variables and a new TPM.",
         "To bring the host back, reboot it. If only its daemon has exited, follow `luna help stopped` there.",
         "If the host is gone for good, run `luna status DIR --forget HOST`.",
     ],
-    pages: &["ha.md"],
+    pages: &["restore.md", "ha.md"],
 };
 
 pub(super) const RESTARTING: Explanation = Explanation {

@@ -61,8 +61,8 @@ pub(super) const CACHE_TOO_SMALL: Explanation = Explanation {
 
 pub(super) const ATTACH_INEFFECTIVE: Explanation = Explanation {
     title: "An image gains nothing from being attached",
-    cause: "Most I/O of an attached image passes through the daemon instead of going directly to the LUN. Frequent snapshots are the \
-        usual cause.",
+    cause: "Most I/O of an attached image passes through the daemon instead of going directly to the LUN. Without `--bypass-writes`, all \
+        writes do. Otherwise, frequent snapshots are the usual cause.",
     impact: "The VM would be faster on the image file.",
     response: "Nothing. The device keeps working.",
     steps: &["If this lasts, let the VM open the image file instead of the device at its next start."],

@@ -9,6 +9,8 @@ pub(super) const VM_DOWN: Explanation = Explanation {
     response: "HA starts the VM as soon as a host can run it, unless several hosts have failed soon after starting it. Such a VM waits \
         for `luna ha DIR VM --start`.",
     steps: &[
+        "After an outage of the whole site or a revert of the LUN, a VM waits because it may be running elsewhere. Use `--start` only if \
+         you know that it runs nowhere else.",
         "If its start fails, correct libvirt's error, and run `luna ha DIR VM --start`. `--stop` leaves the VM off.",
         "If every host refuses it, apply the remedy that `luna ha` names. If only its failed host had an ISO image, `luna vm register DIR \
          VM` defines it on this host without that image.",
@@ -42,8 +44,9 @@ pub(super) const VM_UNPROTECTED: Explanation = Explanation {
     steps: &[
         "If a job has failed or is late, correct the cause, check `systemctl status luna-protect`, and run `luna protect DIR --run`.",
         "If a copy lacks a file, move that file into the VM's directory, and run `luna protect DIR --now`.",
-        "If a disk was deleted by mistake, bring it back with `luna undelete IMAGE`, or from a backup with `luna vm restore REPOSITORY VM \
-         --replace`.",
+        "If a disk was deleted by mistake, keep its VM running, and bring the disk back with `luna undelete IMAGE`. If that is too late, \
+         `luna vm restore REPOSITORY IMAGE` restores that disk from a backup, and `luna vm restore REPOSITORY VM --replace` sets the \
+         whole VM back.",
         "If it was deleted or moved away on purpose, confirm that with `luna protect DIR --forget`.",
     ],
     pages: &["backup.md", "restore.md"],
@@ -54,7 +57,7 @@ pub(super) const JOB_FAILING: Explanation = Explanation {
     cause: "A snapshot schedule or a backup that runs from your own timer is late, failing or incomplete, or the records of the jobs \
         cannot be read.",
     impact: "VMs are not affected, but their newest copies may be older than you expect.",
-    response: "Nothing. Luna watches such a job, but does not run it.",
+    response: "Luna watches a job of your own timer, but does not run it.",
     steps: &[
         "Correct the cause, which `luna protect DIR` shows, and check the job's timer.",
         "If the job has ended for good, run `luna protect DIR --forget` for its directory.",
@@ -79,7 +82,7 @@ pub(super) const REPLICATION_LATE: Explanation = Explanation {
 pub(super) const REPLICATION_NO_FIRST_COPY: Explanation = Explanation {
     title: "A replication set has no first copy",
     cause: "The first copy of a set, or the first one after a failover, has an error or is still incomplete after a day.",
-    impact: "VMs keep running, but the replica site has nothing to restore yet.",
+    impact: "VMs keep running, but the replica site has nothing current to restore.",
     response: "The sender keeps retrying.",
     steps: &["Look for the cause as `luna help replication-late` describes."],
     pages: &["disaster-recovery.md"],
@@ -152,12 +155,12 @@ pub(super) const REPLICATION_LOW_SPACE: Explanation = Explanation {
 
 pub(super) const REPLICATION_UNREADABLE: Explanation = Explanation {
     title: "The state of a replication set cannot be read",
-    cause: "A file that describes a set is damaged. The message names it.",
+    cause: "A file that describes a set is damaged, or the sets cannot be listed. The message gives the cause.",
     impact: "VMs keep running, but the lag of the set is unknown.",
     response: "Nothing. The recovery points that are still intact stay usable.",
     steps: &[
-        "See which recovery points are usable with `luna replica list DIR`. `luna replica failover --force` fails over regardless of the \
-         damage.",
+        "See which recovery points are usable with `luna replica list DIR`. `luna replica failover --allow-damaged-state` fails over \
+         regardless of the damage.",
         "To continue replicating instead, delete the damaged `set.json`. The next round rebuilds it.",
     ],
     pages: &["disaster-recovery.md"],

@@ -4,11 +4,12 @@ use super::explanation::Explanation;
 
 pub(super) const LUN_AWAY: Explanation = Explanation {
     title: "The LUN is unreachable",
-    cause: "No heartbeat of this host has reached the LUN for at least 8 s.",
+    cause: "No heartbeat of this host has reached the LUN for so long that its lease has expired, by default 8 s.",
     impact: "The VMs of this host are paused, although cached data stays readable. `kill -9` does not end a process that has a write in \
         flight, which is likely for a busy VM.",
-    response: "I/O resumes without errors when the LUN returns. On a SAN there is no time limit. With an NBD server, I/O eventually \
-        fails, and `luna status` shows the remaining time. Hosts that still reach the LUN may evict this one in the meantime.",
+    response: "I/O resumes without errors when the LUN returns. On a SAN, Luna sets no time limit, but `fence=watchdog` resets the host. \
+        With an NBD server, I/O eventually fails, and `luna status` shows the remaining time. Hosts that still reach the LUN may evict \
+        this one in the meantime.",
     steps: &[
         "Do not reboot the host. That would kill VMs that could have continued.",
         "Run `luna status` on the other hosts too, because a host without the LUN cannot know their state. If only one host is affected, \
@@ -74,7 +75,8 @@ pub(super) const LOW_SPACE: Explanation = Explanation {
     impact: "When it is full, allocating writes fail with \"No space left on device\", and QEMU pauses the VM by default. Overwrites \
         still succeed, except on blocks that are shared with a snapshot or a clone.",
     response: "Luna frees the images that it has retained for `luna undelete` as their space is needed, but already counts that space as \
-        free. It deletes nothing else.",
+        free. Below 3%, it also deletes the snapshots that it keeps for incremental backups and replication. It never deletes your own \
+        snapshots.",
     steps: &[
         "Delete old snapshots or images. `luna disks` and `luna disks --snapshots` show how much each deletion would free.",
         "Alternatively, extend the LUN and run `luna grow DIR`, or add a LUN with `luna volume add`.",
