@@ -220,13 +220,24 @@ fn a_trim_makes_room_for_writes_that_wait() -> Result {
     c.finish()
 }
 
+/// Appends more than the storage can take, so that the last data waits in the daemon's buffer. Returns the content.
+fn overfill(disk: &SmallDisk, path: &Path) -> Result<Vec<u8>> {
+    let free = rustix::fs::statvfs(&disk.0)?;
+    let data = vec![1; (free.f_bavail * free.f_bsize) as usize + (4 << 20)];
+    // An append whose allocation has to wait is not buffered, so write(2) itself would wait for space.
+    let file = File::create(path)?;
+    rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::KEEP_SIZE, 0, data.len() as u64)?;
+    file.write_all_at(&data, 0)?;
+    Ok(data)
+}
+
 /// A copy fills the storage, and its last data waits for space. When the file is removed, other writes get its space.
 #[test]
 fn a_file_that_has_filled_the_lun_can_be_removed() -> Result {
     let (disk, c) = full_cluster("nscopy", "discard")?;
     fs::remove_file(disk.0.join("filler"))?;
-    let (big, free) = (c.path(0, "big"), rustix::fs::statvfs(&disk.0)?);
-    fs::write(&big, vec![1; (free.f_bavail * free.f_bsize) as usize + (4 << 20)])?;
+    let big = c.path(0, "big");
+    overfill(&disk, &big)?;
     wait_until_full(&c, 0)?;
     let mut writer = write_new(&c.path(1, "new1"))?;
     std::thread::sleep(Duration::from_secs(1));
@@ -242,13 +253,8 @@ fn a_file_that_has_filled_the_lun_can_be_removed() -> Result {
 fn an_unmount_does_not_lose_data_that_waits_for_space() -> Result {
     let (disk, c) = full_cluster("nsleave", "")?;
     fs::remove_file(disk.0.join("filler"))?;
-    let (big, free) = (c.path(0, "big"), rustix::fs::statvfs(&disk.0)?);
-    let data = vec![1; (free.f_bavail * free.f_bsize) as usize + (4 << 20)];
-    // An append whose allocation has to wait is not buffered, so write(2) itself would wait for space.
-    let file = File::create(&big)?;
-    rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::KEEP_SIZE, 0, data.len() as u64)?;
-    file.write_all_at(&data, 0)?;
-    drop(file);
+    let big = c.path(0, "big");
+    let data = overfill(&disk, &big)?;
     // the other host knows it, too, and does not keep an administrator who looks for large disks
     (0..2).try_for_each(|n| wait_until_full(&c, n))?;
     for n in [0, 1] {
@@ -275,13 +281,8 @@ fn an_unmount_without_the_control_socket_does_not_lose_data_that_waits_for_space
     let (disk, c) = full_cluster("nssocket", "")?;
     fs::remove_file(disk.0.join("filler"))?;
     let dir = c.hosts[0].dir.display().to_string();
-    let free = rustix::fs::statvfs(&disk.0)?;
-    let data = vec![1; (free.f_bavail * free.f_bsize) as usize + (4 << 20)];
     fs::create_dir(c.path(0, "vm"))?;
-    let file = File::create(c.path(0, "vm/big"))?;
-    rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::KEEP_SIZE, 0, data.len() as u64)?;
-    file.write_all_at(&data, 0)?;
-    drop(file);
+    let data = overfill(&disk, &c.path(0, "vm/big"))?;
     wait_until_full(&c, 0)?;
     fs::remove_file(crate::no_answer::socket_of(&dir)?)?;
     let expect_refusal = || {
