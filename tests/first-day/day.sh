@@ -228,6 +228,7 @@ wait_for_health
 
 step "hostb reboots"
 reboot_host hostb hosta c
+check_second_setup hostb
 
 step "hosta reboots"
 reboot_host hosta hostb d

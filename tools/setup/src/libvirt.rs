@@ -53,6 +53,15 @@ pub(crate) fn restart(host: &Host, goal: &Goal, earlier: &[Gap]) -> Option<Gap> 
     (is_unread || will_change || is_new_directory).then(|| Gap::new("libvirt", found, why, vec![restart]))
 }
 
+/// After a reboot, an active pool may have no state file. Asking wakes libvirt, which starts its pools, so that must wait for the mount.
+fn needs_start(host: &Host, goal: &Goal, pool: &str) -> bool {
+    if goal.mounted.is_none() || host.has(format!("run/libvirt/storage/{pool}.xml")) {
+        return false;
+    }
+    let active = host.ask(&["virsh", "--quiet", "--connect", "qemu:///system", "pool-list", "--name"]).unwrap_or_default();
+    !active.lines().any(|line| line.trim() == pool)
+}
+
 /// A pool for the mount point or a directory in it is enough.
 pub(crate) fn pool(host: &Host, goal: &Goal) -> Option<Gap> {
     let why = "libvirt's tools cannot create images on the volume";
@@ -71,7 +80,7 @@ pub(crate) fn pool(host: &Host, goal: &Goal) -> Option<Gap> {
     if own.is_none() {
         actions.push(virsh(&["pool-define-as", &name, "dir", "--target", &goal.dir.to_string_lossy()]));
     }
-    if !host.has(format!("run/libvirt/storage/{name}.xml")) {
+    if own.is_none() || needs_start(host, goal, &name) {
         actions.push(virsh(&["pool-start", &name]));
     }
     if !host.has(format!("etc/libvirt/storage/autostart/{name}.xml")) {
