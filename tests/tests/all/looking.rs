@@ -54,6 +54,8 @@ const LOOKS: &[(&str, Outcome)] = &[
     ("replica list VOLUME/replica", Skips),
     ("replica prune VOLUME/replica --before yesterday --dry-run", Skips),
     ("replica test VOLUME/replica --into VOLUME/test --dry-run", Skips),
+    ("restore VOLUME/replica --all --dry-run", Skips),
+    ("restore VOLUME/replica --all --list", Skips),
     ("rollback IMAGE night --dry-run", Skips),
     ("setup LUN VOLUME -o on_evict=/bin/true --dry-run", Ends),
     ("snapshot IMAGE --name other --dry-run", Skips),
@@ -75,8 +77,8 @@ const LOOKS: &[(&str, Outcome)] = &[
 
 /// The commands that always change something, copy data, or use no mount.
 const OTHERS: &str = "backup hold, backup init, backup release, backup run, backup verify, certify, confirm-dead, demo, detach, dump, export, \
-                      freeze, fsck, grow, import, mkfs, mount, replica handover, resignature, restart, send, serve, split, trim, umount, \
-                      volume add, volume replace";
+                      freeze, fsck, grow, import, mkfs, mount, receive, replica handover, resignature, restart, send, serve, split, trim, \
+                      umount, volume add, volume replace";
 
 /// The commands at and below this one that have no subcommands, each with its help.
 fn leaves(command: &str) -> Result<Vec<(String, String)>> {
