@@ -3,8 +3,11 @@
 //! Invariant: the device uses direct I/O, so this host caches nothing that another host may change.
 
 use crate::kernel;
-use crate::mapper::{property, split_number};
-use linux_raw_sys::loop_device::{LO_FLAGS_AUTOCLEAR, LO_FLAGS_DIRECT_IO, LOOP_CONFIGURE, LOOP_CTL_GET_FREE, loop_config};
+use crate::mapper::{Number, property, split_number};
+use linux_raw_sys::loop_device::{
+    LO_FLAGS_AUTOCLEAR, LO_FLAGS_DIRECT_IO, LOOP_CONFIGURE, LOOP_CTL_GET_FREE, LOOP_GET_STATUS64, LOOP_SET_DIRECT_IO, loop_config,
+    loop_info64,
+};
 use std::fs::File;
 use std::io;
 use std::os::fd::AsRawFd;
@@ -77,6 +80,28 @@ pub fn create(file: &File, sector_bytes: u32) -> io::Result<LoopDevice> {
 /// Whether the device with the sysfs directory `dir` was made by [`create`].
 pub fn is_ours(dir: &Path) -> bool {
     std::fs::read_to_string(dir.join("loop/sizelimit")).is_ok_and(|limit| limit.trim().parse() == Ok(MARK))
+}
+
+/// If `device` is a loop device without direct I/O, the device number of the file system that has its backing file.
+pub fn buffered_backing(device: &File) -> Option<Number> {
+    if property(split_number(device.metadata().ok()?.rdev()), "loop/dio") != Some(0) {
+        return None;
+    }
+    // SAFETY: `loop_info64` consists of integers, for which zero is valid.
+    let mut info: loop_info64 = unsafe { std::mem::zeroed() };
+    // SAFETY: the device is a loop device, for which this ioctl writes exactly that struct.
+    let result = unsafe { libc::ioctl(device.as_raw_fd(), LOOP_GET_STATUS64 as libc::Ioctl, &raw mut info) };
+    (result == 0).then(|| split_number(info.lo_device))
+}
+
+/// Switches a loop device to direct I/O, even while it is in use.
+///
+/// # Errors
+/// `EINVAL` if its offset or its block size does not suit the backing file. The device then works as before.
+pub fn enable_direct_io(device: &File) -> io::Result<()> {
+    // SAFETY: the argument is a number, not a pointer.
+    let result = unsafe { libc::ioctl(device.as_raw_fd(), LOOP_SET_DIRECT_IO as libc::Ioctl, 1_usize) };
+    if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }
 
 /// Writes back and drops the page cache of any block device. The kernel itself drops it only at the last close.

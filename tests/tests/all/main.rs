@@ -64,6 +64,7 @@ mod linear;
 mod live_check;
 mod lock_matrix;
 mod looking;
+mod loop_devices;
 mod memory;
 mod monitoring;
 mod monitoring_kit;
