@@ -1,9 +1,8 @@
-//! Runs `qemu-img`. Luna restores with the same program as an administrator without Luna would. All paths must be absolute.
+//! Runs `qemu-img` to compare and check exports. All paths must be absolute.
 
 use anyhow::{Context, Result, ensure};
 use luna_client::escape::escaped;
 use luna_client::progress::Progress;
-use std::fs::File;
 use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
@@ -11,9 +10,9 @@ use std::process::{Command, Output, Stdio};
 /// `qemu-img` reports its progress in percent, with two decimals.
 const PROGRESS_STEPS: u64 = 10_000;
 
-fn run(activity: &str, options: &[&str], paths: &[&Path], stdin: Stdio) -> Result<Output> {
+fn run(activity: &str, options: &[&str], paths: &[&Path]) -> Result<Output> {
     let mut command = Command::new("qemu-img");
-    command.args(options).args(paths).stdin(stdin).stdout(Stdio::piped()).stderr(Stdio::piped());
+    command.args(options).args(paths).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn().context("cannot run qemu-img; install the package qemu-utils or qemu-img")?;
     let reports = BufReader::new(child.stdout.take().context("qemu-img has no output")?);
     let progress = Progress::begin(activity, PROGRESS_STEPS);
@@ -39,22 +38,12 @@ fn without_locks(export: &Path, chain_files: usize) -> PathBuf {
     format!(r#"json:{{"file.filename":{name},"file.locking":"off"{below}}}"#).into()
 }
 
-/// Writes the content of an export to a sparse file that has the right size already.
-pub(crate) fn convert(export: &Path, chain_files: usize, file: &File) -> Result<()> {
-    let options = ["convert", "-p", "-n", "--target-is-zero", "-f", "qcow2", "--target-image-opts"];
-    // The caller has locked the file, and others may be able to replace its name.
-    let target = Path::new("driver=raw,file.locking=off,file.filename=/proc/self/fd/0");
-    require_success(&run("restoring", &options, &[&without_locks(export, chain_files), target], file.try_clone()?.into())?, export)
-}
-
 /// Whether a file has the content of an export. It has not if a VM is writing to it.
 pub(crate) fn is_equal(export: &Path, chain_files: usize, file: &Path) -> Result<bool> {
-    Ok(run("comparing", &["compare", "-p", "-f", "qcow2", "-F", "raw"], &[&without_locks(export, chain_files), file], Stdio::null())?
-        .status
-        .success())
+    Ok(run("comparing", &["compare", "-p", "-f", "qcow2", "-F", "raw"], &[&without_locks(export, chain_files), file])?.status.success())
 }
 
 /// Checks the tables of an export.
 pub(crate) fn check(export: &Path) -> Result<()> {
-    require_success(&run("checking", &["check", "-q", "-f", "qcow2"], &[export], Stdio::null())?, export)
+    require_success(&run("checking", &["check", "-q", "-f", "qcow2"], &[export])?, export)
 }

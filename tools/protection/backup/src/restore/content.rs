@@ -1,17 +1,17 @@
 //! Gives a new, hidden file the content of a backup.
 
 use crate::manifest::SavedFile;
-use crate::qemu_img;
 use anyhow::{Context, Result};
 use luna_client::escape::escaped;
 use luna_client::failure::one_line;
+use luna_client::mounts;
 use luna_client::progress::{self, Progress};
 use luna_client::snapshots::attribute::{make, path_of};
 use luna_client::snapshots::chunks::{CHUNK_BYTES, is_zero, map_in_order};
 use luna_client::snapshots::content_filter::{BaseContent, changed_runs};
 use luna_client::snapshots::source::Source;
 use luna_client::temporary::{Unfinished, hidden_name};
-use luna_export::{Reader, SECTOR_BYTES};
+use luna_export::Reader;
 use luna_format::attribute::MakeAction;
 use luna_format::{BLOCK_BYTES, BLOCK_U64};
 use rustix::fs::{FallocateFlags, Mode, OFlags};
@@ -19,6 +19,13 @@ use std::fs::File;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
+
+/// What a new file contains before the backup is written to it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Start {
+    Empty,
+    Clone,
+}
 
 /// An empty file beside `path`.
 pub(super) fn hidden_beside(path: &Path, mode: u32) -> Result<Unfinished> {
@@ -28,15 +35,11 @@ pub(super) fn hidden_beside(path: &Path, mode: u32) -> Result<Unfinished> {
 /// Returns a durable file beside `path`. It shares the blocks that `base` has at the same offsets.
 pub(super) fn write(export: &Path, saved: &SavedFile, path: &Path, base: Option<&Path>) -> Result<Unfinished> {
     let warn = |error: &anyhow::Error| progress::warn(format!("{} is restored as a full copy: {}", escaped(path), one_line(error)));
-    let new = if let Some(clone) = base.and_then(|base| clone_of(base, path).inspect_err(warn).ok()) {
-        write_differences(&Reader::open(export)?, saved.size, &clone.file)?;
-        clone
-    } else {
-        let new = hidden_beside(path, 0o600)?;
-        new.file.set_len(saved.size.checked_next_multiple_of(SECTOR_BYTES).context("its size is invalid")?)?;
-        qemu_img::convert(export, saved.chain.len(), &new.file)?;
-        new
+    let (new, start) = match base.and_then(|base| clone_of(base, path).inspect_err(warn).ok()) {
+        Some(clone) => (clone, Start::Clone),
+        None => (hidden_beside(path, 0o600)?, Start::Empty),
     };
+    write_differences(&Reader::open(export)?, saved.size, &new.file, start)?;
     new.file.set_len(saved.size)?;
     new.file.sync_all()?;
     Ok(new)
@@ -50,17 +53,27 @@ fn clone_of(base: &Path, path: &Path) -> Result<Unfinished> {
     Ok(new)
 }
 
-fn punch_hole(file: &File, range: Range<u64>) -> Result<()> {
-    if !range.is_empty() {
+/// Makes a range read as zeroes. In an empty file it does already, and that file may be on a file system that cannot punch holes.
+fn clear(file: &File, range: Range<u64>, start: Start) -> Result<()> {
+    if start == Start::Clone && !range.is_empty() {
         rustix::fs::fallocate(file, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, range.start, range.end - range.start)?;
     }
     Ok(())
 }
 
-/// The clone is compared instead of its base, which may change meanwhile.
-fn write_differences(reader: &Reader, size: u64, clone: &File) -> Result<()> {
+/// Luna runs direct writes concurrently, and accepts them from any memory. Other file systems get the data through their page cache.
+fn open_for_concurrent_writes(file: &File) -> Result<File> {
+    let mount_id = mounts::id_of(file)?;
+    if !mounts::table()?.iter().any(|mount| mount.id == mount_id && mount.is_luna()) {
+        return Ok(file.try_clone()?);
+    }
+    Ok(rustix::fs::open(path_of(file), OFlags::RDWR | OFlags::DIRECT | OFlags::CLOEXEC, Mode::empty())?.into())
+}
+
+/// A clone is compared instead of its base, which may change meanwhile.
+fn write_differences(reader: &Reader, size: u64, new: &File, start: Start) -> Result<()> {
     let size = size.checked_next_multiple_of(BLOCK_U64).context("its size is invalid")?;
-    let file = File::from(rustix::fs::open(path_of(clone), OFlags::RDWR | OFlags::DIRECT | OFlags::CLOEXEC, Mode::empty())?);
+    let file = open_for_concurrent_writes(new)?;
     file.set_len(size)?;
     let mut areas = Vec::<Range<u64>>::new();
     reader.for_each_data_range(|data| {
@@ -72,15 +85,16 @@ fn write_differences(reader: &Reader, size: u64, clone: &File) -> Result<()> {
     })?;
     let mut hole_start = 0;
     for area in &areas {
-        punch_hole(&file, hole_start..area.start)?;
+        clear(&file, hole_start..area.start, start)?;
         hole_start = area.end;
     }
-    punch_hole(&file, hole_start..size)?;
+    clear(&file, hole_start..size, start)?;
+    let old_content = (start == Start::Clone).then_some(BaseContent { file: &file, size });
     let progress = Progress::begin("restoring", areas.iter().map(|area| area.end - area.start).sum());
     let update_chunk = |offset: u64| {
         let bytes = reader.read(offset..size.min(offset + CHUNK_BYTES))?;
-        for run in changed_runs(&bytes, offset, Some(BaseContent { file: &file, size })) {
-            write_sparse(&file, &bytes[run.clone()], offset + run.start as u64)?;
+        for run in changed_runs(&bytes, offset, old_content) {
+            write_sparse(&file, &bytes[run.clone()], offset + run.start as u64, start)?;
         }
         progress.advance(bytes.len() as u64);
         Ok(())
@@ -88,12 +102,12 @@ fn write_differences(reader: &Reader, size: u64, clone: &File) -> Result<()> {
     map_in_order(areas.into_iter().flat_map(|area| area.step_by(CHUNK_BYTES as usize)).map(Ok), update_chunk, Ok)
 }
 
-fn write_sparse(file: &File, bytes: &[u8], mut offset: u64) -> Result<()> {
+fn write_sparse(file: &File, bytes: &[u8], mut offset: u64, start: Start) -> Result<()> {
     let (blocks, _) = bytes.as_chunks::<BLOCK_BYTES>();
     for run in blocks.chunk_by(|block, next| is_zero(block) == is_zero(next)).map(<[_]>::as_flattened) {
         let end = offset + run.len() as u64;
         if is_zero(run) {
-            punch_hole(file, offset..end)?;
+            clear(file, offset..end, start)?;
         } else {
             file.write_all_at(run, offset)?;
         }
