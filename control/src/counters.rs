@@ -61,7 +61,7 @@ pub struct FileCounters {
     pub io_fast: u64,
     /// Transfers that needed metadata or several requests, or waited for the I/O lock.
     pub io_slow: u64,
-    /// Writes that were buffered, because they extend a file.
+    /// Writes that were buffered, because they extend a file or fill it in ascending order.
     #[serde(default)]
     pub io_buffered: u64,
     /// Transfers that waited for a lock.

@@ -105,6 +105,10 @@ pub(crate) struct HookDisk {
 }
 
 impl HookDisk {
+    pub(crate) fn new(inner: Arc<MemoryDisk>) -> Arc<Self> {
+        Arc::new(Self { inner, log: Mutex::default(), hook: Mutex::default(), writes: Mutex::default(), write_ms: AtomicU64::new(0) })
+    }
+
     /// Calls `act` before the next request for which `when` returns true.
     pub(crate) fn once(&self, when: impl Fn(&Request) -> bool + Send + 'static, act: impl FnOnce() + Send + 'static) {
         *self.hook.lock() = Some((Box::new(when), Box::new(act)));
@@ -188,13 +192,7 @@ impl Disk for HookDisk {
 pub(crate) fn kit_watched(bytes: u64, slots: u32) -> (Kit, Arc<HookDisk>) {
     let Kit { disk, vol, incarnation } = kit_of(bytes, slots);
     vol.journal.close().expect("close");
-    let watch = Arc::new(HookDisk {
-        inner: Arc::clone(&disk),
-        log: Mutex::default(),
-        hook: Mutex::default(),
-        writes: Mutex::default(),
-        write_ms: AtomicU64::new(0),
-    });
+    let watch = HookDisk::new(Arc::clone(&disk));
     (mount_through(watch.clone(), disk, 0, incarnation + 1), watch)
 }
 

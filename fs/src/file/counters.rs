@@ -7,8 +7,10 @@ use std::sync::atomic::AtomicU64;
 pub struct Counters {
     /// Reads and writes that the calling thread submitted to the LUN directly.
     pub fast: AtomicU64,
-    /// Writes that were buffered, because they extend a file.
+    /// Writes that were buffered, because they extend a file or fill it in ascending order.
     pub buffered: AtomicU64,
+    /// Leaves of extent trees that allocating writes had to wait for.
+    pub leaf_misses: AtomicU64,
     /// Transfers that needed metadata or several requests, or waited for the I/O lock.
     pub slow: AtomicU64,
     /// Transfers that waited for a lock.

@@ -85,6 +85,7 @@ impl FileIo {
     ///
     /// A loss is reported only once, so an abandoned request leaves it for the next one.
     pub(crate) fn sync_handle(&self, file: &OpenFile, data_only: bool, wait: Wait, ticket: &Ticket) -> Result<Option<()>, FsError> {
+        file.has_flushed.store(true, Ordering::Relaxed);
         if self.sync_file(&file.inode, data_only, wait, ticket)?.is_none() || self.check_other_hosts(file, wait, ticket)?.is_none() {
             return Ok(None);
         }

@@ -50,7 +50,7 @@ impl FuseRequest<'_> {
         let Transfer { tid, fh, offset, flags } = transfer;
         let is_writeback = write_flags.contains(WriteFlags::FUSE_WRITE_CACHE);
         // Use the flags of this request: fcntl(2) may have changed those of open(2), and RWF_DSYNC applies to a single write.
-        let OpenMode { sync, append, .. } = OpenMode::from_flags(flags.0);
+        let OpenMode { sync, append, direct, .. } = OpenMode::from_flags(flags.0);
         // The offset of an append is not known yet.
         if !is_writeback && is_misaligned(flags, data.len() as u64 | if append { 0 } else { offset }) {
             return reply.error(Errno::EINVAL);
@@ -63,7 +63,7 @@ impl FuseRequest<'_> {
             return reply.error(Errno::EPERM);
         }
         let kill_priv = write_flags.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID);
-        let options = WriteOptions { is_writeback, kill_priv, sync, append: Some(append) };
+        let options = WriteOptions { is_writeback, kill_priv, sync, direct, append: Some(append) };
         let reply = self.watch_transfer(tid, is_writeback, reply);
         let timer = file.inode.usage.begin(offset);
         luna_sys::lane::note_payload(data);

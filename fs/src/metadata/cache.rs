@@ -160,6 +160,8 @@ pub struct MetadataCache {
     moment: u64,
     /// How many blocks were read from the LUN.
     pub blocks_read: u64,
+    /// How many blocks were dropped for lack of memory.
+    pub(crate) blocks_evicted: u64,
     tick: u64,
 }
 
@@ -484,6 +486,7 @@ impl MetadataCache {
                 self.by_use.insert((cached.used, block));
             } else {
                 let lock = cached.lock;
+                self.blocks_evicted += 1;
                 self.remove_from_lock(&lock, block);
                 self.drop_block(block);
             }

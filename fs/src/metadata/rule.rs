@@ -29,6 +29,8 @@ pub enum Rule {
     ReplyAfterMapping,
     /// A write that fills the rest of a block excludes the other writes that could change that block.
     LockPartialBlocks,
+    /// So does a write that prepares the next stretch of a log.
+    LockPreparedBlocks,
     /// A write-through is acknowledged only after its mapping is durable.
     JournalWriteThrough,
     /// An fsync waits for the mapping of an unacknowledged write-through if another write has used that mapping.

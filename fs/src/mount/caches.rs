@@ -51,7 +51,7 @@ impl Fs {
             write_copy_bytes: self.io.copies.used_bytes() as u64,
             misses: extents.misses.load(Relaxed),
             evictions: extents.evictions.load(Relaxed),
-            lasting_miss_percent: self.miss_trend.lock().lasting_percent(),
+            lasting_miss_percent: self.miss_trends.lock().lasting_percent(),
         }
     }
 
@@ -59,7 +59,12 @@ impl Fs {
     pub(super) fn trim_caches(&self, now: Duration) {
         let CacheUse { misses, evictions, .. } = self.cache_use();
         let transfers = self.counters.fast.load(Relaxed) + self.counters.slow.load(Relaxed);
-        self.miss_trend.lock().observe(Sample { time: now, transfers, misses, evictions });
+        let leaf_misses = self.counters.leaf_misses.load(Relaxed);
+        let evicted_blocks = self.volume.meta.lock().blocks_evicted;
+        let mut trends = self.miss_trends.lock();
+        trends.extents.observe(Sample { time: now, transfers, misses, evictions });
+        trends.leaves.observe(Sample { time: now, transfers, misses: leaf_misses, evictions: evicted_blocks });
+        drop(trends);
         self.inodes.trim_extent_caches();
 
         let mut meta = self.volume.meta.lock();

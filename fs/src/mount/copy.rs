@@ -193,6 +193,8 @@ impl Fs {
         // would otherwise deadlock.
         let seen = self.volume.locks.hold(from.inode.handle.name(), from.read_mode());
         drop(seen.map_err(|e| FsError::Withdrawn(e.to_string()))?);
+        // Buffered data may lie in what both files still map as holes.
+        self.io.flush_appends(&from.inode, Wait::Yes);
         let mut needs = Needs::from([(lock_names::inode(part.source), Mode::Cr)]);
         for _ in 0..MAX_ATTEMPTS {
             let done = self.io.with_ex(&to.inode, Wait::Yes, |access| {

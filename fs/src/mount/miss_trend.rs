@@ -1,4 +1,4 @@
-//! Tells an extent cache that is too small from one that is warming up or has met a short burst.
+//! Tells a cache that is too small from one that is warming up or has met a short burst.
 
 use std::time::Duration;
 
@@ -25,6 +25,21 @@ pub(super) struct MissTrend {
     percent: u64,
 }
 
+/// The two caches that the I/O of an image needs.
+#[derive(Debug, Default)]
+pub(super) struct MissTrends {
+    /// Extent maps, for all I/O.
+    pub(super) extents: MissTrend,
+    /// Leaves in the metadata cache, for allocating writes.
+    pub(super) leaves: MissTrend,
+}
+
+impl MissTrends {
+    pub(super) fn lasting_percent(&self) -> u64 {
+        self.extents.lasting_percent().max(self.leaves.lasting_percent())
+    }
+}
+
 impl MissTrend {
     pub(super) fn observe(&mut self, now: Sample) {
         if now.time < self.period_start.time + PERIOD {
@@ -38,7 +53,7 @@ impl MissTrend {
     }
 
     /// The share of the transfers that missed in the last period, or 0 unless the misses have lasted.
-    pub(super) fn lasting_percent(&self) -> u64 {
+    fn lasting_percent(&self) -> u64 {
         if self.bad_periods >= MIN_PERIODS { self.percent } else { 0 }
     }
 }

@@ -104,7 +104,7 @@ pub struct Fs {
     freeing: parking_lot::Mutex<freeing::queue::Queue>,
     quotas_shown: parking_lot::Mutex<quota_use::Shown>,
     cache_budget: parking_lot::Mutex<CacheBudget>,
-    miss_trend: parking_lot::Mutex<miss_trend::MissTrend>,
+    miss_trends: parking_lot::Mutex<miss_trend::MissTrends>,
     wake_reaper: WakeReaper,
     background: parking_lot::Mutex<Option<writeback_thread::BackgroundThreads>>,
 }
@@ -261,7 +261,7 @@ impl Fs {
             defrag: defrag::state::DefragState::default(),
             freeing: parking_lot::Mutex::default(),
             cache_budget: parking_lot::Mutex::default(),
-            miss_trend: parking_lot::Mutex::default(),
+            miss_trends: parking_lot::Mutex::default(),
             quotas_shown: parking_lot::Mutex::default(),
             wake_reaper,
             background: parking_lot::Mutex::new(None),

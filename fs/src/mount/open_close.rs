@@ -91,6 +91,7 @@ impl Fs {
             is_disk: false.into(),
             qemu_pid: 0.into(),
             was_standing_by: false.into(),
+            has_flushed: false.into(),
             is_unused: false.into(),
         })))
     }

@@ -18,6 +18,9 @@ const PACKED_DIVISOR: u64 = 8;
 /// Until then it skips shorter gaps than this. Most are the homes of displaced blocks, and the daily defragmentation needs them.
 const MIN_GAP_BLOCKS: u64 = 4;
 
+/// Nothing is done in advance or left for later once less than one block in this many is free.
+const SPARE_DIVISOR: u64 = 16;
+
 /// Size and free space of the volume, as far as this host knows.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Totals {
@@ -65,6 +68,13 @@ pub(super) fn usable_blocks(sb: &Superblock) -> u64 {
 }
 
 impl Volume {
+    /// Whether both data and metadata have so much room that optional work may take some, or count on getting it later.
+    pub(crate) fn has_space_to_spare(&self) -> bool {
+        let space = statfs(self);
+        let room = space.free.saturating_sub(space.free_meta).min(space.metadata_room());
+        room >= space.blocks / SPARE_DIVISOR && !self.disk.is_full()
+    }
+
     /// Like [`statfs`], but counts the blocks of retained images as free, because they are given up when they are needed.
     pub fn available(&self) -> Totals {
         let totals = statfs(self);

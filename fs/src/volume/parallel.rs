@@ -1,8 +1,11 @@
 //! Sends several blocking requests to the LUN at the same time.
 
 use super::MAX_PARALLEL_REQUESTS;
+use crate::error::FsError;
 use crate::volume::Volume;
 use luna_dlm::{Answer, Job};
+use luna_lun::{AlignedBuf, Durability};
+use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -31,6 +34,20 @@ impl<F: Fn(usize)> Requests<F> {
 }
 
 impl Volume {
+    /// Writes each buffer to its byte offset, without waiting for space on the LUN. Returns when all writes have ended.
+    pub(crate) fn write_in_parallel(&self, writes: Vec<(u64, AlignedBuf)>, durability: Durability) -> Result<(), FsError> {
+        let disk = Arc::clone(&self.disk);
+        let failure = Arc::new(Mutex::new(None));
+        let reported = Arc::clone(&failure);
+        self.send_in_parallel(writes.len(), move |number| {
+            let (offset, data) = &writes[number];
+            if let Err(error) = disk.write_at_once(data.bytes(), *offset, durability) {
+                *reported.lock() = Some(error.into());
+            }
+        });
+        failure.lock().take().map_or(Ok(()), Err)
+    }
+
     /// Calls `request` with the numbers below `count`, on this thread and on up to [`MAX_PARALLEL_REQUESTS`] - 1 others. Returns when all calls have
     /// returned.
     pub(crate) fn send_in_parallel(&self, count: usize, request: impl Fn(usize) + Send + Sync + 'static) {

@@ -4,6 +4,7 @@
 
 use super::{Volume, Wait};
 use crate::error::{Fetch, FsError};
+use crate::metadata::cache::Fetching;
 use luna_dlm::{Mode, Name};
 use luna_format::{BLOCK_U64, Block};
 use luna_lun::Durability;
@@ -62,6 +63,12 @@ impl Volume {
         self.fetch_all(&missing);
     }
 
+    /// Ends a read that nobody depends on. `block` is `None` if it has failed.
+    pub(crate) fn store_if_valid(&self, begun: Fetching, fetch: &Fetch, block: Option<&Block>) {
+        let valid = block.filter(|block| self.check_read(fetch, block).is_ok()).map(|block| (Arc::new(block.clone()), fetch.kind));
+        self.meta.lock().fetch_end(begun, fetch.block, fetch.lock, valid);
+    }
+
     /// Those that are not cached, in address order.
     fn missing<'a>(&self, wanted: impl Iterator<Item = &'a Fetch>) -> Vec<Fetch> {
         let total_blocks = self.sb().total_blocks;
@@ -90,9 +97,7 @@ impl Volume {
         });
         let blocks = requests.iter().flat_map(|request| request.wanted.iter().map(move |fetch| (request, fetch)));
         for ((request, fetch), begun) in blocks.zip(begun) {
-            let block = request.content.get().map(|content| &content[request.offset_of(fetch)]);
-            let valid = block.filter(|block| self.check_read(fetch, block).is_ok()).map(|block| (Arc::new(block.clone()), fetch.kind));
-            self.meta.lock().fetch_end(begun, fetch.block, fetch.lock, valid);
+            self.store_if_valid(begun, fetch, request.content.get().map(|content| &content[request.offset_of(fetch)]));
         }
     }
 }

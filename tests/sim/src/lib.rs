@@ -96,6 +96,8 @@ pub enum Broken {
     AnswersBeforeTheMap,
     /// A write fills the rest of a block without locking that block. Overlapping requests only.
     PadsWithoutLocks,
+    /// A log prepares its next stretch without locking those blocks. With `streams` only.
+    PreparesWithoutLocks,
     /// A write-through gets its reply before its mapping is durable.
     WritesThroughOnlyData,
     /// A lock release does not write buffered appends.
@@ -262,6 +264,8 @@ pub struct Setup {
     pub versions: bool,
     /// Hosts retain, restore, split and export images, and quiesce as for `luna freeze`. Files only, together with `versions`.
     pub maintenance: bool,
+    /// Guests write logs into images, and fill images in ascending order. Files only. This is an option because it changes the run of every seed.
+    pub streams: bool,
     /// The volume is on two LUNs, and its chunks move between them. Files only. This is an option because it changes the run of every seed.
     pub luns: bool,
     /// The target refuses to fence now and then, and it loses writes that were not flushed. Files only. This is an option because it
@@ -300,6 +304,7 @@ impl Setup {
             freezes,
             versions,
             maintenance: false,
+            streams: false,
             restarts: false,
             availability: false,
             luns,

@@ -43,6 +43,9 @@ struct Args {
     /// Files: hosts undelete, split and export images, and quiesce
     #[arg(long, requires = "versions")]
     maintenance: bool,
+    /// Files: guests write logs into images, and fill images in ascending order
+    #[arg(long)]
+    streams: bool,
     /// Files: the volume is on two LUNs, and its chunks move between them
     #[arg(long)]
     luns: bool,
@@ -129,12 +132,13 @@ fn broken(args: &Args) -> anyhow::Result<Option<Broken>> {
 
 /// The options that change the meaning of a seed.
 fn options(args: &Args) -> String {
-    let Args { calm, freezes, versions, maintenance, luns, target, attach, at_once, .. } = *args;
+    let Args { calm, freezes, versions, maintenance, streams, luns, target, attach, at_once, .. } = *args;
     let all = [
         (calm, " --calm"),
         (freezes, " --freezes"),
         (versions, " --versions"),
         (maintenance, " --maintenance"),
+        (streams, " --streams"),
         (luns, " --luns"),
         (target, " --target"),
         (attach, " --attach"),
@@ -163,6 +167,7 @@ fn world(args: &Args, first: u64, files: bool, name: &str) -> anyhow::Result<()>
             freezes: args.freezes,
             versions: args.versions,
             maintenance: args.maintenance,
+            streams: args.streams,
             luns: args.luns,
             target: args.target,
             attach: args.attach,

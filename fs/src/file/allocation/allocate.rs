@@ -45,6 +45,26 @@ impl FileIo {
         Ok(())
     }
 
+    /// Like [`Self::write_runs`], for runs that may be many and short.
+    pub(in crate::file) fn write_runs_concurrently(&self, ino: Ino, runs: &[Run], mut data: &[u8]) -> Result<(), FsError> {
+        // One or two runs are not worth a copy of the data, and a quick LUN is not worth other threads.
+        if runs.len() <= 2 || self.volume.disk.is_quick(Durability::Plain) {
+            return self.write_runs(ino, runs, data, Durability::Plain);
+        }
+        let mut writes = Vec::with_capacity(runs.len());
+        for run in runs {
+            let at = run.kind.write_target().ok_or(FsError::Invalid("write to blocks that are not allocated"))?;
+            let mut copy = AlignedBuf::new((run.len * BLOCK_U64) as usize);
+            let (part, later) = data.split_at(copy.len());
+            copy.bytes_mut().copy_from_slice(part);
+            writes.push((at * BLOCK_U64, copy));
+            data = later;
+        }
+        let written = self.volume.write_in_parallel(writes, Durability::Plain);
+        self.volume.note_data_write_of(ino);
+        written
+    }
+
     /// Allocates the holes in `first..last` and returns all runs of the range. `None`: it would have to wait, but `wait` is [`Wait::No`].
     pub(in crate::file) fn allocate_range(
         &self,

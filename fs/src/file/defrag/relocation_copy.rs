@@ -122,14 +122,6 @@ impl FileIo {
             return Err(FsError::ended());
         }
         let durability = if self.disabled.contains(Rule::FlushBeforeMove) { Durability::Plain } else { Durability::Fua };
-        let disk = Arc::clone(&self.volume.disk);
-        let failure = Arc::new(Mutex::new(None));
-        let reported = Arc::clone(&failure);
-        self.volume.send_in_parallel(writes.len(), move |number| {
-            if let Err(error) = disk.write_at_once(writes[number].data.bytes(), writes[number].address, durability) {
-                *reported.lock() = Some(error.into());
-            }
-        });
-        failure.lock().take().map_or(Ok(()), Err)
+        self.volume.write_in_parallel(writes.into_iter().map(|write| (write.address, write.data)).collect(), durability)
     }
 }

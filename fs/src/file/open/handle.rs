@@ -84,6 +84,8 @@ pub struct OpenFile {
     pub(crate) is_unused: AtomicBool,
     /// It was resumed without its name, which was that of a lock file of services.
     pub(crate) was_standing_by: AtomicBool,
+    /// fsync(2) was called on this handle.
+    pub(crate) has_flushed: AtomicBool,
 }
 
 impl OpenFile {

@@ -142,6 +142,7 @@ impl FileIo {
                     is_disk: (handle.mode.write && handle.mode.direct && handle.name.is_some()).into(),
                     qemu_pid: 0.into(),
                     was_standing_by: false.into(),
+                    has_flushed: false.into(),
                     is_unused: false.into(),
                 };
                 handles.insert_as(handle.number, Arc::new(file));

@@ -1,11 +1,14 @@
 //! The extent cache of a mount under a limit that its images exceed.
 
+use crate::file::WriteOptions;
 use crate::file::tests::image_for_tests::{Image, settle, watched_mount};
-use crate::file::tests::seek_to;
 use crate::file::tests::versions_tests::assert_clean;
+use crate::file::tests::{fresh, mounted_through, seek_to};
 use crate::mount::{Fs, Rounds};
+use crate::testkit::slow::{LateQueue, SlowDisk};
 use crate::testkit::{HookDisk, Request};
 use luna_format::BLOCK_U64;
+use luna_lun::Disk;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -117,4 +120,37 @@ fn images_work_with_a_cache_that_keeps_nothing() {
     image.delete("image@first");
     assert!(image.is_intact());
     assert_clean(&fs, &kit.disk, 0);
+}
+
+/// Counts the reads that a thread waits for. Without read-ahead, there is one for each leaf.
+#[test]
+fn a_batch_of_writes_reads_its_leaves_together_and_lasting_misses_are_reported() {
+    let disk = fresh();
+    let blocking = HookDisk::new(Arc::clone(&disk));
+    let queue = Arc::new(LateQueue::new(disk, Duration::from_micros(200)));
+    let fs = mounted_through(&(Arc::new(SlowDisk(Arc::clone(&blocking) as Arc<dyn Disk>)) as Arc<dyn Disk>), queue, 1);
+    let mut image = aged(&fs, "image", 24);
+    assert!(image.is_intact());
+    let mut reads = 0;
+    for minute in 1..=5 {
+        assert_eq!(fs.cache_use().lasting_miss_percent, 0);
+        for _ in 0..25 {
+            image.snapshot(&format!("{}", fs.volume.journal.running()));
+            fs.volume.checkpoint().expect("checkpoint");
+            fs.volume.meta.lock().evict(0);
+            blocking.take();
+            let (sender, replies) = std::sync::mpsc::channel();
+            for block in (0..32).map(|n| n * 192) {
+                let sender = sender.clone();
+                fs.io.write(&image.file, block as u64 * BLOCK_U64, &[7; 4096], WriteOptions::default(), move |got| drop(sender.send(got)));
+                image.content[block] = 7;
+            }
+            (0..32).for_each(|_| _ = replies.recv().expect("a reply").expect("write"));
+            reads += blocking.take().iter().filter(|request| matches!(request, Request::Read(..))).count();
+        }
+        fs.round(&mut Rounds::default(), Duration::from_secs(60 * minute)).expect("round");
+    }
+    assert!(reads / 125 < 12, "{reads} reads for 125 batches");
+    assert!(fs.cache_use().lasting_miss_percent > 0, "{:?}", fs.cache_use());
+    assert!(image.is_intact());
 }

@@ -95,11 +95,14 @@ impl FileIo {
         }
         // No conversion is needed if another write has filled these blocks in the meantime.
         let needs_conversion = runs.iter().any(|r| matches!(r.kind, RunKind::Unwritten(_) | RunKind::Spare { .. }));
-        if !needs_conversion {
+        let leaf = if needs_conversion {
+            self.leaf_to_request(&inode, &write)
+        } else {
             inode.note_write(self.volume.now_ns());
-        }
+            None
+        };
         let durability = write.request.durability_of_new_blocks();
-        self.submit_runs(ino, &submitted, (write.request.padded_offset(), data), durability, move |result| {
+        self.submit_runs(ino, (&submitted, leaf), (write.request.padded_offset(), data), durability, move |result| {
             let (write, runs) = match result {
                 Ok(rest) => io.defer_rest(&inode, write, runs, rest),
                 Err(e) => return write.finish(Err(e)),
@@ -175,7 +178,7 @@ impl FileIo {
             let io = Arc::clone(self);
             let inode = Arc::clone(inode);
             let kept = write.access().for_wait();
-            let rest = rest.into_iter().map(|(start, data)| strip_padding(&write.request, start, &data)).collect();
+            let rest = rest.into_iter().filter_map(|(start, data)| strip_padding(&write.request, start, &data)).collect();
             let request = WriteRequest { unbatched, padding: Padding::default(), ..write.request };
             let reply = std::mem::replace(&mut write.reply, Box::new(drop));
             write.reply = Box::new(move |result| match result {
@@ -242,7 +245,7 @@ impl FileIo {
         let is_crowded = space.is_crowded();
         inode.spare.note_space(space.free, is_crowded);
         let mut ahead = None;
-        let ran = self.volume.run_given(&held, needs, wait, |tx| {
+        let mut body = |tx: &mut Tx<'_>| {
             // An fsync need not wait for blocks that read as before. The conversion follows in the journal.
             tx.is_unacknowledged = true;
             let i = inode::get(tx, ino)?;
@@ -284,8 +287,10 @@ impl FileIo {
                 }
             }
             Ok(all)
-        })?;
-        match ran {
+        };
+        let requests = batch.iter().map(|(write, _)| &write.request);
+        let body = |tx: &mut Tx<'_>| body(tx).inspect_err(|stop| self.expect_leaves(tx, inode, (stop, wait), requests.clone()));
+        match self.volume.run_given(&held, needs, wait, body)? {
             RunResult::Done(all, _) => Ok(all.iter().map_while(|runs| destinations(inode, runs)).collect()),
             RunResult::WouldWait => Err(FsError::WouldBlock),
         }
@@ -298,7 +303,7 @@ impl FileIo {
 
     /// Retries a write outside its batch. This way only the write that caused an error fails, and each write gets its own search for free space
     /// on a nearly full volume.
-    fn retry_unbatched(self: &Arc<Self>, inode: &Arc<OpenInode>, write: AllocatingWrite, data: WriteData<'static>) {
+    pub(super) fn retry_unbatched(self: &Arc<Self>, inode: &Arc<OpenInode>, write: AllocatingWrite, data: WriteData<'static>) {
         let AllocatingWrite { request, guards: Guards { no_pages, access, blocks, io_guard, admission }, reply } = write;
         // The next attempt takes these guards again, and would deadlock if they were still held.
         drop((no_pages, blocks, io_guard, admission));
@@ -396,6 +401,8 @@ impl FileIo {
             update_inode_after_write(tx, ino, (end > old_end).then_some(end * BLOCK_U64), Privileges::NONE)?;
             Ok((count, None))
         };
+        let requests = batch.iter().map(|(write, _)| &write.request);
+        let body = |tx: &mut Tx<'_>| body(tx).inspect_err(|stop| self.expect_leaves(tx, inode, (stop, wait), requests.clone()));
         let ran = inode.bypass.move_blocks(batch.iter().flat_map(|(_, runs)| runs), || self.transact(inode, access, wait, body))?;
         let ((count, gap), seq) = ran.ok_or(FsError::WouldBlock)?;
         if let Some((size, end)) = gap.filter(|_| wait == Wait::Yes) {
@@ -442,12 +449,12 @@ fn destinations(inode: &OpenInode, runs: &[Run]) -> Option<Vec<Run>> {
     if runs.is_empty() || has_holes(runs) { None } else { inode.spare.assign(&inode.cache.read().extents, runs) }
 }
 
-/// Reduces a part of the padded data of a write, which begins at byte `start` of it, to a part of the original data.
-fn strip_padding(request: &WriteRequest, start: usize, data: &[u8]) -> (usize, Vec<u8>) {
+/// Reduces a part of the padded data of a write, which begins at byte `start` of it, to a part of the original data. `None` if it is all padding.
+fn strip_padding(request: &WriteRequest, start: usize, data: &[u8]) -> Option<(usize, Vec<u8>)> {
     let head_bytes = usize::from(request.padding.head_bytes);
     let from = start.max(head_bytes);
     let to = (start + data.len()).min(head_bytes + request.len as usize);
-    (from - head_bytes, data[from - start..to - start].to_vec())
+    (from < to).then(|| (from - head_bytes, data[from - start..to - start].to_vec()))
 }
 
 /// The next batch of completed writes, sorted so that those in one leaf follow each other.

@@ -1,4 +1,4 @@
-//! The data that applications have appended to one file, and that is not on the LUN yet. `appends.rs` has the rules.
+//! The data that applications have appended to one file or written into its holes, and that is not on the LUN yet. `appends.rs` has the rules.
 
 use crate::error::FsError;
 use crate::file::mirror::ring::BufferedEntry;
@@ -8,6 +8,7 @@ use luna_dlm::Threads;
 use luna_format::{BLOCK_BYTES, BLOCK_U64};
 use luna_lun::{AlignedBuf, Turn};
 use parking_lot::Mutex;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
@@ -16,14 +17,32 @@ const CHUNK_BYTES: usize = 1 << 20;
 /// With this much data, the replies wait until a chunk is written.
 const MAX_BUFFER_BYTES: usize = 8 << 20;
 
+/// Writes into holes are buffered from this one of an ascending series on. The random writes of a VM rarely get that far.
+const MIN_ASCENDING_WRITES: u32 = 4;
+
+/// Where a buffered write goes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::file) enum Place {
+    /// To the end of the file, because the handle has O_APPEND.
+    End,
+    /// To its offset, which is the end of the file or lies in the data that was appended before.
+    Tail,
+    /// To whole blocks inside the file that hold no data.
+    Holes,
+}
+
 /// A reply that waits until a chunk is written, or until it is clear that none will be.
 pub(in crate::file) type Delayed = Box<dyn FnOnce(Result<(), FsError>) + Send>;
 
-/// Data at the end of a file that is not on the LUN. Starts at a block boundary.
+/// Data of a file that is not on the LUN. Starts at a block boundary.
 #[derive(Default)]
 pub(in crate::file) struct Chunk {
-    /// Offset of the buffer in the file.
+    /// Offset of the buffer in the file. It does not apply to the bytes of `earlier`.
     pub(in crate::file) at: u64,
+    /// If the application has skipped holes: the ranges of blocks that the buffer begins with, in ascending order.
+    earlier: Vec<Range<u64>>,
+    /// The bytes of those ranges.
+    earlier_bytes: u64,
     pub(in crate::file) data: AlignedBuf,
     /// The bytes before this one are unknown: the file did not end at a block boundary.
     pub(in crate::file) from: usize,
@@ -37,11 +56,36 @@ pub(in crate::file) struct Chunk {
 impl Chunk {
     fn new(end: u64, data: AlignedBuf) -> Self {
         let from = (end % BLOCK_U64) as usize;
-        Self { at: end - from as u64, data, from, clean: from, len: from, entries: Vec::new() }
+        Self { at: end - from as u64, data, from, clean: from, len: from, ..Self::default() }
     }
 
     pub(in crate::file) fn end(&self) -> u64 {
         self.at + self.len as u64
+    }
+
+    /// The blocks of the file for which the buffer has data, in the order of that data.
+    pub(in crate::file) fn block_ranges(&self) -> impl Iterator<Item = Range<u64>> {
+        self.earlier.iter().cloned().chain([self.last_blocks()])
+    }
+
+    fn last_blocks(&self) -> Range<u64> {
+        (self.at + self.earlier_bytes) / BLOCK_U64..self.end().div_ceil(BLOCK_U64)
+    }
+
+    /// The offset of the first byte that is not on the LUN.
+    pub(in crate::file) fn dirty_from(&self) -> u64 {
+        self.earlier.first().map_or(self.at + self.clean as u64, |blocks| blocks.start * BLOCK_U64)
+    }
+
+    /// Moves the end of a buffer of whole blocks forward to `pos`, without adding data.
+    fn skip_to(&mut self, pos: u64) {
+        debug_assert!((self.end() | pos).is_multiple_of(BLOCK_U64) && self.clean == 0, "only whole blocks can precede a gap");
+        let blocks = self.last_blocks();
+        if !blocks.is_empty() {
+            self.earlier.push(blocks);
+        }
+        self.earlier_bytes = self.len as u64;
+        self.at = pos - self.earlier_bytes;
     }
 
     /// Number of bytes to write.
@@ -81,6 +125,7 @@ impl Chunk {
             clean,
             len: self.len - whole,
             entries,
+            ..Self::default()
         };
         let mut chunk = std::mem::replace(self, left);
         chunk.len = len;
@@ -92,6 +137,12 @@ impl Chunk {
 pub(in crate::file) struct State {
     /// `None`: the buffer is closed.
     pub(in crate::file) open: Option<Chunk>,
+    /// The open buffer is for [`Place::Holes`].
+    is_filling: bool,
+    /// Where the last write into holes has ended.
+    ascent_end: u64,
+    /// How many of those writes have ascended in a row.
+    ascending_writes: u32,
     /// A worker thread writes full chunks.
     is_writing: bool,
     /// Replies that wait until a chunk is written.
@@ -146,14 +197,22 @@ impl AppendBuffer {
         Suspension(self)
     }
 
+    /// Counts a write of `range` into holes. Returns whether it continues a series that is worth buffering.
+    pub(in crate::file) fn note_filling(&self, range: Range<u64>) -> bool {
+        let mut s = self.state.lock();
+        s.ascending_writes = if range.start >= s.ascent_end { s.ascending_writes.saturating_add(1) } else { 1 };
+        s.ascent_end = range.end;
+        s.ascending_writes >= MIN_ASCENDING_WRITES
+    }
+
     /// Copies data to the buffer and opens it if necessary. `appended` counts the bytes to write. `size` returns the file size while the
-    /// buffer is closed. Returns `None` if the data is not an append. The caller has shared access to `io_lock`. `record` adds the
+    /// buffer is closed. Returns `None` if the data does not continue the buffer. The caller has shared access to `io_lock`. `record` adds the
     /// entries of the ring, before any thread can write the data.
     pub(in crate::file) fn put(
         &self,
         io_lock: &IoLock,
         appended: &AtomicU64,
-        (pos, append): (u64, bool),
+        (pos, place): (u64, Place),
         data: &[u8],
         size: impl Fn() -> Option<u64>,
         record: impl FnOnce(&mut Vec<BufferedEntry>),
@@ -167,15 +226,26 @@ impl AppendBuffer {
                 return None;
             }
             // Now no other thread changes the size.
-            if size() != Some(pos) {
+            if !size().is_some_and(|size| if place == Place::Holes { pos + data.len() as u64 <= size } else { pos == size }) {
                 io_lock.end_appends();
                 return None;
             }
             s.open = Some(Chunk::new(pos, AlignedBuf::empty()));
+            s.is_filling = place == Place::Holes;
         }
+        let is_filling = s.is_filling;
         let open = s.open.as_mut()?;
-        if pos > open.end() || pos < open.at + open.from as u64 || append && pos != open.end() {
+        // The rest of a partial block is written as zeroes, which is right only at the end of the file. So the two kinds never mix.
+        let continues = match place {
+            Place::End => !is_filling && pos == open.end(),
+            Place::Tail => !is_filling && (open.at + open.from as u64..=open.end()).contains(&pos),
+            Place::Holes => is_filling && pos >= open.end(),
+        };
+        if !continues {
             return None;
+        }
+        if pos > open.end() {
+            open.skip_to(pos);
         }
         // Count the bytes before another thread can write them and subtract them.
         appended.fetch_add(open.put(pos, data), Ordering::AcqRel);
@@ -234,6 +304,8 @@ impl AppendBuffer {
     pub(in crate::file) fn close(&self, s: &mut State, io_lock: &IoLock) -> u64 {
         let Some(open) = s.open.take() else { return 0 };
         self.end.store(0, Ordering::Release);
+        // Whatever has needed the file had to wait for the buffer, and may well come again.
+        s.ascending_writes = 0;
         io_lock.end_appends();
         open.dirty()
     }

@@ -1,5 +1,7 @@
 //! Buffered appends: an application that extends a file gets its reply before the data is on the LUN. `cp`, `tar`, `dd` and logs write in
-//! this way, and would otherwise wait for the LUN with each write(2).
+//! this way, and would otherwise wait for the LUN with each write(2). So do `qemu-img convert` and `qmrestore`, except that their file has its full
+//! size from the start. Their ascending writes into its holes count as appends too, even if they skip some. Those of a handle that has flushed
+//! do not: it may be that of a running guest, all of whose I/O would wait behind the buffer if the LUN became full.
 //!
 //! The data is collected in the append buffer of the file. It is written when a chunk is full, at fsync, at the last close, after a second,
 //! and before any other use of the file.
@@ -20,7 +22,6 @@
 
 use crate::error::FsError;
 use crate::file::allocation::allocate::{convert_runs, grow_inode};
-use crate::file::blocks_of;
 use crate::file::io::FileIo;
 use crate::file::mirror::recording::GivenUp;
 use crate::file::open::io_lock::{ExclusiveGuard, SharedGuard};
@@ -33,7 +34,7 @@ use crate::metadata::{inode, lock_names};
 use crate::volume::{SPACE_RETRY_INTERVAL, Wait};
 use luna_dlm::Mode;
 use luna_format::{BLOCK_BYTES, BLOCK_U64};
-use luna_lun::{AlignedBuf, Durability};
+use luna_lun::AlignedBuf;
 use parking_lot::MutexGuard;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -117,7 +118,7 @@ impl FileIo {
     /// Closes the append buffer without writing it, unless it has unwritten data before `from`.
     fn discard_buffer(&self, inode: &OpenInode, writer: &mut Writer, from: u64) -> bool {
         let mut s = inode.appends.state.lock();
-        if writer.chunk.iter().chain(&s.open).any(|chunk| chunk.at + (chunk.clean as u64) < from) {
+        if writer.chunk.iter().chain(&s.open).any(|chunk| chunk.dirty_from() < from) {
             return false;
         }
         writer.chunk.iter_mut().chain(&mut s.open).for_each(|chunk| self.release_buffered(inode, &mut chunk.entries));
@@ -200,8 +201,12 @@ impl FileIo {
         let ino = inode.ino;
         let end = chunk.end();
         let access = InodeAccess::Borrowed;
-        let (first, last) = blocks_of(chunk.at, chunk.len as u64);
-        let Some((runs, _)) = self.transact(inode, &access, wait, |tx| extent::map_all(tx, ino, first, last))? else { return Ok(false) };
+        let mut runs = Vec::new();
+        for blocks in chunk.block_ranges() {
+            let mapped = self.transact(inode, &access, wait, |tx| extent::map_all(tx, ino, blocks.start, blocks.end))?;
+            let Some((mapped, _)) = mapped else { return Ok(false) };
+            runs.extend(mapped);
+        }
         if runs.iter().any(|r| r.kind.write_target().is_none()) {
             return Err(FsError::Damaged { ino, what: "blocks of appended data are not allocated" });
         }
@@ -212,19 +217,24 @@ impl FileIo {
             self.volume.disk.read_at(block.bytes_mut(), at * BLOCK_U64)?;
             chunk.data.bytes_mut()[..chunk.from].copy_from_slice(&block.bytes()[..chunk.from]);
         }
-        let upto = ((last - first) * BLOCK_U64) as usize;
+        let upto = chunk.len.next_multiple_of(BLOCK_BYTES);
         chunk.data.bytes_mut()[chunk.len..upto].fill(0);
-        self.write_runs(ino, &runs, &chunk.data.bytes()[..upto], Durability::Plain)?;
-        for runs in runs.chunks(MAX_RUNS_PER_STEP) {
-            let upto = runs.last().map_or(end, |r| ((r.logical + r.len) * BLOCK_U64).min(end));
+        self.write_runs_concurrently(ino, &runs, &chunk.data.bytes()[..upto])?;
+        let limit = self.transaction_limit();
+        let mut rest = &runs[..];
+        while !rest.is_empty() {
             let ran = self.transact(inode, &access, wait, |tx| {
-                convert_runs(tx, ino, runs)?;
+                let mut count = 0;
+                while count < rest.len().min(MAX_RUNS_PER_STEP) && (count == 0 || tx.changed() < limit) {
+                    convert_runs(tx, ino, &rest[count..=count])?;
+                    count += 1;
+                }
+                let last = rest[count - 1];
                 // The time of the write was recorded when it was buffered, and an application may have set another one since.
-                grow_inode(tx, ino, Some(upto))
+                grow_inode(tx, ino, Some(((last.logical + last.len) * BLOCK_U64).min(end))).map(|()| count)
             })?;
-            if ran.is_none() {
-                return Ok(false);
-            }
+            let Some((count, _)) = ran else { return Ok(false) };
+            rest = &rest[count..];
         }
         Ok(true)
     }

@@ -1,7 +1,9 @@
 //! Locks on the blocks of one file, between the writes of this host. They let a write fill the rest of a block without locking the whole file.
 //!
 //! A write locks the blocks that it covers completely in shared mode, and those that it covers in part exclusively. So only writes that meet in
-//! a partial block wait for each other. Nothing blocks here: a write that meets a conflict leaves a job, which runs when that lock is released.
+//! a partial block wait for each other. The stretch that a log prepares (`log_ahead.rs`) is locked exclusively too.
+//!
+//! Nothing blocks here: a write that meets a conflict leaves a job, which runs when that lock is released.
 //! A later write may overtake it, so that sequential writes, each of which shares a block with the next, take two turns instead of one each.
 //!
 //! Invariants:
@@ -24,17 +26,23 @@ pub(super) struct Claim {
     blocks: Range<u64>,
     /// The first and the last block, if the write covers them only in part.
     partial: [Option<u64>; 2],
+    /// The last ones of `blocks`, which the write only prepares.
+    stretch: Range<u64>,
 }
 
 impl Claim {
     pub(super) fn of(request: &WriteRequest) -> Self {
         let (first, end) = request.blocks();
         let partial = [request.offset, request.end()].map(|edge| (!edge.is_multiple_of(BLOCK_U64)).then_some(edge / BLOCK_U64));
-        Self { blocks: first..end, partial }
+        Self { blocks: first..end, partial, stretch: end..end }
     }
 
     fn partial_blocks(&self) -> impl Iterator<Item = u64> {
         self.partial.into_iter().flatten()
+    }
+
+    fn overlaps(&self, blocks: &Range<u64>) -> bool {
+        self.blocks.start < blocks.end && blocks.start < self.blocks.end
     }
 }
 
@@ -108,12 +116,25 @@ impl BlockLocks {
 
     /// Whether the mapping of one of these blocks may come from a write that called [`BlockGuard::mark_unjournaled`].
     pub(super) fn has_unjournaled(&self, blocks: Range<u64>) -> bool {
-        let overlaps = |holder: &Holder| holder.claim.blocks.start < blocks.end && blocks.start < holder.claim.blocks.end;
-        self.unjournaled() > 0 && self.table.lock().holders.iter().any(|holder| holder.is_unjournaled && overlaps(holder))
+        self.unjournaled() > 0 && self.table.lock().holders.iter().any(|holder| holder.is_unjournaled && holder.claim.overlaps(&blocks))
     }
 }
 
 impl BlockGuard {
+    /// Also locks the following blocks up to `end`, exclusively. Fails if another write has any of them.
+    pub(super) fn try_extend(&self, end: u64) -> bool {
+        let mut table = self.locks.table.lock();
+        let stretch = table.holders[self.index].claim.blocks.end..end;
+        if table.holders.iter().any(|holder| holder.claim.overlaps(&stretch)) {
+            return false;
+        }
+        table.exclusive.extend(stretch.clone().map(|block| (block, self.index)));
+        let claim = &mut table.holders[self.index].claim;
+        claim.blocks.end = end;
+        claim.stretch = stretch;
+        true
+    }
+
     /// The holder is about to change the mapping in a transaction that no fsync waits for (`write_through.rs`).
     pub(super) fn mark_unjournaled(&self) {
         if !std::mem::replace(&mut self.locks.table.lock().holders[self.index].is_unjournaled, true) {
@@ -126,7 +147,7 @@ impl Drop for BlockGuard {
     fn drop(&mut self) {
         let mut table = self.locks.table.lock();
         let holder = std::mem::take(&mut table.holders[self.index]);
-        for block in holder.claim.partial_blocks() {
+        for block in holder.claim.partial_blocks().chain(holder.claim.stretch.clone()) {
             table.exclusive.remove(&block);
         }
         table.unused.push(self.index);

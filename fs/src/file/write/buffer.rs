@@ -1,14 +1,14 @@
 //! Copies a write into the append buffer of its file (`file/write/appends.rs`). Never blocks.
 
 use super::pending::{PendingWrite, WriteReply};
-use super::plan::is_for_buffer;
+use super::plan::{may_be_buffered, place_in_buffer};
 use super::request::WriteRequest;
 use crate::error::FsError;
 use crate::file::blocks_of;
 use crate::file::io::FileIo;
 use crate::file::open::open_inode::OpenInode;
 use crate::file::pages::{InodeAccess, PageUse};
-use crate::file::write::append_buffer::PutResult;
+use crate::file::write::append_buffer::{Place, PutResult};
 use crate::metadata::rule::Rule;
 use crate::volume::{Ticket, Wait};
 use luna_dlm::Mode;
@@ -20,7 +20,19 @@ use std::sync::atomic::Ordering;
 const MAX_BUFFERED_BYTES: u64 = 256 << 20;
 
 impl FileIo {
-    /// Allocates the blocks and copies the data, if the write is an append and every lock and block that it needs is available.
+    /// Whether a write of whole blocks inside the file replaces no data, and is part of an ascending series of such writes. The holes that the
+    /// series skips need new leaves after the reply, so the volume must have room for them.
+    fn continues_filling(&self, inode: &OpenInode, request: &WriteRequest) -> bool {
+        if request.is_from_flusher || inode.is_attached() {
+            return false;
+        }
+        let (first, end) = request.blocks();
+        let is_empty =
+            Self::cached_mapping(inode, first, end).is_some_and(|mapping| mapping.runs().iter().all(|run| run.kind.data().is_none()));
+        is_empty && inode.appends.note_filling(request.offset..request.end()) && self.volume.has_space_to_spare()
+    }
+
+    /// Allocates the blocks and copies the data, if the write suits the buffer and every lock and block that it needs is available.
     pub(super) fn try_buffer(
         &self,
         inode: &Arc<OpenInode>,
@@ -28,23 +40,26 @@ impl FileIo {
         data: &[u8],
         ticket: &Ticket,
     ) -> Option<(InodeAccess, PutResult)> {
-        let cached_size =
-            || Some(inode.cache.read()).filter(|c| c.loaded && self.unbuffered_reasons.load(Ordering::Acquire) == 0).map(|c| c.size);
-        let end = || match inode.appends.end() {
-            0 => cached_size().map(|size| (size, false)),
-            end => Some((end, true)),
+        if !may_be_buffered(request) {
+            return None;
+        }
+        let loaded_size = || Some(inode.cache.read()).filter(|cache| cache.loaded).map(|cache| cache.size);
+        let first_guess = match loaded_size() {
+            Some(size) => place_in_buffer(request, size, inode.appends.end())?,
+            None => Place::Tail,
         };
-        if !is_for_buffer(request, end) {
+        if first_guess == Place::Holes && !self.continues_filling(inode, request) {
             return None;
         }
         let access = inode.try_access(Mode::Ex, PageUse::None).filter(|_| self.is_marked_for_write(inode))?;
         let _no_pages = inode.pages.try_direct_write()?;
         let _io_guard = inode.io_lock.try_lock_to_append()?;
         self.volume.check_active().ok()?;
-        let end = match end() {
-            Some((end, _)) => end,
-            None => self.map_range(inode, &access, 0, 1).ok()?.size,
-        };
+        // The size grows before the buffer closes, so it is read second.
+        let buffer_end = inode.appends.end();
+        let size = loaded_size().or_else(|| Some(self.map_range(inode, &access, 0, 1).ok()?.size))?;
+        let place = place_in_buffer(request, size, buffer_end).filter(|place| *place != Place::Holes || first_guess == Place::Holes)?;
+        let end = size.max(buffer_end);
         let pos = if request.append { end } else { request.offset };
         let write_end = pos.checked_add(data.len() as u64).filter(|write_end| *write_end <= MAX_SIZE)?;
         if self.appended.load(Ordering::Acquire) > MAX_BUFFERED_BYTES {
@@ -66,7 +81,8 @@ impl FileIo {
             return None;
         }
         inode.note_write(self.volume.now_ns());
-        let put = self.put_and_record(inode, (pos, request.append), data, cached_size)?;
+        let size_if_allowed = || loaded_size().filter(|_| self.unbuffered_reasons.load(Ordering::Acquire) == 0);
+        let put = self.put_and_record(inode, (pos, place), data, size_if_allowed)?;
         Some((access, put))
     }
 
@@ -74,18 +90,18 @@ impl FileIo {
     fn put_and_record(
         &self,
         inode: &OpenInode,
-        (pos, append): (u64, bool),
+        (pos, place): (u64, Place),
         data: &[u8],
         size: impl Fn() -> Option<u64>,
     ) -> Option<PutResult> {
         let Some(mirror) = self.mirror.get() else {
-            return inode.appends.put(&inode.io_lock, &self.appended, (pos, append), data, size, |_| ());
+            return inode.appends.put(&inode.io_lock, &self.appended, (pos, place), data, size, |_| ());
         };
         if inode.is_attached() {
             return None;
         }
         let mut draft = Some(mirror.ring.draft_buffered(pos, data)?);
-        let put = inode.appends.put(&inode.io_lock, &self.appended, (pos, append), data, size, |entries| {
+        let put = inode.appends.put(&inode.io_lock, &self.appended, (pos, place), data, size, |entries| {
             if let Some(draft) = draft.take() {
                 entries.extend(mirror.ring.publish_buffered(draft, self.origin_of_change(inode)));
             }

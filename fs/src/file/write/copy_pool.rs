@@ -94,6 +94,16 @@ impl CopyPool {
         (bytes >= MIN_ADMITTED_BYTES).then(|| self.admit_within(bytes, MAX_WAIT, before_waiting))
     }
 
+    /// Admits optional work if it fits within the limit now.
+    pub(in crate::file) fn try_admit(self: &Arc<Self>, bytes: usize) -> Option<Admission> {
+        let mut admitted = self.admitted.lock();
+        if admitted.bytes + bytes > self.max_bytes() {
+            return None;
+        }
+        admitted.bytes += bytes;
+        Some(Admission { pool: Arc::clone(self), bytes, generation: admitted.generation })
+    }
+
     fn admit_within(self: &Arc<Self>, bytes: usize, max_wait: Duration, before_waiting: impl FnOnce()) -> Admission {
         let is_full = |admitted: &mut Admitted| admitted.bytes + bytes > self.max_bytes();
         let mut admitted = self.admitted.lock();

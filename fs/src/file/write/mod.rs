@@ -1,5 +1,5 @@
 //! The write path. `plan.rs` classifies a request, and each kind of write has an executor: `buffer.rs`, `overwrite.rs`, `allocating.rs`
-//! (after `partial.rs`), `zeroes.rs` or `exclusive.rs`. This file moves a write from stage to stage until an executor can run.
+//! (after `log_ahead.rs` and `partial.rs`), `zeroes.rs` or `exclusive.rs`. This file moves a write from stage to stage until an executor can run.
 //!
 //! Invariants:
 //! - An extent is marked as written only after the LUN has completed the write of its data (R9). Otherwise a crash would show old data.
@@ -20,6 +20,8 @@ pub(super) mod copy_pool;
 mod exclusive;
 mod guest;
 pub(super) mod lease;
+mod leaves;
+mod log_ahead;
 mod overwrite;
 mod partial;
 pub(super) mod payload;
@@ -106,6 +108,8 @@ impl FileIo {
             append,
             sync,
             direct: flags.direct,
+            is_direct_now: options.direct,
+            is_from_flusher: file.has_flushed.load(Ordering::Relaxed),
             is_writeback,
             keeps_size: is_writeback,
             kill_priv,

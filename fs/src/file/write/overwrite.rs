@@ -2,7 +2,7 @@
 
 use super::pending::{LockedWrite, WriteReply};
 use super::request::WriteRequest;
-use crate::error::FsError;
+use crate::error::{Fetch, FsError};
 use crate::file::extent_cache::Coverage;
 use crate::file::io::FileIo;
 use crate::file::open::mapping::FileMapping;
@@ -61,7 +61,7 @@ impl FileIo {
             );
         }
         let inode = Arc::clone(inode);
-        self.submit_runs(ino, &mapping.runs(), (write.request.offset, data.bytes()), durability, move |result| match result {
+        self.submit_runs(ino, (&mapping.runs(), None), (write.request.offset, data.bytes()), durability, move |result| match result {
             Ok(rest) if !rest.is_empty() => io.write_rest(&inode, write.access().for_wait(), write.request, rest, Box::new(write.reply)),
             result => write.finish(result.map(drop)),
         });
@@ -107,11 +107,11 @@ impl FileIo {
     }
 
     /// Submits `data`, which belongs at `offset` of file `ino`, to its allocated runs. Calls `done` after the last completion, with the parts
-    /// whose wait for space was canceled.
+    /// whose wait for space was canceled. `leaf` is read into the cache in the same round trip.
     pub(super) fn submit_runs(
         self: &Arc<Self>,
         ino: Ino,
-        runs: &[Run],
+        (runs, leaf): (&[Run], Option<Fetch>),
         (offset, data): (u64, &[u8]),
         durability: Durability,
         done: impl FnOnce(Result<Parts, FsError>) + Send + 'static,
@@ -124,7 +124,7 @@ impl FileIo {
         );
         let io = Arc::clone(self);
         self.in_flight.fetch_add(1, Ordering::AcqRel);
-        let join = Join::new(runs.len(), move |result| {
+        let join = Join::new(runs.len() + usize::from(leaf.is_some()), move |result| {
             if durability == Durability::Plain || result.is_err() {
                 io.volume.note_data_write_of(ino);
             }
@@ -132,6 +132,9 @@ impl FileIo {
             // An unmount waits for this counter, and then for the job that `done` may have started.
             io.in_flight.fetch_sub(1, Ordering::AcqRel);
         });
+        if let Some(leaf) = leaf {
+            self.submit_leaf_read(ino, leaf, join.part(0));
+        }
         for (at, part) in divide(runs, offset, data.len()) {
             self.queue.write(ino, at, &data[part.clone()], durability, join.part(part.start));
         }

@@ -13,6 +13,7 @@ use crate::volume::{Needs, Ticket};
 use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU32};
 
 /// Receives the number of bytes written, or an error.
 pub(crate) trait WriteReply: FnOnce(Result<u32, FsError>) + Send + 'static {}
@@ -136,4 +137,8 @@ pub(crate) struct AllocatingWrites {
     pub(super) unconverted: WaitingWrites<(AllocatingWrite, Vec<Run>)>,
     /// Locks that the last allocation needed.
     pub(super) needs: Mutex<Needs>,
+    /// The next stretch of a log could not be read, so later commits do not wait for the same error (`log_ahead.rs`).
+    pub(super) has_failed_stretch: AtomicBool,
+    /// How many of the next writes look for their leaf before they submit their data (`leaves.rs`).
+    pub(super) leaf_lookups_left: AtomicU32,
 }

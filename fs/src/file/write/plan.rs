@@ -2,7 +2,7 @@
 //!
 //! | the write, and what is known under its locks | plan | inode lock, I/O lock |
 //! |---|---|---|
-//! | application data at the end of the file or in its append buffer; not synchronous, not O_DIRECT | [`is_for_buffer`] | EX, append |
+//! | application data at the end of the file, in its append buffer, or ascending in its holes; not synchronous, not O_DIRECT | [`place_in_buffer`] | EX, append |
 //! | whole blocks or sectors, all written, inside the size, no set-id bits to clear | `Submit`, `Overwrite` | CW or EX, shared |
 //! | only zeroes for an attached image, inside the size, no whole block inherited | `SkipHoles` | CW or EX, shared |
 //! | as above, but some whole blocks are inherited | `PunchInherited` | EX, shared |
@@ -11,6 +11,7 @@
 //! | everything else | `Exclusive` | EX, exclusive |
 //! | the write needs a stronger lock, or a thread that may block | `Later` | |
 
+use super::append_buffer::Place;
 use super::request::WriteRequest;
 use crate::file::extent_cache::{Coverage, clip};
 use crate::file::open::mapping::FileMapping;
@@ -67,11 +68,23 @@ pub(super) enum Plan {
     Later,
 }
 
-/// Whether to offer a write to the append buffer, before the write takes any lock. `end` returns the size of the file including buffered
-/// data and whether a buffer is open, or `None` if the size is unknown.
-pub(super) fn is_for_buffer(request: &WriteRequest, end: impl FnOnce() -> Option<(u64, bool)>) -> bool {
-    let fits = |(end, is_open)| request.offset == end || is_open && request.offset < end;
-    !(request.sync || request.is_writeback || request.direct) && (request.append || end().is_none_or(fits))
+/// Whether the application accepts a reply before the data is on the LUN.
+pub(super) fn may_be_buffered(request: &WriteRequest) -> bool {
+    !(request.sync || request.is_writeback || request.direct || request.is_direct_now)
+}
+
+/// Where in the append buffer such a write could go. `size` is that of the inode, and `buffer_end` is 0 if the buffer is closed.
+pub(super) fn place_in_buffer(request: &WriteRequest, size: u64, buffer_end: u64) -> Option<Place> {
+    let has_open_tail = buffer_end > 0 && buffer_end >= size;
+    if request.append {
+        Some(Place::End)
+    } else if request.has_whole_blocks() && request.end() <= size {
+        Some(Place::Holes)
+    } else if request.offset == size.max(buffer_end) || has_open_tail && request.offset < buffer_end {
+        Some(Place::Tail)
+    } else {
+        None
+    }
 }
 
 pub(super) fn plan(request: &WriteRequest, known: &Known<'_>) -> Plan {

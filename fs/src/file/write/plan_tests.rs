@@ -1,7 +1,8 @@
 //! One test for each row of the table in `plan.rs`.
 
+use super::append_buffer::Place;
 use super::plan::Plan::{AllocatingWrite, Exclusive, FillHoles, Later, Overwrite, PunchInherited, SkipHoles, Submit};
-use super::plan::{Known, Plan, Stage, is_for_buffer, plan};
+use super::plan::{Known, Plan, Stage, may_be_buffered, place_in_buffer, plan};
 use super::request::WriteRequest;
 use crate::file::extent_cache::Coverage;
 use crate::file::open::mapping::FileMapping;
@@ -39,13 +40,16 @@ fn set_sectors(request: &mut WriteRequest, len: u32) {
 #[test]
 fn data_at_the_end_is_buffered() {
     let at = |offset| WriteRequest { offset, ..WriteRequest::default() };
-    assert_eq!([9, 10, 11].map(|offset| is_for_buffer(&at(offset), || Some((10, false)))), [false, true, false]);
-    assert_eq!([9, 10, 11].map(|offset| is_for_buffer(&at(offset), || Some((10, true)))), [true, true, false]);
-    assert!(is_for_buffer(&at(11), || None) && is_for_buffer(&WriteRequest { append: true, ..at(0) }, || Some((10, false))));
+    assert_eq!([9, 10, 11].map(|offset| place_in_buffer(&at(offset), 10, 0)), [None, Some(Place::Tail), None]);
+    assert_eq!([9, 10, 11].map(|offset| place_in_buffer(&at(offset), 4, 10)), [Some(Place::Tail), Some(Place::Tail), None]);
+    assert_eq!(place_in_buffer(&WriteRequest { append: true, ..at(0) }, 10, 0), Some(Place::End));
+    let places = [4096, 4000].map(|len| place_in_buffer(&WriteRequest { len, ..at(4096) }, 8192, 4096));
+    assert_eq!(places, [Some(Place::Holes), None], "a buffer inside the file takes only whole blocks");
+    assert!(may_be_buffered(&at(0)));
     for other in
         [WriteRequest { sync: true, ..at(0) }, WriteRequest { is_writeback: true, ..at(0) }, WriteRequest { direct: true, ..at(0) }]
     {
-        assert!(!is_for_buffer(&other, || None), "{other:?}");
+        assert!(!may_be_buffered(&other), "{other:?}");
     }
 }
 

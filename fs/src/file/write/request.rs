@@ -18,6 +18,8 @@ pub struct WriteOptions {
     pub kill_priv: bool,
     /// The write is durable when it returns (RWF_DSYNC), even if the handle was opened without O_SYNC.
     pub sync: bool,
+    /// The handle has O_DIRECT now, which fcntl(2) may have set after open(2).
+    pub direct: bool,
     /// Whether the handle has O_APPEND now, since fcntl(2) can change the flag. With `None`, the flag from open(2) applies.
     pub append: Option<bool>,
 }
@@ -26,7 +28,8 @@ pub struct WriteOptions {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(in crate::file) struct Padding {
     pub(in crate::file) head_bytes: u16,
-    pub(in crate::file) tail_bytes: u16,
+    /// Includes the next stretch of a log (`log_ahead.rs`).
+    pub(in crate::file) tail_bytes: u32,
     /// Some of them were copied from a shared block.
     pub(in crate::file) is_inherited: bool,
 }
@@ -39,6 +42,10 @@ pub(in crate::file) struct WriteRequest {
     pub(in crate::file) append: bool,
     pub(in crate::file) sync: bool,
     pub(in crate::file) direct: bool,
+    /// See [`WriteOptions::direct`]. The locks and the page cache follow the flag of open(2).
+    pub(in crate::file) is_direct_now: bool,
+    /// The handle has been used for fsync(2), as that of a VM or a container is, and that of an import is not.
+    pub(in crate::file) is_from_flusher: bool,
     pub(in crate::file) is_writeback: bool,
     pub(in crate::file) kill_priv: bool,
     /// The write repeats one that has removed no privileges. The file may have been given some since.
@@ -93,9 +100,9 @@ impl WriteRequest {
         self.offset - u64::from(self.padding.head_bytes)
     }
 
-    /// The first block of the write, and the block after its last one.
+    /// The first block of the write, and the block after its last one, including the padding.
     pub(in crate::file) fn blocks(&self) -> (u64, u64) {
-        blocks_of(self.offset, u64::from(self.len))
+        blocks_of(self.offset, u64::from(self.len) + u64::from(self.padding.tail_bytes))
     }
 
     /// The block after the last one that the write touches.

@@ -28,7 +28,7 @@ pub(crate) use compact::Compaction;
 pub use compare::{Change, compare, list_data, same_until};
 pub(crate) use staging::{RELOCATION, SPARE, allocate_fitted, allocate_spare, blank_inherited, move_data, prepare_fitted, stage_all};
 pub use staging::{adopt, stage, write_targets};
-pub(crate) use tree::expect_neighbors;
+pub(crate) use tree::{expect_neighbors, missing_leaves};
 
 use crate::error::{FsError, Step, Stop};
 use crate::metadata::transaction::{Effect, MAX_CHANGED_BLOCKS, Tx};

@@ -11,7 +11,7 @@
 //! [`super::check_block`] checks each node when it enters the cache. Levels and bounds can only be checked on the path
 //! from the root.
 
-use crate::error::{FsError, Step, Stop};
+use crate::error::{Fetch, FsError, Step, Stop};
 use crate::metadata::rule::Rule;
 use crate::metadata::transaction::Tx;
 use crate::metadata::version::Version;
@@ -232,6 +232,23 @@ pub(crate) fn expect_neighbors(tx: &mut Tx<'_>, ino: Ino, logical: u64) -> Step<
     let group = entries.chunks(group_size).nth(position / group_size).unwrap_or_default();
     tx.ahead = group.iter().map(|entry| version.node(entry.child)).collect();
     Ok(group.iter().filter(|entry| !tx.meta.lacks(&version.node(entry.child))).map(|entry| entry.key).collect())
+}
+
+/// The leaves for these logical blocks that are not cached, or the first missing node on the way to each.
+pub(crate) fn missing_leaves(tx: &mut Tx<'_>, ino: Ino, blocks: impl Iterator<Item = u64>) -> Vec<Fetch> {
+    let Ok(fields) = inode::get(tx, ino) else { return Vec::new() };
+    let version = Version::of(ino, &fields);
+    let mut nodes = BTreeSet::new();
+    for logical in blocks {
+        match find_leaf(tx, ino, &fields, logical) {
+            Ok(leaf) if !leaf.path.is_empty() => nodes.insert(leaf.block),
+            Err(Stop::Block(node)) => nodes.insert(node.block),
+            _ => continue,
+        };
+    }
+    // A node that this transaction has created is not on the LUN.
+    let stored = nodes.into_iter().filter(|node| !tx.staged.contains_key(node));
+    stored.map(|node| version.node(node)).filter(|fetch| tx.meta.lacks(fetch)).collect()
 }
 
 /// Returns a copy of the leaf for `logical`. Needs EX.

@@ -8,7 +8,7 @@ use super::oracle::names::{Got, Op};
 use super::report::{JobReport, VersionReport};
 use super::runtime::SimRuntime;
 use super::sim_disk::SimDisk;
-use super::work::{Call, Work, beside, choose, choose_maintenance, choose_version};
+use super::work::{Call, Work, beside, choose, choose_maintenance, choose_version, streams};
 use crate::Broken;
 use crate::world::World;
 use crate::world::event::{Fallible, HostEvent};
@@ -349,6 +349,10 @@ impl World {
         {
             let is_defragmenting = matches!(all[0], Work::Defrag(_));
             all.extend((0..self.rng.usize(1..4)).map(|_| beside(&mut self.rng, file, is_defragmenting)));
+        }
+        if self.setup.streams && !files.is_empty() && self.rng.u8(0..3) == 0 {
+            let file = files[self.rng.usize(0..files.len())];
+            all = streams(&mut self.rng, file);
         }
         for work in all {
             self.add_to_trace(i, 7, format!("{work:?}").as_bytes());

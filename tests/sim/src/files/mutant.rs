@@ -23,6 +23,7 @@ pub(super) fn apply_after_step(broken: Broken, fs: &Fs, disk: &SimDisk) {
         Broken::ReusesFreedBlocksAtOnce => fs.volume.forget_freed(),
         Broken::AnswersBeforeTheMap => fs.disable_rule(Rule::ReplyAfterMapping),
         Broken::PadsWithoutLocks => fs.disable_rule(Rule::LockPartialBlocks),
+        Broken::PreparesWithoutLocks => fs.disable_rule(Rule::LockPreparedBlocks),
         Broken::WritesThroughOnlyData => fs.disable_rule(Rule::JournalWriteThrough),
         Broken::KeepsAppends => fs.disable_rule(Rule::FlushAppendsOnRelease),
         Broken::SyncsNoAppends => fs.disable_rule(Rule::FlushAppendsOnFsync),

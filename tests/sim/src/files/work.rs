@@ -146,6 +146,28 @@ pub(crate) fn beside(rng: &mut Rng, file: Ino, is_defragmenting: bool) -> Work {
     }
 }
 
+/// Programs that run together: one writes an image in ascending order, as a log or as an import, and another changes blocks ahead of it.
+pub(crate) fn streams(rng: &mut Rng, file: Ino) -> Vec<Work> {
+    let block = |n: usize| Call::Write(n * 8, n * 8 + 8);
+    // Without the first call, the file may have data that it shares with a snapshot.
+    let mut calls = [Call::Truncate(0), Call::Truncate(CELLS)][rng.usize(0..2)..].to_vec();
+    let is_log = rng.u8(0..3) > 0;
+    if is_log {
+        calls.extend((0..rng.usize(5..CELLS / 8)).flat_map(|n| [block(n), Call::Fsync]));
+    } else {
+        calls.extend((0..CELLS / 8).filter(|_| rng.u8(0..4) > 0).map(block));
+        calls.push(if rng.bool() { Call::Fsync } else { Call::Pause(rng.u64(1..200)) });
+    }
+    let mut others = Vec::new();
+    for _ in 0..6 {
+        let n = rng.usize(5..CELLS / 8);
+        others.extend([Call::Pause(rng.u64(1..12)), if rng.u8(0..5) == 0 { Call::Punch(n * 8, n * 8 + 8) } else { block(n) }]);
+    }
+    others.extend([Call::Pause(rng.u64(1..40)), Call::Read(0, CELLS)]);
+    let direct = libc::O_RDWR | libc::O_DIRECT;
+    vec![Work::Session(file, if is_log { direct } else { libc::O_RDWR }, calls), Work::Session(file, direct, others)]
+}
+
 /// The calls of a program that uses an attached disk. `is_gentle`: only whole blocks, and no holes. The other calls often end a shortcut.
 pub(super) fn device_calls(rng: &mut Rng, is_gentle: bool) -> Vec<Call> {
     let mut calls = Vec::new();

@@ -52,6 +52,22 @@ fn versions_keep_their_content() {
     runs.expect_average("defragmentations", 1.0, |stats| stats.defrags);
 }
 
+fn with_streams(seed: u64) -> Setup {
+    Setup { streams: true, ..with_versions(seed) }
+}
+
+/// Logs whose next stretch is prepared, and buffered imports, beside writes, discards and snapshots, with all faults.
+#[test]
+fn logs_and_imports_change_nothing_else() {
+    explore(10, |seed| expect_no_violation(with_streams(seed)).files).expect_average("versions", 1.0, |stats| stats.versions);
+}
+
+#[test]
+fn a_log_that_prepares_without_locks_is_noticed() {
+    let violation = first_violation_of(with_streams, Broken::PreparesWithoutLocks, 1, 100);
+    assert!(!violation.contains("progress"), "{violation}");
+}
+
 fn with_maintenance(seed: u64) -> Setup {
     Setup { maintenance: true, ..with_versions(seed) }
 }

@@ -145,8 +145,8 @@ fn small_cache(status: &Status, _: &str) -> Vec<Problem> {
     let Some(files) = files.filter(|files| files.cache_lasting_miss_percent > 0) else { return Vec::new() };
     let percent = files.cache_lasting_miss_percent;
     let why = format!("the cache is too small for the images on this host: {percent} % of their I/O has to read the extent tree first");
-    // Extent maps get half of a fixed cache, so this at least doubles their share.
-    let gib = (4 * files.cache_extent_bytes).max(2 * files.cache_budget_bytes).div_ceil(1 << 30);
+    // Extent maps get half of a fixed cache and metadata a quarter, so this at least doubles both shares.
+    let gib = (4 * files.cache_extent_bytes).max(8 * files.cache_metadata_bytes).max(2 * files.cache_budget_bytes).div_ceil(1 << 30);
     let action =
         format!("move some VMs to another host or, if this one has memory to spare, mount the volume with the option cache={gib}G");
     problem(Kind::CacheTooSmall, Health::Ok, why, action)
