@@ -162,7 +162,7 @@ bench-csi: setup-test-all
 # Compares Luna with LVM, qcow2, OCFS2 and GFS2 behind QEMU, then measures attached images on iSCSI (docs/reference/performance.md).
 # With options, such as BENCH_SAN="--quick --lanes 4", only the first part runs. LUNA_BIN names another binary.
 bench-san: setup-test-all
-	[ -n "$(LUNA_BIN)" ] || cargo build --release --locked -p luna
+	[ -n "$(LUNA_BIN)" ] || cargo build --release --locked -p luna -p luna-bench
 	tests/bench/guest/run.sh $(BENCH_SAN)
 	[ -n "$(BENCH_SAN)" ] || $(SUMMARY) tests/san/bench.sh
 

@@ -30,6 +30,8 @@ INSTRUCTION_ROWS = {
     "thin-1m": "1 MiB write to a thin image",
     "snapshot-1m": "1 MiB write after a snapshot",
     "commit": "overwrite and flush",
+    "large-read": "100 GiB: 4 KiB read, depth 32",
+    "large-write": "100 GiB: 4 KiB write after a snapshot, depth 32",
 }
 # The key is the row and the index of its stream.
 LATENCY_ROWS = {
@@ -59,6 +61,11 @@ LATENCY_ROWS = {
     ("convert", 0): "`qemu-img convert` of 32 MiB",
     ("copy", 0): "`cp` of that image",
     ("delete", 0): "`rm` of the copy",
+    ("large-log", 0): "100 GiB: sequential write and flush",
+    ("large-commit", 0): "100 GiB: random write and flush",
+    ("large-database", 0): "100 GiB, database: commit",
+    ("large-database", 1): "100 GiB, database: write",
+    ("large-database", 2): "100 GiB, database: read",
 }
 
 
@@ -80,7 +87,7 @@ class Report:
                     self.samples[subject, row].append(Sample(**json.loads(text)))
                 case ["finished", kernel]:
                     self.kernel = kernel
-        self.subjects = [subject for subject in SUBJECTS if (subject, "read-4k-1") in self.samples]
+        self.subjects = [subject for subject in SUBJECTS if any(subject == sampled for sampled, _ in self.samples)]
 
     def print_header(self, title: str) -> None:
         print(f"\n| {title} | {' | '.join(SUBJECTS[subject] for subject in self.subjects)} |")
@@ -93,7 +100,9 @@ class Report:
             median = statistics.median(map(figure, samples))
             return f"{median:,.{0 if median >= 100 else 1 if median >= 10 else 2}f}"
 
-        print(f"| {title} | {' | '.join(cell(self.samples.get((subject, row))) for subject in self.subjects)} |")
+        samples = [self.samples.get((subject, row)) for subject in self.subjects]
+        if any(samples):
+            print(f"| {title} | {' | '.join(map(cell, samples))} |")
 
 
 def main() -> None:

@@ -40,11 +40,20 @@ pub struct Plan {
 
 /// Prints one table for each size.
 pub fn run(plan: &Plan) -> Result<()> {
-    ensure!(rustix::process::geteuid().is_root(), "cannot create mounts; run this command as root");
-    let luna =
-        plan.luna.clone().or_else(product::default_binary).context("no `luna` binary in the directory of this program; use --luna FILE")?;
-    luna_tests::select_luna_bin(luna.canonicalize().with_context(|| format!("cannot find {}", luna.display()))?)?;
+    select_binary(plan.luna.clone())?;
     plan.gib.iter().try_for_each(|gib| measure_size(*gib, Duration::from_micros(plan.latency_us)))
+}
+
+/// Makes the clusters of this run use `luna`, or else the binary beside this program.
+pub(crate) fn select_binary(luna: Option<PathBuf>) -> Result<()> {
+    ensure!(rustix::process::geteuid().is_root(), "cannot create mounts; run this command as root");
+    let luna = luna.or_else(product::default_binary).context("no `luna` binary in the directory of this program; use --luna FILE")?;
+    luna_tests::select_luna_bin(luna.canonicalize().with_context(|| format!("cannot find {}", luna.display()))?)
+}
+
+/// The [`Shape::rewrites`] of an image with a week of history and a new snapshot.
+pub fn week_of_rewrites(gib: u64) -> Vec<u64> {
+    vec![7 * gib * GIB / PAGE_BYTES * DAILY_REWRITE_PERCENT / 100, 0]
 }
 
 fn measure_size(gib: u64, latency: Duration) -> Result<()> {
@@ -92,7 +101,7 @@ fn measure_size(gib: u64, latency: Duration) -> Result<()> {
 }
 
 /// Runs a command without the time limit of the tests.
-fn luna(words: &[&str], paths: &[&Path]) -> Result<()> {
+pub(crate) fn luna(words: &[&str], paths: &[&Path]) -> Result<()> {
     let output = Command::new(luna_tests::luna_bin()).args(words).args(paths).stdin(Stdio::null()).output()?;
     ensure!(output.status.success(), "luna {} failed: {}", words[0], String::from_utf8_lossy(&[output.stderr, output.stdout].concat()));
     Ok(())

@@ -20,6 +20,7 @@ pub mod data_path;
 pub mod fio;
 pub mod ha;
 pub mod hosts;
+pub mod jobs;
 pub mod large;
 pub mod limits;
 pub mod luns;

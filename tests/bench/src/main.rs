@@ -12,7 +12,7 @@ use clap::builder::PossibleValuesParser;
 use clap::{Args, Parser, Subcommand};
 use luna_bench::report::Limits;
 use luna_bench::site::Kind;
-use luna_bench::{age, bare_fuse, busy, check, ha, large, luns, raw, replication, run, takeover, versions};
+use luna_bench::{age, bare_fuse, busy, check, ha, jobs, large, luns, raw, replication, run, takeover, versions};
 use luna_lun::LunSpec;
 use luna_serve::{Listen, ServeOptions};
 
@@ -59,6 +59,8 @@ enum Command {
     Age(AgeArgs),
     /// Generates large volumes with a history, and counts what each operation costs as they grow (needs root)
     Large(large::Plan),
+    /// Counts the round trips of restores, imports, containers, first writes and commits (needs root, qemu-img and losetup)
+    Jobs(jobs::Plan),
     /// Measures incremental backups and replication to a second volume; takes over an hour by default (needs root)
     Replication(replication::Plan),
     /// Measures what several LUNs cost, and moves a volume under a guest (needs root)
@@ -116,6 +118,18 @@ enum Command {
         /// Latency of the file
         #[arg(long, default_value_t = 0)]
         delay_us: u64,
+    },
+    /// Gives an empty image with one snapshot a week of history, on an unmounted LUN
+    #[command(hide = true)]
+    History {
+        /// The block device
+        lun: PathBuf,
+        /// Size of the image in GiB
+        gib: u64,
+        /// Inode of the snapshot
+        snapshot: u64,
+        /// Inode of the image
+        image: u64,
     },
     /// Copies standard input to standard output at a limited rate
     #[command(hide = true)]
@@ -251,6 +265,10 @@ fn command(command: Command) -> anyhow::Result<()> {
             luns::run(&luns::Plan { kinds, rounds, time: Duration::from_secs(2), luna, medium })
         }
         Command::Large(plan) => large::run(&plan),
+        Command::Jobs(plan) => jobs::run(&plan),
+        Command::History { lun, gib, snapshot, image } => {
+            luna_tests::large::write_history(&lun, &[snapshot, image], &large::week_of_rewrites(gib))
+        }
         Command::BusyHost(plan) => busy::run(&plan),
         Command::Replication(plan) => replication::run(&plan),
         Command::Throttle { mib } => replication::throttle(mib),

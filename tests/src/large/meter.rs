@@ -29,6 +29,8 @@ pub struct Traffic {
     pub requests: u64,
     /// The longest chain of requests in sequence.
     pub round_trips: u64,
+    /// The longest chain of reads alone.
+    pub read_round_trips: u64,
     /// Reads that begin with a node of an extent tree.
     pub node_reads: u64,
     /// Reads that begin with an allocation bitmap.
@@ -41,6 +43,7 @@ struct Pending {
     read_bytes: usize,
     /// `None` for a request that is not counted.
     round_trip: Option<u64>,
+    read_round_trip: u64,
     due: Instant,
 }
 
@@ -151,7 +154,8 @@ impl Meter {
         let is_counted = request.command == cmd::FLUSH || request.offset >= state.counted_from;
         let round_trip = is_counted.then_some(state.traffic.round_trips + 1);
         let due = Instant::now() + if is_counted { state.latency } else { Duration::ZERO };
-        state.pending.insert((connection, request.handle), Pending { read_bytes: bytes_of(cmd::READ), round_trip, due });
+        let read_round_trip = if request.command == cmd::READ { state.traffic.read_round_trips + 1 } else { 0 };
+        state.pending.insert((connection, request.handle), Pending { read_bytes: bytes_of(cmd::READ), round_trip, read_round_trip, due });
         Ok(message)
     }
 
@@ -160,7 +164,7 @@ impl Meter {
         fill(&mut message, from, REPLY_BYTES)?;
         let Some(reply) = Reply::decode(&message) else { return fill_option(&mut message, from, OPTION_REPLY_BYTES).map(|()| message) };
         let key = (connection, reply.handle);
-        let Pending { read_bytes, due, .. } = *self.state().pending.get(&key).context("a reply without a request")?;
+        let Pending { read_bytes, read_round_trip, due, .. } = *self.state().pending.get(&key).context("a reply without a request")?;
         fill(&mut message, from, REPLY_BYTES + if reply.error == 0 { read_bytes } else { 0 })?;
         std::thread::sleep(due.saturating_duration_since(Instant::now()));
         let kind = message[REPLY_BYTES..].get(..BLOCK_BYTES).and_then(Block::from_slice).map(|block| block.header().kind);
@@ -169,6 +173,7 @@ impl Meter {
             let traffic = &mut state.traffic;
             traffic.requests += 1;
             traffic.round_trips = traffic.round_trips.max(round_trip);
+            traffic.read_round_trips = traffic.read_round_trips.max(read_round_trip);
             traffic.node_reads += u64::from(kind == Some(Kind::ExtentNode as u16));
             traffic.bitmap_reads += u64::from(kind == Some(Kind::AgBitmap as u16));
             traffic.data_reads += u64::from(kind == Some(0));

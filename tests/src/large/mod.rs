@@ -18,7 +18,7 @@ use crate::{Cluster, Result, Setup, attached};
 use anyhow::anyhow;
 use std::fs::File;
 use std::os::unix::fs::{FileExt, MetadataExt};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// The guest rewrites its image in pages of this size, like a database.
@@ -57,11 +57,16 @@ pub struct LargeVolume {
 impl LargeVolume {
     /// Creates the volume.
     pub fn generate(shape: &Shape) -> Result<Self> {
+        Self::with_options(shape, "noautodefrag")
+    }
+
+    /// Creates the volume, whose host mounts with these options.
+    pub fn with_options(shape: &Shape, options: &'static str) -> Result<Self> {
         let setup = Setup {
             bytes: shape.volume_bytes,
             hosts: 1,
             slots: 2,
-            options: "noautodefrag",
+            options,
             disk_bytes: MAX_WRITTEN_BYTES,
             time_limit: TIME_LIMIT,
             ..Setup::default()
@@ -94,6 +99,13 @@ impl LargeVolume {
     pub fn snapshot(&self, number: usize) -> PathBuf {
         self.cluster.path(0, format!("{IMAGE}@{number}"))
     }
+}
+
+/// Gives an empty image on an unmounted LUN its history. `versions` are the inodes of its snapshots and then its own, and `rewrites` is that of [`Shape`].
+pub fn write_history(lun: &Path, versions: &[u64], rewrites: &[u64]) -> Result {
+    let mut space = space::Space::open(lun)?;
+    history::write_image(&mut space, versions, rewrites, &mut fastrand::Rng::with_seed(1))?;
+    space.store_groups()
 }
 
 /// Reads `count` random pages. The same seed selects the same pages.
