@@ -28,7 +28,9 @@ BuildArch: noarch
 AutoReqProv: no
 Requires: luna = %{version}-%{release}
 Requires: python3
-Requires: sm
+# The driver uses private code of sm. Within this version, it checks for itself that all it needs is there.
+Requires: sm >= 3.2.12
+Requires: sm < 3.2.13
 
 %description xcp-ng
 Adds the SR type 'luna' to XCP-ng 8.3: thin VHD files on a shared LUN.

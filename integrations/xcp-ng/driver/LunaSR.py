@@ -5,6 +5,7 @@ sm's FileSR does all the work on VHD files. This file provides the directory for
 
 Invariants:
 - FileSR gets to see the directory only after the mount there was found usable.
+- With an unknown version of sm, nothing is changed, except that disks are deactivated.
 - A disk can be deactivated whatever has happened to the mount. Otherwise, its VM could not be shut down, nor the SR be unplugged.
 """
 
@@ -15,18 +16,11 @@ import contextlib
 import os
 from typing import Any, Dict, Iterator
 
-import cleanup
-import FileSR
-import lock
 import luna_gc
 import luna_host
 import luna_lun
+import luna_sm
 import luna_volume
-import SR
-import SRCommand
-import util
-import vhdutil
-import xs_errors
 from luna_command import LunaError
 from luna_mount import Condition, Mount
 
@@ -49,6 +43,7 @@ CONFIGURATION = [
     ["incoming_chappassword", "iSCSI: password for mutual CHAP (optional)"],
     ["multihomed", "iSCSI: whether to log in to all portals of the target (optional; by default, if the host uses multipathing)"],
     ["options", "Additional mount options of Luna, separated by commas (optional)"],
+    ["overwrite", "The SCSIid again, to let sr-create destroy the data on the LUN (optional)"],
 ]
 
 DRIVER_INFO: Dict[str, Any] = {
@@ -64,9 +59,11 @@ DRIVER_INFO: Dict[str, Any] = {
 
 # The commands that need no VHD file. None is sm itself, which loads a disk again in the middle of these and other commands.
 COMMANDS_WITHOUT_FILES = ("vdi_deactivate", "vdi_detach", "vdi_epoch_end", None)
+COMMANDS_THAT_CREATE_FILES = ("vdi_create", "vdi_snapshot", "vdi_clone")
 
-# The second of XAPI's five priorities, which sm uses for its own failures of an SR.
+# Of XAPI's five priorities, sm uses the second for its own failures of an SR.
 ALERT_PRIORITY = 2
+NOTICE_PRIORITY = 4
 
 
 @contextlib.contextmanager
@@ -75,21 +72,23 @@ def reported_as(error_name: str) -> Iterator[None]:
     try:
         yield
     except LunaError as error:
-        raise xs_errors.XenError(error_name, opterr=str(error)) from error
+        raise luna_sm.error(error_name, str(error)) from error
 
 
-class LunaSR(FileSR.FileSR):
+class LunaSR(luna_sm.FileSR):
     """An SR on this host, for the duration of one command."""
 
     @staticmethod
     def handles(sr_type: str) -> bool:
-        return sr_type == luna_gc.SR_TYPE
+        return sr_type == luna_sm.SR_TYPE
 
     def load(self, sr_uuid: str) -> None:
-        self.path = os.path.join(SR.MOUNT_BASE, sr_uuid)
-        self.sr_vditype = vhdutil.VDI_TYPE_VHD
-        self.lock = lock.Lock(vhdutil.LOCK_TYPE_SR, sr_uuid)
-        self.ops_exclusive = FileSR.OPS_EXCLUSIVE
+        if self.srcmd.cmd not in COMMANDS_WITHOUT_FILES:
+            with reported_as("SRUnavailable"):
+                luna_sm.require_known_version()
+        # FileSR insists on this key, but uses it only in methods that this class replaces.
+        self.dconf = dict(self.dconf, location=luna_sm.mount_point(sr_uuid))
+        super().load(sr_uuid)
         self.mount = Mount(self.path, luna_volume.sr_label(sr_uuid))
         # A scan loads every disk, and one check is enough for all of them.
         self.is_checked = False
@@ -114,14 +113,17 @@ class LunaSR(FileSR.FileSR):
         finally:
             lun.disconnect()
         sr_uuid = volume.sr_uuid() if volume else None
-        return util.SRtoXML({sr_uuid: {}} if sr_uuid else {})
+        return luna_sm.probe_result([sr_uuid] if sr_uuid else [])
 
     def create(self, sr_uuid: str, size: int) -> None:
         lun = self._unclaimed_lun()
+        overwrite = self.dconf.get("overwrite")
+        if overwrite not in (None, lun.scsi_id):
+            raise luna_sm.error("FileSRCreate", f"cannot create the SR: device-config:overwrite must repeat the SCSIid, {lun.scsi_id}")
         with reported_as("FileSRCreate"), self._released_on_failure(lun):
             device = lun.connect()
             # XAPI ignores a failure to attach a new SR. This mount reports a LUN that Luna cannot use, and leaves it fit for another try.
-            self.mount.label = luna_volume.provide_unused(device, sr_uuid).label
+            self.mount.label = luna_volume.provide_unused(device, sr_uuid, may_overwrite=overwrite is not None).label
             self._mount(lun, device)
             luna_volume.relabel_empty(self.mount, luna_volume.sr_label(sr_uuid))
             self._release(lun)
@@ -140,7 +142,7 @@ class LunaSR(FileSR.FileSR):
                 self._mount(lun, device)
 
     def detach(self, sr_uuid: str) -> None:
-        cleanup.abort(sr_uuid)
+        luna_sm.stop_collector(sr_uuid)
         with reported_as("SRInUse"):
             # This comes first, because the search for the LUN's portals fails if the array is unreachable.
             self.mount.unmount()
@@ -148,8 +150,7 @@ class LunaSR(FileSR.FileSR):
 
     def delete(self, sr_uuid: str) -> None:
         self.attach(sr_uuid)
-        luna_gc.register_type()
-        cleanup.gc_force(self.session, sr_uuid)
+        luna_sm.collect_garbage_now(self.session, sr_uuid)
         with contextlib.suppress(FileNotFoundError):
             # FileSR's log of snapshots is the only file that outlasts the disks.
             os.unlink(os.path.join(self.path, "filelog.txt"))
@@ -161,14 +162,17 @@ class LunaSR(FileSR.FileSR):
     def check_sr(self, sr_uuid: str) -> None:
         """Runs every ten minutes. XAPI does not notice a lost mount by itself, and its VMs keep running without their disks."""
         try:
+            version_problem = luna_sm.version_problem()
+            if version_problem is not None:
+                self._tell("LUNA_SR_UNUSABLE", ALERT_PRIORITY, version_problem)
+                return
             problem = self.mount.problem()
             if problem is not None:
-                text = f"{luna_host.cluster_name(util.get_this_host())}: {problem.message}"
-                self.session.xenapi.message.create("LUNA_SR_UNUSABLE", ALERT_PRIORITY, "SR", sr_uuid, text)
+                self._tell("LUNA_SR_UNUSABLE", ALERT_PRIORITY, problem.message)
             luna_lun.of(self).restore_paths()
         except Exception as error:  # noqa: BLE001
             # Any exception would end the checks of all other SRs.
-            util.SMlog(f"Luna: cannot check SR {sr_uuid}: {error}")
+            luna_sm.log(f"cannot check SR {sr_uuid}: {error}")
 
     def vdi(self, uuid: str) -> "LunaVDI":
         return LunaVDI(self, uuid)
@@ -181,20 +185,30 @@ class LunaSR(FileSR.FileSR):
     def _kickGC(self) -> None:
         luna_gc.start(self.uuid)
 
+    def _tell(self, name: str, priority: int, text: str) -> None:
+        """Adds a message to `xe message-list`, which Xen Orchestra shows too."""
+        self.session.xenapi.message.create(name, priority, "SR", self.uuid, f"{luna_host.cluster_name(luna_sm.host_uuid())}: {text}")
+
     def _unclaimed_lun(self) -> luna_lun.Lun:
         """The LUN, unless another SR of the pool has it. Releasing it afterwards would then remove that SR's multipath map."""
         lun = luna_lun.of(self)
         for pbd in self.session.xenapi.PBD.get_all_records().values():
             if pbd["SR"] != self.sr_ref and pbd["device_config"].get("SCSIid") == lun.scsi_id:
                 owner = self.session.xenapi.SR.get_uuid(pbd["SR"])
-                raise xs_errors.XenError("SRInUse", opterr=f"LUN {lun.scsi_id} belongs to SR {owner}; choose another LUN")
+                raise luna_sm.error("SRInUse", f"LUN {lun.scsi_id} belongs to SR {owner}; choose another LUN")
         return lun
 
     def _mount(self, lun: luna_lun.Lun, device: str) -> None:
         if self.mpath == "true":
             luna_host.enable_queueing(lun.scsi_id)
         luna_host.open_firewall()
-        self.mount.mount(device, luna_host.cluster_name(util.get_this_host()), luna_host.free_address(), self.dconf.get("options", ""))
+        options = self.dconf.get("options", "")
+        wanted = luna_host.wanted_address(options)
+        address = luna_host.free_address(wanted)
+        self.mount.mount(device, luna_host.cluster_name(luna_sm.host_uuid()), address, options)
+        if wanted not in (None, address):
+            rule = f"it needs a free port from {luna_host.PORTS[0]} to {luna_host.PORTS[-1]}, and an IPv4 address of this host"
+            self._tell("LUNA_OPTION_CHANGED", NOTICE_PRIORITY, f"the mount listens on {address} instead of {wanted}, because {rule}")
 
     def _release(self, lun: luna_lun.Lun) -> None:
         """Undoes whatever exists of an attachment. If the volume stays mounted, so does everything that it needs."""
@@ -211,13 +225,13 @@ class LunaSR(FileSR.FileSR):
         except Exception:
             try:
                 self._release(lun)
-            except (LunaError, xs_errors.SRException, util.SMException) as error:
+            except Exception as error:  # noqa: BLE001
                 # The administrator needs the first error.
-                util.SMlog(f"Luna: cannot release LUN {lun.scsi_id}: {error}")
+                luna_sm.log(f"cannot release LUN {lun.scsi_id}: {error}")
             raise
 
 
-class LunaVDI(FileSR.FileVDI):
+class LunaVDI(luna_sm.FileVDI):
     """A disk. Every command on a disk begins by loading it."""
 
     sr: LunaSR
@@ -228,7 +242,7 @@ class LunaVDI(FileSR.FileVDI):
             self._load_file(vdi_uuid)
         else:
             # This is all that sm needs to stop tapdisk, for a raw disk too.
-            self.vdi_type = vhdutil.VDI_TYPE_VHD
+            self.vdi_type = luna_sm.VHD
             self.path = os.path.join(self.sr.path, f"{vdi_uuid}.vhd")
 
     def attach(self, sr_uuid: str, vdi_uuid: str) -> str:
@@ -240,9 +254,13 @@ class LunaVDI(FileSR.FileVDI):
     def _load_file(self, vdi_uuid: str) -> None:
         self.sr.require_usable()
         super().load(vdi_uuid)
+        # For a new disk, sm has now chosen the format, but has not created the file.
+        if self.sr.srcmd.cmd in COMMANDS_THAT_CREATE_FILES and self.vdi_type not in (luna_sm.VHD, luna_sm.RAW):
+            advice = "use a VHD disk of at most 2040 GiB, or another SR"
+            raise luna_sm.error("VDIType", f"cannot create a {self.vdi_type} file on a Luna SR; {advice}")
 
 
 if __name__ == "__main__":
-    SRCommand.run(LunaSR, DRIVER_INFO)
+    luna_sm.run(LunaSR, DRIVER_INFO)
 else:
-    SR.registerSR(LunaSR)
+    luna_sm.register(LunaSR)

@@ -1,8 +1,12 @@
 """Prepares dom0 for a Luna mount: its name in the cluster, its port and the firewall, and the multipath settings of its LUN."""
 
+# XCP-ng 8.3 has Python 3.6, which lacks the newer forms of annotations.
+# ruff: noqa: UP045
+
 import contextlib
 import os
 import socket
+from typing import Optional
 
 import luna_command
 import luna_mount
@@ -37,12 +41,26 @@ def cluster_name(host_uuid: str) -> str:
     return f"{socket.gethostname().split('.')[0][:MAX_HOST_NAME_CHARS]}-{host_uuid[:8]}"
 
 
-def free_address() -> str:
-    """An address for a new mount to listen on. XAPI attaches one SR at a time, so no other SR takes it meanwhile."""
-    for port in PORTS:
-        with socket.socket() as probe, contextlib.suppress(OSError):
-            probe.bind((LISTEN_ADDRESS, port))
-            return f"{LISTEN_ADDRESS}:{port}"
+def wanted_address(options: str) -> Optional[str]:
+    """The value of the mount option `listen`."""
+    pairs = (option.partition("=") for option in reversed(options.split(",")))
+    return next((value for name, _, value in pairs if name == "listen"), None)
+
+
+def free_address(wanted: Optional[str] = None) -> str:
+    """An address for a new mount to listen on. XAPI attaches one SR at a time, so no other SR takes it meanwhile.
+
+    It is as close to the wanted one as possible. That may belong to another host, because `xe sr-create` gives all hosts the same options.
+    """
+    wanted_ip, _, wanted_port = (wanted or "").partition(":")
+    ports = sorted(PORTS, key=lambda port: str(port) != wanted_port)
+    for ip in filter(None, [wanted_ip, LISTEN_ADDRESS]):
+        for port in ports:
+            with socket.socket() as probe, contextlib.suppress(OSError):
+                # This rejects a host name, whose lookup could take long for each port.
+                socket.inet_pton(socket.AF_INET, ip)
+                probe.bind((ip, port))
+                return f"{ip}:{port}"
     raise LunaError(f"cannot mount the SR: all TCP ports from {PORTS[0]} to {PORTS[-1]} are in use on this host; unplug another Luna SR")
 
 

@@ -7,13 +7,9 @@ import abc
 import os
 import re
 import sys
+import uuid
 
-import devscan
-import HBASR
-import LVHDoISCSISR
-import SR
-import util
-import xs_errors
+import luna_sm
 from luna_command import LunaError
 
 # How long udev may take to create the device of a LUN.
@@ -23,21 +19,21 @@ DEVICE_TIMEOUT_S = 15
 class Lun(abc.ABC):
     """The LUN that device-config names."""
 
-    def __init__(self, sr: SR.SR, owner: str) -> None:
+    def __init__(self, sr: luna_sm.FileSR, owner: str) -> None:
         self.sr = sr
         # sm counts the users of an iSCSI session by their UUIDs.
         self.owner = owner
         self.scsi_id = sr.dconf["SCSIid"]
         # It becomes part of file names, and of multipath's configuration.
         if not re.fullmatch(r"\w[\w.:+=@-]*", self.scsi_id, re.ASCII):
-            raise xs_errors.XenError("ConfigSCSIid", opterr="omit device-config:SCSIid from 'xe sr-probe' to list the LUNs")
+            raise luna_sm.error("ConfigSCSIid", "omit device-config:SCSIid from 'xe sr-probe' to list the LUNs")
 
     def connect(self) -> str:
         """Returns the block device. It is the multipath map if the host uses multipathing."""
         self._find_paths()
         self.sr.mpathmodule.refresh(self.scsi_id, 0)
         device = self.sr.mpathmodule.path(self.scsi_id)
-        if not util.wait_for_path(device, DEVICE_TIMEOUT_S):
+        if not luna_sm.wait_for_path(device, DEVICE_TIMEOUT_S):
             raise LunaError(f"cannot find LUN {self.scsi_id} on this host; check that the array maps it to this host's initiator")
         return device
 
@@ -54,19 +50,11 @@ class Lun(abc.ABC):
         """Makes the kernel see the LUN."""
 
 
-class _Portals(LVHDoISCSISR.LVHDoISCSISR):
-    """Only the part of the lvmoiscsi driver that turns device-config into portals, so that its keys mean the same."""
-
-    def load(self, sr_uuid: str) -> None:
-        self.create_iscsi_sessions(sr_uuid)
-
-
 class IscsiLun(Lun):
     """A LUN behind the software iSCSI initiator."""
 
-    def __init__(self, sr: SR.SR, owner: str) -> None:
-        # sm has overwritten the session and the passwords in `srcmd`, for its log.
-        self.portals = _Portals(sr.original_srcmd, owner)
+    def __init__(self, sr: luna_sm.FileSR, owner: str) -> None:
+        self.portals = luna_sm.iscsi_portals(sr, owner)
         super().__init__(sr, owner)
 
     def disconnect(self) -> None:
@@ -81,9 +69,9 @@ class IscsiLun(Lun):
         for portal in self.portals.iscsiSRs:
             try:
                 portal.attach(self.owner)
-            except xs_errors.SROSError as error:
+            except luna_sm.SROSError as error:
                 # One controller of the array is enough.
-                util.SMlog(f"Luna: no path to {self.scsi_id} through {portal.target}: {error}")
+                luna_sm.log(f"no path to {self.scsi_id} through {portal.target}: {error}")
                 failures.append(error)
         if len(failures) == len(self.portals.iscsiSRs):
             raise failures[0]
@@ -92,11 +80,11 @@ class IscsiLun(Lun):
 class HbaLun(Lun):
     """A LUN behind a Fibre Channel, SAS or iSCSI adapter."""
 
-    def __init__(self, sr: SR.SR, owner: str) -> None:
-        self.adapters = HBASR.HBASR(sr.original_srcmd, owner)
+    def __init__(self, sr: luna_sm.FileSR, owner: str) -> None:
+        self.adapters = luna_sm.adapters(sr, owner)
         if not sr.dconf.get("SCSIid"):
             print(self.adapters.print_devs(), file=sys.stderr)
-            raise xs_errors.XenError("ConfigSCSIid")
+            raise luna_sm.error("ConfigSCSIid", "")
         super().__init__(sr, owner)
 
     def disconnect(self) -> None:
@@ -108,11 +96,10 @@ class HbaLun(Lun):
     def _find_paths(self) -> None:
         self.adapters.attach(self.owner)
         if not os.path.exists(f"/dev/disk/by-id/scsi-{self.scsi_id}"):
-            # Listing the adapters rescans them, which finds a LUN that was mapped after the boot.
-            devscan.adapters()
+            luna_sm.rescan_adapters()
 
 
-def of(sr: SR.SR) -> Lun:
+def of(sr: luna_sm.FileSR) -> Lun:
     """The LUN of an SR, or the one to be probed."""
-    owner = sr.uuid or util.gen_uuid()
+    owner = sr.uuid or str(uuid.uuid4())
     return IscsiLun(sr, owner) if "target" in sr.dconf else HbaLun(sr, owner)

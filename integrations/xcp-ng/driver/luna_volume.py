@@ -3,7 +3,7 @@
 The volume of an SR has the label `sr-UUID`. Before the SR is complete and after its deletion, the label is `unused-UUID`, and a new SR
 may take the volume over.
 
-Invariant: nothing here passes `--force` to `luna mkfs`, so a LUN that holds anything is never formatted.
+Invariant: a LUN that holds anything is formatted only on request, and never if it holds a Luna volume that can be mounted.
 """
 
 # XCP-ng 8.3 has Python 3.6, which lacks the newer forms of annotations.
@@ -66,16 +66,17 @@ def require_sr(device: str, sr_uuid: str) -> None:
         raise LunaError(f"cannot find SR {sr_uuid} on {device}: it holds the Luna volume '{label}'; check device-config:SCSIid")
 
 
-def provide_unused(device: str, sr_uuid: str) -> Volume:
-    """Returns the unused volume on a LUN, which it creates if the LUN is blank."""
+def provide_unused(device: str, sr_uuid: str, *, may_overwrite: bool = False) -> Volume:
+    """Returns the unused volume on a LUN, which it creates if the LUN is blank or may be overwritten."""
     volume = read(device)
     if volume is None:
         volume = Volume(unused_label(sr_uuid))
-        words = [luna_command.LUNA, "mkfs", "--yes", "--slots", str(SLOTS), "--label", volume.label, device]
+        force = ["--force"] if may_overwrite else []
+        words = [luna_command.LUNA, "mkfs", "--yes", *force, "--slots", str(SLOTS), "--label", volume.label, device]
         result = luna_command.run(words, MKFS_TIMEOUT_S)
         if result.status != 0:
-            overwrite = f"luna mkfs --force --slots {SLOTS} --label {volume.label} DEVICE"
-            raise LunaError(f"cannot create the SR: {result.message}. If the LUN has data that is not needed, first run: {overwrite}")
+            advice = "" if may_overwrite else ". If the LUN has data that is not needed, add device-config:overwrite=SCSIID"
+            raise LunaError(f"cannot create the SR: {result.message}{advice}")
     elif volume.sr_uuid() is not None:
         raise LunaError(f"cannot create the SR: {device} holds SR {volume.sr_uuid()}; use 'xe sr-introduce' for it, or choose another LUN")
     elif not volume.is_unused():

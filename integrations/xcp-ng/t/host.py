@@ -13,7 +13,7 @@ import luna_command
 import luna_host
 import luna_mount
 import LunaSR
-import LVHDoISCSISR
+import LVMoISCSISR
 import SR
 
 UUID = "11111111-2222-3333-4444-555555555555"
@@ -43,7 +43,7 @@ class HostTest(unittest.TestCase):
         self.session.xenapi.PBD.get_all_records.return_value = self.pbds
         self.patch(SR, "MOUNT_BASE", self.base)
         self.patch(SR.Multipath, "maps", set())
-        self.patch(LVHDoISCSISR, "sessions", set())
+        self.patch(LVMoISCSISR, "sessions", set())
         self.patch(FileSR, "accesses", [])
         self.patch(cleanup, "runs", [])
         self.patch(cleanup, "normalizeType", cleanup.normalizeType)
@@ -59,8 +59,9 @@ class HostTest(unittest.TestCase):
         patcher.start()
         self.addCleanup(patcher.stop)
 
-    def sr(self, command="sr_scan", **device_config):
+    def sr(self, command="sr_scan", params=None, **device_config):
         srcmd = types.SimpleNamespace(cmd=command, dconf=dict({"SCSIid": SCSI_ID}, **device_config), session=self.session)
+        srcmd.params = params or {}
         return LunaSR.LunaSR(srcmd, "" if command == "sr_probe" else UUID)
 
     def set_mount(self, fs_type, options="sync"):

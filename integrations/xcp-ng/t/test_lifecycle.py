@@ -6,7 +6,7 @@ import os
 import socket
 
 import luna_host
-import LVHDoISCSISR
+import LVMoISCSISR
 import SR
 import xs_errors
 from host import OTHER_UUID, SCSI_ID, UUID, HostTest
@@ -15,7 +15,7 @@ from host import OTHER_UUID, SCSI_ID, UUID, HostTest
 class Lifecycle(HostTest):
     def assert_released(self):
         self.assertFalse(self.is_mounted or os.path.exists(self.directory) or os.path.exists(self.multipath_file))
-        self.assertFalse(SR.Multipath.maps or LVHDoISCSISR.sessions)
+        self.assertFalse(SR.Multipath.maps or LVMoISCSISR.sessions)
 
     def assert_create_fails(self, reason):
         with self.assertRaisesRegex(xs_errors.XenError, reason):
@@ -27,6 +27,34 @@ class Lifecycle(HostTest):
         self.assertEqual(self.label, f"sr-{UUID}")
         self.assertNotIn("--force", self.calls_of("mkfs")[0])
         self.assert_released()
+
+    def test_create_overwrites_only_the_lun_that_is_named_twice(self):
+        self.label = None
+        with self.assertRaisesRegex(xs_errors.XenError, "must repeat the SCSIid"):
+            self.sr(overwrite="true").create(UUID, 0)
+        self.assertEqual(self.calls, [])
+        self.sr(overwrite=SCSI_ID).create(UUID, 0)
+        self.assertEqual(self.calls_of("mkfs")[0].count("--force"), 1)
+        with self.assertRaisesRegex(xs_errors.XenError, "sr-introduce"):
+            self.sr(overwrite=SCSI_ID).create(OTHER_UUID, 0)
+
+    def test_only_vhd_and_raw_files_are_created(self):
+        self.set_mount("fuse.luna")
+        for image_format in ("vhd", "raw"):
+            self.sr("vdi_create", {"vdi_sm_config": {"image-format": image_format}}).vdi("disk")
+        for params in ({"vdi_sm_config": {"image-format": "qcow2"}}, {"args": [str(3 << 40)]}):
+            with self.assertRaisesRegex(xs_errors.XenError, "VDIType.*qcow2"):
+                self.sr("vdi_create", params).vdi("disk")
+
+    def test_the_option_listen_applies_or_is_reported(self):
+        # 192.0.2.1 is reserved for documentation, so it is not an address of this host.
+        cases = [("127.0.0.2:7870", "127.0.0.2:7870", 0), ("127.0.0.2:22", "127.0.0.2:78", 1), ("192.0.2.1:7870", "127.0.0.1:7870", 2)]
+        for wanted, used, notices in cases:
+            self.sr(options=f"listen={wanted},cache=1G").attach(UUID)
+            words = self.calls_of("mount")[-1]
+            self.assertTrue(words[words.index("--listen") + 1].startswith(used), words)
+            self.assertEqual(self.session.xenapi.message.create.call_count, notices)
+            self.sr().detach(UUID)
 
     def test_create_leaves_other_volumes_alone(self):
         for label, reason in (("vms", "volume 'vms'"), ("unused-disks", "volume 'unused-disks'"), (f"sr-{OTHER_UUID}", "sr-introduce")):
@@ -99,9 +127,9 @@ class Lifecycle(HostTest):
         with self.assertRaisesRegex(xs_errors.XenError, "ISCSITarget"):
             self.sr(target="down").attach(UUID)
         self.sr(target="down,b").attach(UUID)
-        self.assertEqual(LVHDoISCSISR.sessions, {"b"})
+        self.assertEqual(LVMoISCSISR.sessions, {"b"})
         self.sr(target="down,b").detach(UUID)
-        self.assertEqual(LVHDoISCSISR.sessions, set())
+        self.assertEqual(LVMoISCSISR.sessions, set())
 
     def test_only_a_stopped_mount_is_unmounted_by_force(self):
         self.set_mount("fuse.luna", "dirsync")

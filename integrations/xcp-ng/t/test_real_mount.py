@@ -52,13 +52,15 @@ class RealMount(unittest.TestCase):
         problem = self.mount.problem()
         return problem.condition if problem else None
 
-    def test_a_lun_with_data_is_not_formatted(self):
+    def test_a_lun_with_data_is_formatted_only_on_request(self):
         with open(self.image, "r+b") as image:
             image.write(b"precious")
-        with self.assertRaisesRegex(LunaError, "cannot create the SR"):
+        with self.assertRaisesRegex(LunaError, "cannot create the SR.*device-config:overwrite"):
             luna_volume.provide_unused(self.lun, UUID)
         with open(self.image, "rb") as image:
             self.assertEqual(image.read(1 << 20).rstrip(b"\0"), b"precious")
+        created = luna_volume.provide_unused(self.lun, UUID, may_overwrite=True)
+        self.assertEqual(luna_volume.read(self.lun), created)
 
     def test_a_volume_from_its_creation_to_a_crash(self):
         luna_volume.provide_unused(self.lun, UUID)

@@ -1,11 +1,5 @@
 """Stands in for sm's helpers."""
 
-import uuid
-
-
-class SMException(Exception):
-    pass
-
 
 def SMlog(message: str) -> None:
     pass
@@ -13,10 +7,6 @@ def SMlog(message: str) -> None:
 
 def SRtoXML(srs: "dict[str, dict[str, str]]") -> str:
     return "".join(f"<UUID>{sr_uuid}</UUID>" for sr_uuid in srs)
-
-
-def gen_uuid() -> str:
-    return str(uuid.uuid4())
 
 
 def get_this_host() -> str:

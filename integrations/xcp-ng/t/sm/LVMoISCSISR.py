@@ -21,7 +21,7 @@ class Portal:
         sessions.discard(self.target)
 
 
-class LVHDoISCSISR(SR.SR):
+class LVMoISCSISR(SR.SR):
     def create_iscsi_sessions(self, sr_uuid: str) -> None:
         self.iscsiSRs = [Portal(target) for target in self.dconf["target"].split(",")]
 
