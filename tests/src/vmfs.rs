@@ -1,6 +1,6 @@
 //! Machines of VMware in datastores that [`luna_vmfs::sample`] makes, and what ESXi does to their files when it starts one.
 
-use crate::Result;
+use crate::{Output, Result, copied_machine::tree, luna_bin, run, tool};
 use luna_vmfs::sample::{Block, Image, Plan, Sample};
 use rustix::fs::{SeekFrom, seek};
 use std::{
@@ -48,6 +48,16 @@ ethernet0.present = "TRUE"
         text += &format!("scsi0:{n}.fileName = \"{}\"\nscsi0:{n}.present = \"TRUE\"\n", escaped(disk));
     }
     text
+}
+
+/// Runs a command of Luna that must succeed, as on a host whose QEMU lacks VMware's devices. That QEMU is kept in `scratch`.
+pub fn on_qemu_without_vmware_devices(scratch: &Path, words: &[&str]) -> Result<Output> {
+    let emulator = scratch.join("qemu-system-x86_64");
+    if !emulator.exists() {
+        tool(&tree().join("tests/hosts/qemu-without-vmware.sh").display().to_string(), &[&emulator.display().to_string()])?;
+    }
+    let path = format!("PATH={}:{}", scratch.display(), std::env::var("PATH")?);
+    run("env", &[&[path.as_str(), &luna_bin().display().to_string()], words].concat())?.ok("luna")
 }
 
 /// Each MiB of a sparse file that has data.

@@ -2,6 +2,7 @@
 //!
 //! The datastores are made by `luna_vmfs::sample`. One test reads volumes that ESXi has made, if `$LUNA_VMFS` has them.
 
+mod devices;
 mod owners;
 mod speed;
 mod switch;
@@ -133,6 +134,7 @@ fn the_list_has_each_machine_and_its_state() -> Result {
     let web = json!({
         "name": "web", "datastore": "store 1", "path": "web/web.vmx", "firmware": "BIOS", "memory_bytes": 32 * MIB, "cpus": 1, "cards": 1,
         "disks": [{ "slot": "scsi0:0", "file": "web.vmdk", "bytes": 1 << 30, "data_bytes": 3 * MIB }], "obstacles": [],
+        "substitutions": [],
     });
     let stores = json!([{ "name": "store 1", "uuid": store.uuid(), "version": 6, "bytes": 4u64 << 30 }]);
     ensure!(all["machines"][2] == web && all["datastores"] == stores && all["errors"][0].is_string(), "{all:#}");

@@ -2,7 +2,7 @@
 //!
 //! | subject | modules |
 //! |---|---|
-//! | this host | [`mounts`], [`mount_copies`], [`hidden_files`], [`fstab`], [`processes`], [`open_files`] |
+//! | this host | [`mounts`], [`mount_copies`], [`hidden_files`], [`fstab`], [`processes`], [`open_files`], [`emulator`] |
 //! | the daemon of a mount | [`daemon`], [`absence`], [`attach`], [`lun_check`], [`looking`], [`earlier_daemons`] |
 //! | files on a volume | [`images`], [`disks`], [`snapshots`], [`fragmentation`], [`quota`], [`qos`], [`temporary`], [`file_flags`] |
 //! | VMs and their recurring jobs | [`vms`], [`jobs`], [`kubernetes`] |
@@ -23,6 +23,7 @@ pub mod disks;
 pub mod duration;
 pub mod earlier_daemons;
 pub mod earlier_sockets;
+pub mod emulator;
 pub mod escape;
 pub mod events;
 pub mod failure;

@@ -36,9 +36,11 @@ fn observe_listing(cluster: &Cluster, observer: &mut Observer) -> Result {
     vmfs::start(&mut datastore, "running/running");
     let lun = cluster.dir.join("vmfs.img");
     datastore.luns[0].save(&lun)?;
-    observer.define("DATASTORE", format!("vmfs:{}", lun.display()));
+    let source = format!("vmfs:{}", lun.display());
+    observer.define("DATASTORE", source.clone());
     let listing = observer.json("luna import DATASTORE")?;
-    observer.record_keys("import", &[listing]);
+    let lacking = serde_json::from_str(&vmfs::on_qemu_without_vmware_devices(&cluster.dir, &["import", &source, "--json"])?.out)?;
+    observer.record_keys("import", &[listing, lacking]);
     Ok(())
 }
 

@@ -85,7 +85,7 @@ pub struct ImportArgs {
 #[derive(Debug, Args, Default, PartialEq, Eq)]
 #[command(next_help_heading = "Options for vmfs:LUN")]
 pub struct VmfsArgs {
-    /// VM to import, by its name in VMware or its directory. Without this option, the VMs are listed
+    /// VM to import, by its name in VMware or its directory. Without this option, the VMs are listed, as a dry run of their import
     #[arg(long, value_name = "NAME")]
     vm: Option<String>,
     /// Prepare the VM to run from the old LUN, without copying its data first. Safe to run again, on any host
@@ -236,10 +236,23 @@ fn print_listing(args: &ImportArgs, listing: &Listing) -> Result<()> {
         return Ok(());
     }
     print_table(&listing.machines);
+    print_substitutions(&listing.machines);
     if let Some(vm) = &listing.first_ready {
         println!("next, for example: luna import {} --vm {} DIR --start-now", paste::word(&args.source), paste::word(vm));
     }
     Ok(())
+}
+
+/// One line for each kind, because most VMs of a datastore have the same devices.
+fn print_substitutions(rows: &[ListedVm]) {
+    let kinds = BTreeSet::from_iter(rows.iter().flat_map(|row| &row.substitutions));
+    for kind in &kinds {
+        let names = Vec::from_iter(rows.iter().filter(|row| row.substitutions.contains(kind)).map(|row| row.name.as_str()));
+        println!("{kind} in: {}", names.join(", "));
+    }
+    if !kinds.is_empty() {
+        println!("before you shut down these VMs, give them the drivers for their new devices (see vmware.md in the documentation)");
+    }
 }
 
 fn cells(row: &ListedVm) -> [String; 7] {

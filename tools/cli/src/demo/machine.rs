@@ -5,7 +5,7 @@
 
 use super::{
     initramfs,
-    vm::{Image, QEMU, Vm},
+    vm::{Image, Vm},
     writer::Writer,
 };
 use anyhow::{Context, Result};
@@ -36,16 +36,15 @@ impl MachineKind {
         if no_vm {
             return why("--no-vm was given");
         }
-        let path = std::env::var_os("PATH").unwrap_or_default();
-        if !std::env::split_paths(&path).any(|d| d.join(QEMU).exists()) {
-            return why("qemu-system-x86_64 is not installed");
-        }
+        let Some(emulator) = luna_client::emulator::find() else {
+            return why("neither qemu-system-x86_64 nor qemu-kvm is installed");
+        };
         let Some(kernel) = initramfs::find_kernel() else {
             return why("no guest kernel in /boot: install linux-image-amd64, or run 'make demo' in the source tree");
         };
         let initrd = work.join("initrd");
         match initramfs::build(&kernel, &initrd) {
-            Ok(()) => Self::Guest(Image { kernel, initrd, work: work.into() }),
+            Ok(()) => Self::Guest(Image { emulator, kernel, initrd, work: work.into() }),
             Err(e) => why(&format!("{e:#}")),
         }
     }

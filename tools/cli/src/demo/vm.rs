@@ -19,7 +19,6 @@ use std::{
     time::{Duration, Instant},
 };
 
-pub const QEMU: &str = "qemu-system-x86_64";
 /// Time limit for a boot; TCG is slow on a busy machine.
 const BOOT: Duration = Duration::from_secs(240);
 /// Time limit for migrating the 128 MiB of the guest.
@@ -28,6 +27,7 @@ const MIGRATE: Duration = Duration::from_secs(240);
 /// The files that every QEMU of a demo needs.
 #[derive(Debug)]
 pub struct Image {
+    pub emulator: PathBuf,
     pub kernel: Kernel,
     pub initrd: PathBuf,
     /// A local directory for sockets and consoles.
@@ -59,7 +59,7 @@ impl Vm {
         let socket = file("qmp");
         let console = file("console");
         let errors = file("err");
-        let mut c = Command::new(QEMU);
+        let mut c = Command::new(&image.emulator);
         c.args(["-accel", "tcg", "-m", "128", "-nodefaults", "-display", "none", "-no-reboot", "-no-user-config"])
             .arg("-kernel")
             .arg(&image.kernel.image)
@@ -79,7 +79,7 @@ impl Vm {
         }
         let stderr = File::create(&errors).with_context(|| format!("cannot write {}", errors.display()))?;
         let child = c.stdin(Stdio::null()).stdout(Stdio::null()).stderr(stderr).process_group(0).spawn();
-        let mut child = child.with_context(|| format!("cannot start {QEMU}"))?;
+        let mut child = child.with_context(|| format!("cannot start {}", image.emulator.display()))?;
         let qmp = Qmp::connect(&socket, || check_alive(&mut child, &errors));
         match qmp {
             Ok(qmp) => Ok(Self { child, qmp, console, errors }),

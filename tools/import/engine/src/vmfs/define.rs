@@ -4,6 +4,7 @@
 
 use super::{
     disk::Disk,
+    emulator::Emulator,
     hardware::{Controller, Hardware, Slot},
     job::Job,
     libvirt,
@@ -25,6 +26,7 @@ pub(super) struct Definition {
     /// The command that starts the VM.
     pub(super) run_command: String,
     warnings: Vec<String>,
+    emulator: Emulator,
 }
 
 pub(super) fn hardware(job: &Job<'_>, vm: &Vm<'_>) -> Hardware {
@@ -45,17 +47,25 @@ impl Definition {
     ) -> Result<Self> {
         let options = job.options;
         let name = &files.name;
-        let hardware = hardware(job, vm);
+        let mut hardware = hardware(job, vm);
         let mut warnings: Vec<_> = hardware.warnings(&vm.settings).iter().map(|warning| format!("{name}: {warning}")).collect();
         let mut slots = Vec::new();
         for (slot, disk) in disks {
             slots.push(Slot { serial: vm.serial_of(stores, disk)?, ..slot.clone() });
         }
+        let emulator = Emulator::of_this_host();
+        warnings.extend(emulator.fit(&mut slots, &mut hardware.nics).iter().map(|substitution| format!("{name}: {substitution}")));
         let raws = files.images.iter().map(|image| image.raw.clone());
         if let Some(id) = options.vmid {
             let images: Vec<_> = record.map_or_else(|| raws.collect(), |record| record.disks.iter().map(MigratingDisk::overlay).collect());
             let text = proxmox::definition(&proxmox::storage(&job.dir)?, id, name, &hardware, &slots, &images)?;
-            return Ok(Self { path: proxmox::script(&job.dir, id), text, run_command: proxmox::run_command(&job.dir, id), warnings });
+            return Ok(Self {
+                path: proxmox::script(&job.dir, id),
+                text,
+                run_command: proxmox::run_command(&job.dir, id),
+                warnings,
+                emulator,
+            });
         }
         let path = libvirt::definition_path(&job.dir, name);
         let sources: Vec<_> = match record {
@@ -79,10 +89,11 @@ impl Definition {
             ));
         }
         let text = libvirt::definition(name, &vm.name, &hardware, &slots, &sources);
-        Ok(Self { run_command: libvirt::run_command(&path, name), path, text, warnings })
+        Ok(Self { run_command: libvirt::run_command(&path, name), path, text, warnings, emulator })
     }
 
     pub(super) fn report_warnings(&self) {
+        self.emulator.warn_if_unknown();
         self.warnings.iter().for_each(warn);
     }
 }

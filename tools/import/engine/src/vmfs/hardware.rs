@@ -16,6 +16,17 @@ pub(super) enum Controller {
     Sata,
 }
 
+impl Controller {
+    /// Its name in QEMU.
+    pub(super) fn device(self) -> &'static str {
+        match self {
+            Self::Pvscsi => "pvscsi",
+            Self::LsiSas => "mptsas1068",
+            Self::Sata => "ich9-ahci",
+        }
+    }
+}
+
 /// Where a disk is attached to its VM.
 #[derive(Clone, Debug)]
 pub(super) struct Slot {

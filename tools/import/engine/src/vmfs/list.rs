@@ -1,7 +1,9 @@
-//! Lists the VMs on datastores, with anything that prevents their import. The fields are JSON keys, in the order of the output.
+//! Lists the VMs on datastores, with anything that prevents their import or that it would replace. This is the dry run of an import, and
+//! also works for running VMs. The fields are JSON keys, in the order of the output.
 
 use super::{
-    hardware::Hardware,
+    emulator::{Emulator, Substitution},
+    hardware::{self, Hardware},
     old_lun::{self, OldDatastore},
     vm::{Inventory, Vm},
 };
@@ -56,6 +58,8 @@ pub struct ListedVm {
     pub obstacles: Vec<String>,
     /// Where it is on the datastore.
     pub path: String,
+    /// The devices that an import on this host replaces.
+    pub substitutions: Vec<Substitution>,
 }
 
 /// A disk of a VM.
@@ -71,9 +75,10 @@ pub struct ListedDisk {
     pub slot: String,
 }
 
-fn row(stores: &[OldDatastore<'_>], vm: &Vm<'_>) -> ListedVm {
+fn row(stores: &[OldDatastore<'_>], vm: &Vm<'_>, emulator: &Emulator) -> ListedVm {
     let disks = vm.disks(stores);
-    let hardware = Hardware::of(&vm.settings, &[]);
+    let mut hardware = Hardware::of(&vm.settings, &[]);
+    let substitutions = emulator.fit(&mut hardware::slots(&vm.settings), &mut hardware.nics);
     let each = || disks.iter().filter_map(|(_, disk)| disk.as_ref().err()).map(ToString::to_string).collect();
     let obstacles = vm.obstacle(&disks).map_or_else(each, |obstacle| vec![obstacle]);
     let disks = disks.into_iter().map(|(slot, disk)| {
@@ -90,6 +95,7 @@ fn row(stores: &[OldDatastore<'_>], vm: &Vm<'_>) -> ListedVm {
         cards: hardware.nics.len(),
         disks: disks.collect(),
         obstacles,
+        substitutions,
     }
 }
 
@@ -98,7 +104,9 @@ pub fn list(luns: &str) -> Result<Listing> {
     let luns = old_lun::open_all(luns)?;
     let stores = old_lun::stores(&luns)?;
     let found = Inventory::on(&stores)?;
-    let machines: Vec<_> = found.vms.iter().map(|vm| row(&stores, vm)).collect();
+    let emulator = Emulator::of_this_host();
+    emulator.warn_if_unknown();
+    let machines: Vec<_> = found.vms.iter().map(|vm| row(&stores, vm, &emulator)).collect();
     let first_ready = machines.iter().zip(&found.vms).find(|(row, _)| row.obstacles.is_empty()).map(|(_, vm)| found.selector_for(vm));
     let datastore = |store: &OldDatastore<'_>| ListedDatastore {
         bytes: store.bytes(),

@@ -11,7 +11,7 @@
 //! | `progress`, `overlay` | the files and the state of such an online migration |
 //! | `recover` | finds the newest data after an interrupted switch |
 //! | `output`, `origin` | name the new files, and protect those of other VMs |
-//! | `define`, `hardware`, `libvirt`, `proxmox` | define an equivalent VM on the new hypervisor |
+//! | `define`, `hardware`, `emulator`, `libvirt`, `proxmox` | define an equivalent VM on the new hypervisor |
 //! | `job`, `text` | the request for one VM; sanitizing names from a datastore |
 //! | `virsh`, `domain` | run virsh, and parse its domain XML |
 //!
@@ -22,6 +22,7 @@ mod copy;
 mod define;
 mod disk;
 mod domain;
+mod emulator;
 mod finish;
 mod hardware;
 mod job;
@@ -46,6 +47,7 @@ use super::{
 };
 use crate::event::Report;
 use anyhow::{Context, Result, bail, ensure};
+pub use emulator::Substitution;
 use job::Job;
 pub use job::PREFIX;
 pub use list::{ListedDatastore, ListedDisk, ListedVm, Listing, list};
