@@ -60,6 +60,15 @@ fn an_unreachable_lun_does_not_block_the_command() -> Result {
 }
 
 #[test]
+fn proxmox_uses_a_volume_without_the_plugin() -> Result {
+    let shared = Shared::new("proxmox")?;
+    shared.make_packages("", "1-1")?;
+    let output = shared.run("proxmox.sh")?;
+    ensure!(output.code == 0 && output.out.ends_with("passed\n"), "{}{}", output.out, output.err);
+    Ok(())
+}
+
+#[test]
 fn setup_closes_the_gaps_of_a_mount_in_use_and_reports_conflicts() -> Result {
     let shared = Shared::new("setup")?;
     shared.make_packages("", "1-1")?;

@@ -4,9 +4,10 @@
 
 use crate::mounts::{self, Mount};
 use crate::paste::path;
+use rustix::fs::{IFlags, Mode, OFlags, ioctl_getflags, openat};
 use rustix::mount::{OpenTreeFlags, open_tree};
 use std::collections::VecDeque;
-use std::os::fd::AsRawFd;
+use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::{Path, PathBuf};
 
 /// The search gives up after this many directories.
@@ -28,13 +29,23 @@ pub fn advice(dir: &Path) -> String {
     format!("to see them, run 'mount --bind {} DIR' with an empty directory, and move them to the volume or delete them", path(parent))
 }
 
-/// A file below `top/start` on the mount that `top` leads to.
-fn first_file(top: &Path, start: &Path) -> Option<PathBuf> {
+/// The flags of chattr(1) on the directory that a mount on `dir` covers. `None` if its file system has none.
+pub fn flags_below(dir: &Path) -> Option<IFlags> {
+    let tree = without_submounts(dir.parent()?)?;
+    ioctl_getflags(openat(tree, dir.file_name()?, OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty()).ok()?).ok()
+}
+
+fn without_submounts(top: &Path) -> Option<OwnedFd> {
     if mounts::above(top).ok()?.is_some() {
         // That Luna volume may be waiting for its LUN.
         return None;
     }
-    let tree = open_tree(rustix::fs::CWD, top, OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC).ok()?;
+    open_tree(rustix::fs::CWD, top, OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC).ok()
+}
+
+/// A file below `top/start` on the mount that `top` leads to.
+fn first_file(top: &Path, start: &Path) -> Option<PathBuf> {
+    let tree = without_submounts(top)?;
     let root = PathBuf::from(format!("/proc/self/fd/{}", tree.as_raw_fd()));
     let mut pending = VecDeque::from([start.to_owned()]);
     for _ in 0..MAX_DIRECTORIES {

@@ -15,6 +15,8 @@ pub struct Goal {
     pub dir: PathBuf,
     /// The mount options that the administrator has asked for.
     pub options: Vec<String>,
+    /// Proxmox VE is to use the volume as a directory storage, which needs no plugin.
+    pub avoids_plugin: bool,
     /// `None` until the volume is mounted there.
     pub mounted: Option<Mounted>,
 }

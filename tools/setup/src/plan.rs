@@ -63,7 +63,7 @@ impl Plan {
     /// The volume cannot be mounted as wanted. Then nothing else is worth changing.
     pub fn new(host: &Host, goal: &Goal, lacking: &dyn Fn(&[String]) -> Result<Vec<String>>) -> Result<Self> {
         if host.has_proxmox() {
-            proxmox::check(host, &goal.dir)?;
+            proxmox::check(host, goal)?;
         }
         let mut plan = Self::default();
         plan.gaps.extend(storage::multipath(host, goal)?);
@@ -76,6 +76,7 @@ impl Plan {
             plan.use_libvirt(host, goal)?;
         }
         if host.has_proxmox() {
+            plan.gaps.extend(proxmox::writable_mount_point(goal));
             match proxmox::storage(host, goal) {
                 Need::Nothing => {}
                 Need::Now(gap) => plan.gaps.push(gap),

@@ -1,16 +1,24 @@
 //! The storage of Proxmox VE for a volume.
 //!
-//! Invariant: it is added only when every node has the volume mounted. A node without the plugin would delete it from the configuration
-//! of the whole cluster, and `luna setup` mounts on no such node.
+//! Invariants:
+//! - A storage of the type `luna` is added only when every node has the volume mounted. A node without the plugin would delete it from the
+//!   configuration of the whole cluster, and `luna setup` mounts on such a node only for a directory storage.
+//! - A directory storage is added by the first node, so that no later one chooses the plugin. It is offline wherever nothing is mounted.
 
 use crate::action::Action;
 use crate::gap::{Gap, Goal};
 use crate::host::Host;
-use anyhow::{Result, ensure};
+use anyhow::{Result, bail, ensure};
+use luna_client::hidden_files;
+use luna_client::manual::page;
+use rustix::fs::IFlags;
 use std::path::Path;
 
 /// Where the package `luna-proxmox` puts the plugin.
 pub const PLUGIN: &str = "usr/share/perl5/PVE/Storage/Custom/LunaPlugin.pm";
+
+/// By default, Proxmox VE preallocates the metadata of qcow2 images, which is slow on Luna and takes space.
+const DIRECTORY_OPTIONS: [&str; 6] = ["--is_mountpoint", "yes", "--shared", "1", "--preallocation", "off"];
 
 /// A section of `storage.cfg`.
 #[derive(Debug, Default)]
@@ -25,11 +33,28 @@ pub struct Storage {
     pub nodes: String,
     /// No node uses it.
     pub is_disabled: bool,
-    /// It is offline while nothing is mounted, as those of the type `luna` always are.
-    requires_mount: bool,
+    /// All nodes see the same files.
+    is_shared: bool,
+    /// The value of `is_mountpoint`: a boolean that refers to `path`, or another directory.
+    mount_point: String,
 }
 
 impl Storage {
+    /// Whether a directory storage is offline while nothing is mounted on `dir`.
+    pub fn requires_mount_on(&self, dir: &Path) -> bool {
+        let is_own_path = ["1", "yes", "on", "true"].iter().any(|word| self.mount_point.eq_ignore_ascii_case(word));
+        let mount_point = if is_own_path { &self.path } else { &self.mount_point };
+        Path::new(mount_point) == dir
+    }
+
+    /// Whether it is the storage for the disks on the volume at `dir`.
+    fn is_for(&self, dir: &Path) -> bool {
+        match self.kind.as_str() {
+            "luna" => Path::new(&self.path).starts_with(dir),
+            kind => kind == "dir" && Path::new(&self.path) == dir,
+        }
+    }
+
     /// Whether the guests of this node can use it.
     pub fn is_used_on(&self, host: &Host) -> bool {
         let host_name = host.text("proc/sys/kernel/hostname");
@@ -39,9 +64,19 @@ impl Storage {
     }
 }
 
-/// Fails if this node could never use the volume on `dir`.
-pub(crate) fn check(host: &Host, dir: &Path) -> Result<()> {
-    ensure!(host.has(PLUGIN), "this Proxmox VE node lacks the storage plugin; install luna-proxmox");
+/// Fails if this node could never use the volume, or would delete a storage.
+pub(crate) fn check(host: &Host, goal: &Goal) -> Result<()> {
+    let dir = &goal.dir;
+    if !host.has(PLUGIN) {
+        let all = storages(host);
+        if let Some(storage) = all.iter().find(|storage| storage.kind == "luna") {
+            bail!("this Proxmox VE node lacks the storage plugin, which the storage {} needs; install luna-proxmox", storage.id);
+        }
+        ensure!(
+            goal.avoids_plugin || all.iter().any(|storage| storage.is_for(dir)),
+            "this Proxmox VE node lacks the storage plugin; install luna-proxmox, or add --no-plugin for a directory storage"
+        );
+    }
     let is_allowed = dir.to_string_lossy().chars().all(|letter| letter.is_ascii_alphanumeric() || "-/_.@".contains(letter));
     ensure!(is_allowed, "Proxmox VE allows only ASCII letters, digits and -_.@ in the path of a storage; choose another directory");
     Ok(())
@@ -61,7 +96,8 @@ pub fn storages(host: &Host) -> Vec<Storage> {
             "path" => storage.path = value.trim().into(),
             "nodes" => storage.nodes = value.trim().into(),
             "disable" => storage.is_disabled = value.trim() != "0",
-            "is_mountpoint" => storage.requires_mount = !["0", "no", "off", "false"].contains(&value.trim()),
+            "shared" => storage.is_shared = value.trim() != "0",
+            "is_mountpoint" => storage.mount_point = value.trim().into(),
             _ => {}
         }
     }
@@ -84,34 +120,56 @@ pub(crate) enum Need {
     Later(String),
 }
 
-fn existing_storage(host: &Host, storage: &Storage) -> Need {
+fn existing_storage(host: &Host, goal: &Goal, storage: &Storage) -> Need {
     let id = &storage.id;
+    let is_directory = storage.kind == "dir";
     let (found, why, option) = if !storage.is_used_on(host) {
         let option = if storage.is_disabled { "--disable 0" } else { "--nodes LIST" };
         (format!("the storage {id} is not enabled on this node"), "its guests cannot use the volume", option)
-    } else if storage.kind == "dir" && !storage.requires_mount {
+    } else if is_directory && !storage.requires_mount_on(&goal.dir) {
         (format!("the storage {id} lacks is_mountpoint"), "without the mount, images would go to the local disk", "--is_mountpoint yes")
+    } else if is_directory && !storage.is_shared {
+        return Need::Later(format!("Let guests migrate without a copy of their disks, and restart under HA: pvesm set {id} --shared 1"));
+    } else if !is_directory && goal.avoids_plugin {
+        return Need::Later(format!("The storage {id} keeps using the plugin. To change that, see {}.", page("reference/proxmox.md")));
     } else {
         return Need::Nothing;
     };
     Need::Now(Gap::conflict("proxmox-storage", found, why, format!("pvesm set {id} {option}")))
 }
 
+/// `pvesm import`, which receives the disks of an offline migration, does not check that the storage is online.
+pub(crate) fn writable_mount_point(goal: &Goal) -> Option<Gap> {
+    if goal.mounted.is_none() || hidden_files::flags_below(&goal.dir)?.contains(IFlags::IMMUTABLE) {
+        return None;
+    }
+    // The volume disappears only from the new mount namespace.
+    let seal = Action::run(&["unshare", "--mount", "sh", "-c", r#"umount -il "$0" && chattr +i "$0""#, &goal.dir.to_string_lossy()]);
+    let why = "while the volume is not mounted, Proxmox VE could put a migrated disk on the local disk";
+    Some(Gap::new("mount-point", "the directory below the mount is writable", why, vec![seal]))
+}
+
+fn add_command(goal: &Goal, id: &str) -> Action {
+    let path = goal.dir.to_string_lossy();
+    let (kind, options) = if goal.avoids_plugin { ("dir", &DIRECTORY_OPTIONS[..]) } else { ("luna", &[][..]) };
+    Action::run(&[&["pvesm", "add", kind, id, "--path", &path, "--content", "images,rootdir"], options].concat())
+}
+
 pub(crate) fn storage(host: &Host, goal: &Goal) -> Need {
     let all = storages(host);
-    let is_for_volume = |storage: &&Storage| match storage.kind.as_str() {
-        "luna" => Path::new(&storage.path).starts_with(&goal.dir),
-        kind => kind == "dir" && Path::new(&storage.path) == goal.dir,
-    };
-    if let Some(own) = all.iter().filter(is_for_volume).max_by_key(|storage| storage.is_used_on(host)) {
-        return existing_storage(host, own);
+    if let Some(own) = all.iter().filter(|storage| storage.is_for(&goal.dir)).max_by_key(|storage| storage.is_used_on(host)) {
+        return existing_storage(host, goal, own);
     }
-    let add = |id: &str| Action::run(&["pvesm", "add", "luna", id, "--path", &goal.dir.to_string_lossy(), "--content", "images,rootdir"]);
+    let add = |id: &str| add_command(goal, id);
     let id = goal.storage_name();
     let why = "its guests cannot use the volume";
     if id == "local" || all.iter().any(|storage| storage.id == id) {
-        let advice = format!("when all nodes have luna-proxmox, run: {}", add("NAME").lines().concat());
+        let condition = if goal.avoids_plugin { "" } else { "when all nodes have luna-proxmox, " };
+        let advice = format!("{condition}run: {}", add("NAME").lines().concat());
         return Need::Now(Gap::conflict("proxmox-storage", format!("the storage {id} is for something else"), why, advice));
+    }
+    if goal.avoids_plugin {
+        return Need::Now(Gap::new("proxmox-storage", "Proxmox VE has no storage for the volume", why, vec![add(&id)]));
     }
     match &absent_nodes(host, goal)[..] {
         [] => {
@@ -152,7 +210,26 @@ mod tests {
         for config in ["luna: x\n\tpath /srv/vms\n\tnodes b", "luna: x\n\tpath /srv/vms\n\tdisable", "dir: x\n\tpath /srv/vms"] {
             assert!(matches!(need(config, &[]), Need::Now(gap) if gap.actions().is_empty()), "{config}");
         }
-        assert!(check(&host, Path::new("/srv/vms")).is_err());
+        assert!(matches!(need("dir: x\n\tpath /srv/vms\n\tis_mountpoint /", &[]), Need::Now(gap) if gap.actions().is_empty()));
+        assert!(matches!(need("dir: x\n\tpath /srv/vms\n\tis_mountpoint 1", &[]), Need::Later(text) if text.ends_with("--shared 1")));
+        assert!(matches!(need("dir: x\n\tpath /srv/vms\n\tis_mountpoint /srv/vms/\n\tshared 1", &[]), Need::Nothing));
         assert!(matches!(need("luna: mine\n\tpath /srv/vms/pve\n", &[]), Need::Nothing));
+    }
+
+    #[test]
+    fn a_node_without_the_plugin_needs_a_cluster_without_it() {
+        let scratch = Scratch::create().unwrap();
+        let host = Host { root: scratch.path().into() };
+        std::fs::create_dir_all(host.path("etc/pve")).unwrap();
+        for (config, avoids_plugin, is_accepted) in [
+            ("", false, false),
+            ("", true, true),
+            ("dir: vms\n\tpath /srv/vms\n", false, true),
+            ("dir: vms\n\tpath /srv/vms\n\nluna: other\n\tpath /srv/other\n", true, false),
+        ] {
+            std::fs::write(host.path("etc/pve/storage.cfg"), config).unwrap();
+            let goal = Goal { dir: "/srv/vms".into(), avoids_plugin, ..Goal::default() };
+            assert_eq!(check(&host, &goal).is_ok(), is_accepted, "{config}");
+        }
     }
 }

@@ -46,6 +46,9 @@ pub struct SetupArgs {
     /// Further mount options for /etc/fstab; see 'luna mount --help'
     #[arg(short = 'o', value_name = "OPTS")]
     pub options: Vec<String>,
+    /// On Proxmox VE, add a storage of the type 'dir', which needs no plugin; see docs/proxmox.md
+    #[arg(long)]
+    pub no_plugin: bool,
     /// Only show the changes
     #[arg(long)]
     pub dry_run: bool,
@@ -132,7 +135,8 @@ fn plan(args: &SetupArgs, dir: &Path) -> Result<Plan> {
         bail!("{lun}: {}; {}. Action: {}", fault.found, fault.why, fault.advice);
     }
     let source = lasting_source(&args.lun, &lun, (id, label));
-    let goal = Goal { source, lun, dir: dir.to_owned(), options: mount_options::split(&args.options)?, mounted };
+    let goal =
+        Goal { source, lun, dir: dir.to_owned(), options: mount_options::split(&args.options)?, avoids_plugin: args.no_plugin, mounted };
     Plan::new(&host, &goal, &|options| {
         let mut settings = mount_options::settings(options)?;
         settings.name.get_or_insert_with(luna_lun::host::host_name);

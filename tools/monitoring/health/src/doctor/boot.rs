@@ -204,7 +204,7 @@ pub(super) fn drift(scene: &Scene) -> Vec<Finding> {
     let members = status.members.iter().map(|member| member.name.clone()).collect();
     let mounted = Mounted { members, luns: status.volume.addresses(), options: Vec::new() };
     let lun = status.volume.first_lun().to_owned();
-    let goal = Goal { source: line.device, lun, dir: mount.dir.clone(), options: Vec::new(), mounted: Some(mounted) };
+    let goal = Goal { source: line.device, lun, dir: mount.dir.clone(), mounted: Some(mounted), ..Goal::default() };
     let report = |gap: Gap| {
         let advice = match gap.remedy {
             Remedy::Conflict(advice) => advice,

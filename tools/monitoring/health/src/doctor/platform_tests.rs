@@ -134,8 +134,15 @@ fn a_proxmox_node_needs_the_plugin_its_mounts_and_a_recent_kernel() {
     let (root, scene) = node(PROXMOX);
     fs::remove_file(root.0.join(plugin)).expect("removed");
     assert_eq!(found(&scene), [("proxmox-plugin", State::Bad)]);
-    fs::write(root.0.join("etc/pve/storage.cfg"), "dir: vms\n\tpath /srv/vms\n").expect("a file");
-    assert_eq!(found(&scene), [("proxmox-plugin", State::Warn)], "a 'dir' storage works without the plugin");
+    for (config, expected) in [
+        ("dir: local\n\tpath /var/lib/vz\n", &[("proxmox-plugin", State::Warn)][..]),
+        ("dir: vms\n\tpath /srv/vms\n", &[("proxmox-storage", State::Warn)]),
+        ("dir: vms\n\tpath /srv/vms\n\tis_mountpoint yes\n", &[]),
+        ("dir: isos\n\tpath /srv/vms/isos\n\tis_mountpoint /srv/vms\n", &[]),
+    ] {
+        fs::write(root.0.join("etc/pve/storage.cfg"), config).expect("a file");
+        assert_eq!(found(&scene), expected, "{config}");
+    }
 }
 
 /// With the real lvmconfig, which reads `lvm.conf` from the scene.

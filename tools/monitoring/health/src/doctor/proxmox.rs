@@ -8,7 +8,7 @@ use luna_client::manual::page;
 use luna_client::{mounts, paste};
 use luna_setup::proxmox::{PLUGIN, Storage};
 use luna_sys::kernel::version_of;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// HA starts the guests of a failed node after 120 s, and Luna needs some of that time to fence and recover the node.
 const MAX_EVICTION_MS_FOR_HA: u64 = 90_000;
@@ -17,8 +17,17 @@ fn is_node(scene: &Scene) -> bool {
     scene.host().has_proxmox()
 }
 
-fn storages(scene: &Scene) -> Vec<Storage> {
-    luna_setup::proxmox::storages(&scene.host()).into_iter().filter(|storage| storage.kind == "luna").collect()
+fn storages(scene: &Scene, kind: &str) -> Vec<Storage> {
+    luna_setup::proxmox::storages(&scene.host()).into_iter().filter(|storage| storage.kind == kind).collect()
+}
+
+/// The mount point of the Luna volume that holds the path of a storage.
+fn luna_mount_of(scene: &Scene, storage: &Storage) -> Option<PathBuf> {
+    let table = mounts::parse(scene.read("proc/self/mountinfo").as_bytes());
+    // Of two mounts on one directory, `max_by_key` returns the later one, which is the visible one.
+    let above = table.into_iter().filter(|mount| Path::new(&storage.path).starts_with(&mount.dir));
+    let visible = above.max_by_key(|mount| mount.dir.as_os_str().len())?;
+    (visible.is_luna() && !visible.is_standalone()).then_some(visible.dir)
 }
 
 /// Proxmox VE skips the sections of `storage.cfg` whose type it does not know, and writes the file back without them.
@@ -27,8 +36,12 @@ pub(super) fn plugin(scene: &Scene) -> Vec<Finding> {
         return Vec::new();
     }
     let advice = format!("install the package luna-proxmox on this node ({})", page("proxmox.md"));
-    let ids: Vec<String> = storages(scene).into_iter().map(|storage| storage.id).collect();
+    let ids: Vec<String> = storages(scene, "luna").into_iter().map(|storage| storage.id).collect();
     if ids.is_empty() {
+        let is_directory_chosen = storages(scene, "dir").iter().any(|storage| luna_mount_of(scene, storage).is_some());
+        if is_directory_chosen {
+            return Vec::new();
+        }
         let why = "raw images on Luna volumes have no snapshots or linked clones in Proxmox VE";
         return vec![finding(State::Warn, HOST, "the Luna storage plugin is not installed", why, advice)];
     }
@@ -37,17 +50,11 @@ pub(super) fn plugin(scene: &Scene) -> Vec<Finding> {
     vec![finding(State::Bad, HOST, found, why, advice)]
 }
 
-/// A storage whose path is not on a Luna mount is offline.
+/// A storage whose path is not on a Luna mount is offline, or must be.
 pub(super) fn storage(scene: &Scene) -> Vec<Finding> {
     if !is_node(scene) {
         return Vec::new();
     }
-    let table = mounts::parse(scene.read("proc/self/mountinfo").as_bytes());
-    let is_on_luna = |s: &Storage| {
-        // Of two mounts on one directory, `max_by_key` returns the later one, which is the visible one.
-        let above = table.iter().filter(|mount| Path::new(&s.path).starts_with(&mount.dir));
-        above.max_by_key(|mount| mount.dir.as_os_str().len()).is_some_and(|mount| mount.is_luna() && !mount.is_standalone())
-    };
     // Checking a LUN is the step before its first mount, so a missing mount is no fault then.
     let state = if scene.is_lun_given { State::Warn } else { State::Bad };
     let offline = |s: Storage| {
@@ -56,7 +63,17 @@ pub(super) fn storage(scene: &Scene) -> Vec<Finding> {
         let advice = format!("mount the volume, or restrict the storage to the nodes that have it: pvesm set {} --nodes LIST", s.id);
         finding(state, &format!("storage {}", s.id), found, why, advice)
     };
-    storages(scene).into_iter().filter(|s| s.is_used_on(&scene.host()) && !is_on_luna(s)).map(offline).collect()
+    let used = |kind| storages(scene, kind).into_iter().filter(|storage| storage.is_used_on(&scene.host()));
+    let offline = used("luna").filter(|storage| luna_mount_of(scene, storage).is_none()).map(offline);
+    offline.chain(used("dir").filter_map(|storage| unguarded(scene, &storage))).collect()
+}
+
+/// Proxmox VE takes any directory for a directory storage, unless it knows that a mount belongs there.
+fn unguarded(scene: &Scene, storage: &Storage) -> Option<Finding> {
+    let dir = luna_mount_of(scene, storage).filter(|dir| !storage.requires_mount_on(dir))?;
+    let why = "while the volume is not mounted, its files would go to the local disk";
+    let advice = format!("pvesm set {} --is_mountpoint {}", storage.id, paste::path(&dir));
+    Some(finding(State::Warn, &format!("storage {}", storage.id), "it does not require the Luna mount", why, advice))
 }
 
 /// A virtual TPM needs a recent kernel.
