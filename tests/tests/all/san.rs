@@ -297,6 +297,12 @@ fn a_machine_of_vmware_runs_from_its_old_lun_while_its_data_moves() -> Result {
 
 #[test]
 #[ignore = "imports a VM inside the guest, for minutes: make test-release"]
+fn a_vm_of_vmware_boots_on_a_qemu_without_its_devices() -> Result {
+    vmfs_case("vmfs-devices", "")
+}
+
+#[test]
+#[ignore = "imports a VM inside the guest, for minutes: make test-release"]
 fn a_machine_of_vmware_moves_to_proxmox() -> Result {
     vmfs_case("vmfs-proxmox", "")
 }
@@ -333,6 +339,18 @@ fn a_guest_survives_crashes_and_evictions_with_failed_paths() -> Result {
 #[ignore = "emulates a Linux guest inside the guest, for minutes: make test-release"]
 fn vms_come_back_when_their_host_has_lost_all_paths() -> Result {
     case(2, "ha", &[])
+}
+
+#[test]
+#[ignore = "emulates VMs inside the guest, for minutes: make test-release"]
+fn vms_of_a_lost_site_come_back_on_the_other_half_of_a_stretched_array() -> Result {
+    case(2, "stretched", &[("SAN_fault", "loss")])
+}
+
+#[test]
+#[ignore = "emulates VMs inside the guest, for minutes: make test-release"]
+fn no_vm_runs_twice_when_the_sites_of_a_stretched_array_are_cut_apart() -> Result {
+    case(2, "stretched", &[("SAN_fault", "split")])
 }
 
 #[test]
