@@ -3,7 +3,7 @@
 use super::{MIB, copy, import, one_host, raw, save, text};
 use anyhow::ensure;
 use luna_tests::Result;
-use luna_tests::vmfs::{self, on_qemu_without_vmware_devices, put_machine, settings};
+use luna_tests::vmfs::{self, on_qemu_without_vmware_devices, put_disk, put_machine, settings};
 use luna_vmfs::sample::{Plan, Sample};
 use std::fs;
 
@@ -15,7 +15,8 @@ fn missing_devices_are_named_while_the_vm_runs_and_replaced_by_its_import() -> R
     put_machine(&mut store, "web", &disk)?;
     put_machine(&mut store, "running", &disk)?;
     vmfs::start(&mut store, "running/running");
-    store.put("web/sql.vmx", settings("sql", &["web.vmdk"]).replace("pvscsi", "lsisas1068").as_bytes());
+    put_disk(&mut store, "sql/sql", &disk)?;
+    store.put("sql/sql.vmx", settings("sql", &["sql.vmdk"]).replace("pvscsi", "lsisas1068").as_bytes());
     let lun = save(&c, "lun", &store)?.remove(0);
     let source = format!("vmfs:{lun}");
 
