@@ -9,6 +9,7 @@
 
 use super::loop_device::ioctl_without_argument;
 use super::mapper::{Number, property, split_number};
+use crate::procfs::block_device_dir;
 use linux_raw_sys::loop_device::{LO_FLAGS_DIRECT_IO, LOOP_CLR_FD, LOOP_SET_CAPACITY, LOOP_SET_STATUS64, loop_info64};
 use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
@@ -82,18 +83,13 @@ impl BareLoop {
 
     /// Whether the device is known to have been freed. A failure to read sysfs, such as a lack of memory, does not count.
     pub fn is_gone(&self) -> bool {
-        matches!(self.sysfs_dir().join("loop").try_exists(), Ok(false))
+        matches!(block_device_dir(self.number).join("loop").try_exists(), Ok(false))
             || property(self.number, "diskseq").is_some_and(|sequence| sequence != self.sequence)
             || property(self.number, "loop/sizelimit").is_some_and(|mark| mark != mark_of(self.owner))
     }
 
-    fn sysfs_dir(&self) -> PathBuf {
-        let (major, minor) = self.number;
-        format!("/sys/dev/block/{major}:{minor}").into()
-    }
-
     fn node(&self) -> io::Result<PathBuf> {
-        Ok(Path::new("/dev").join(self.sysfs_dir().read_link()?.file_name().unwrap_or_default()))
+        Ok(Path::new("/dev").join(block_device_dir(self.number).read_link()?.file_name().unwrap_or_default()))
     }
 
     /// Opens the device, unless it is gone.

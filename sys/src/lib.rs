@@ -19,6 +19,7 @@ mod poll_briefly;
 pub mod polling;
 pub mod priority;
 pub mod process;
+pub mod procfs;
 pub mod program_pages;
 pub mod request_buffers;
 pub mod shared_memory;

@@ -3,6 +3,7 @@
 //! Invariant: a signal reaches only the process for which the handle was opened, even if its ID has been reused since. kill(2) cannot
 //! promise that, because the ID may change hands after any check.
 
+use crate::procfs;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::fs::{AtFlags, CWD, Mode, OFlags, StatxFlags, fcntl_setfl, open, openat, statx};
 use rustix::io::Errno;
@@ -36,8 +37,8 @@ pub fn has_pidfds() -> bool {
 /// Before Linux 5.14, `fdinfo` lacks the number, and the result is `None` unless the file `is_on_luna`. FUSE answers statx(2) from its cache, but
 /// CIFS and others may wait for a server that is down.
 pub fn inode_of(descriptor: &Path, fdinfo: &str, is_on_luna: impl FnOnce() -> bool) -> Option<u64> {
-    match fdinfo.lines().find_map(|line| line.strip_prefix("ino:")) {
-        Some(number) => number.trim().parse().ok(),
+    match procfs::field(fdinfo, "ino") {
+        Some(number) => number.parse().ok(),
         None if is_on_luna() => statx(CWD, descriptor, AtFlags::STATX_DONT_SYNC, StatxFlags::INO).ok().map(|cached| cached.stx_ino),
         None => None,
     }
@@ -98,7 +99,7 @@ struct Status(String);
 
 impl Status {
     fn field(&self, name: &str) -> &str {
-        self.0.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':')).unwrap_or_default().trim()
+        procfs::field(&self.0, name).unwrap_or_default()
     }
 
     /// The main thread becomes a zombie while others may still be running.
@@ -107,7 +108,7 @@ impl Status {
     }
 
     fn is_namespace_init(&self) -> bool {
-        self.field("NSpid").split_whitespace().last() == Some("1")
+        procfs::namespace_ids(&self.0).ends_with(&["1"])
     }
 }
 

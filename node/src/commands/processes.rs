@@ -8,6 +8,7 @@ use luna_format::Ino;
 use luna_format::retained::printable;
 use luna_fs::mount::Fs;
 use luna_sys::process::inode_of;
+use luna_sys::procfs;
 use std::cell::{LazyCell, RefCell};
 use std::collections::BTreeMap;
 use std::fs::{read, read_dir, read_link, read_to_string};
@@ -23,7 +24,7 @@ struct Wanted<'a> {
     file_system: Option<&'a str>,
     device_paths: Vec<PathBuf>,
     /// The results of [`Self::mounts_of`], by mount namespace and root directory. Thousands of processes may share one long table.
-    known_mounts: RefCell<BTreeMap<[PathBuf; 2], Vec<String>>>,
+    known_mounts: RefCell<BTreeMap<[PathBuf; 2], Vec<u64>>>,
 }
 
 /// How this host uses a file; `None` if it does not have it open.
@@ -50,7 +51,7 @@ impl Wanted<'_> {
         let process = PathBuf::from(format!("/proc/{pid}"));
         let descriptors = read_dir(process.join("fd")).ok()?.flatten();
         let own_mounts = LazyCell::new(|| self.own_mounts(&process));
-        let is_own_mount = |mount_id: &str| own_mounts.iter().any(|own| own == mount_id);
+        let is_own_mount = |mount_id: u64| own_mounts.contains(&mount_id);
         let writable = descriptors.filter_map(|descriptor| self.is_writable(&process, &descriptor.path(), is_own_mount)).max()?;
         let program = printable(read(process.join("comm")).ok()?.trim_ascii_end());
         let is_qemu = program.starts_with("qemu") || program == "kvm";
@@ -59,32 +60,30 @@ impl Wanted<'_> {
     }
 
     /// `None` if the descriptor belongs to another file.
-    fn is_writable(&self, process: &Path, descriptor: &Path, is_own_mount: impl Fn(&str) -> bool) -> Option<bool> {
+    fn is_writable(&self, process: &Path, descriptor: &Path, is_own_mount: impl Fn(u64) -> bool) -> Option<bool> {
         let target = read_link(descriptor).ok().filter(|target| target.is_absolute())?;
         let info = read_to_string(process.join("fdinfo").join(descriptor.file_name()?)).ok()?;
-        let field = |name: &str| info.lines().find_map(|line| line.strip_prefix(name)).map(str::trim);
-        let flags = i32::from_str_radix(field("flags:")?, 8).ok().filter(|flags| flags & libc::O_PATH == 0)?;
-        let mount_id = field("mnt_id:")?;
+        let flags = i32::from_str_radix(procfs::field(&info, "flags")?, 8).ok().filter(|flags| flags & libc::O_PATH == 0)?;
+        let mount_id = procfs::number(&info, "mnt_id")?;
         let is_image = || inode_of(descriptor, &info, || is_own_mount(mount_id)) == Some(self.ino) && is_own_mount(mount_id);
         let is_wanted = self.device_paths.contains(&target) || is_image();
         is_wanted.then_some(flags & libc::O_ACCMODE != libc::O_RDONLY)
     }
 
     /// The IDs of the volume's mounts. libvirt gives QEMU a mount namespace of its own, and may pass it descriptors from the host's.
-    fn own_mounts(&self, process: &Path) -> Vec<String> {
+    fn own_mounts(&self, process: &Path) -> Vec<u64> {
         [process, Path::new("/proc/self")].into_iter().filter_map(|owner| self.mounts_of(owner)).flatten().collect()
     }
 
     /// The IDs of the volume's mounts that a process sees. `None` if it has exited.
-    fn mounts_of(&self, process: &Path) -> Option<Vec<String>> {
+    fn mounts_of(&self, process: &Path) -> Option<Vec<u64>> {
         let view = [read_link(process.join("ns/mnt")).ok()?, read_link(process.join("root")).ok()?];
         if let Some(known) = self.known_mounts.borrow().get(&view) {
             return Some(known.clone());
         }
         let table = read(process.join("mountinfo")).ok()?;
-        let table = String::from_utf8_lossy(&table);
-        let own = table.lines().filter(|line| line.split(' ').nth(2) == self.file_system);
-        let ids: Vec<String> = own.filter_map(|line| line.split(' ').next()).map(str::to_owned).collect();
+        let own = procfs::mount_lines(&table).filter(|mount| Some(mount.device) == self.file_system);
+        let ids: Vec<u64> = own.map(|mount| mount.id).collect();
         self.known_mounts.borrow_mut().insert(view, ids.clone());
         Some(ids)
     }

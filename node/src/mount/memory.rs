@@ -8,6 +8,7 @@ use super::threads::spawn;
 use crate::error::NodeError;
 use luna_fs::metadata::budget::CacheBudget;
 use luna_fs::mount::Fs;
+use luna_sys::procfs;
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
@@ -89,7 +90,7 @@ fn allowance(root: &Path, used_bytes: u64) -> u64 {
 }
 
 fn read(directory: &Path, name: &str) -> String {
-    String::from_utf8_lossy(&std::fs::read(directory.join(name)).unwrap_or_default()).into_owned()
+    procfs::read(directory.join(name))
 }
 
 /// The number in the line that begins with the word `name`.
@@ -110,7 +111,7 @@ fn host_memory(root: &Path) -> Option<Memory> {
 /// Counts device numbers, because a bind mount has no daemon of its own.
 fn count_mounts(root: &Path) -> u64 {
     let table = read(root, "proc/self/mountinfo");
-    let devices = table.lines().filter(|line| line.contains(" - fuse.luna ")).filter_map(|line| line.split(' ').nth(2));
+    let devices = procfs::mount_lines(table.as_bytes()).filter(|mount| mount.kind == b"fuse.luna").map(|mount| mount.device);
     devices.collect::<BTreeSet<_>>().len() as u64
 }
 

@@ -8,6 +8,7 @@ use super::ioctl::{
     DM_DEFERRED_REMOVE, DM_INACTIVE_PRESENT_FLAG, DM_SKIP_LOCKFS_FLAG, DM_STATUS_TABLE_FLAG, DM_SUSPEND_FLAG, DmIoctl, UDEV_NO_SCAN,
 };
 use super::table::{Number, Table};
+use crate::procfs::block_device_dir;
 use linux_raw_sys::ioctl::{DM_DEV_CREATE, DM_DEV_REMOVE, DM_DEV_RENAME, DM_DEV_STATUS, DM_DEV_SUSPEND, DM_TABLE_CLEAR, DM_TABLE_STATUS};
 use rustix::fs::{CWD, FileType, Mode};
 use std::fs::File;
@@ -157,9 +158,9 @@ impl MappedDevice {
     }
 
     fn refers_only_to(&self, other: Number) -> bool {
-        let Ok(other_dir) = sysfs_dir(other).canonicalize() else { return false };
+        let Ok(other_dir) = block_device_dir(other).canonicalize() else { return false };
         let is_other = |entry: io::Result<std::fs::DirEntry>| entry.is_ok_and(|entry| Some(&*entry.file_name()) == other_dir.file_name());
-        std::fs::read_dir(sysfs_dir(self.number).join("slaves")).is_ok_and(|slaves| slaves.map(is_other).eq([true]))
+        std::fs::read_dir(block_device_dir(self.number).join("slaves")).is_ok_and(|slaves| slaves.map(is_other).eq([true]))
     }
 
     /// Turns off discard for this device, and so for every table that is loaded over it later. Some kernels undo this at the next swap.
@@ -167,7 +168,7 @@ impl MappedDevice {
     /// # Errors
     /// sysfs rejected the setting.
     pub fn disable_discard(&self) -> Result<(), MapperError> {
-        let written = std::fs::write(sysfs_dir(self.number).join("queue/discard_max_bytes"), "0");
+        let written = std::fs::write(block_device_dir(self.number).join("queue/discard_max_bytes"), "0");
         written.map_err(MapperError::ioctl("turn off discard for", &self.name))
     }
 
@@ -298,7 +299,7 @@ impl Device for MappedDevice {
 
     fn counters(&self) -> Option<Counters> {
         if self.stat.get().is_none() {
-            let _ = self.stat.set(File::open(sysfs_dir(self.number).join("stat")).ok()?);
+            let _ = self.stat.set(File::open(block_device_dir(self.number).join("stat")).ok()?);
         }
         let mut text = [0; 512];
         let len = self.stat.get()?.read_at(&mut text, 0).ok()?;
@@ -322,17 +323,13 @@ fn parse_counters(stat: &str) -> Option<Counters> {
     Some(Counters { reads: [reads, read * 512, reading_ms * 1_000_000], writes: [writes, written * 512, writing_ms * 1_000_000] })
 }
 
-fn sysfs_dir((major, minor): Number) -> PathBuf {
-    format!("/sys/dev/block/{major}:{minor}").into()
-}
-
 fn if_exists(result: io::Result<DmIoctl>) -> io::Result<Option<DmIoctl>> {
     result.map(Some).or_else(|e| if e.raw_os_error() == Some(libc::ENXIO) { Ok(None) } else { Err(e) })
 }
 
 /// Reads a numeric sysfs attribute of a block device, such as `size` or `queue/minimum_io_size`.
 pub fn property(device: Number, name: &str) -> Option<u64> {
-    std::fs::read_to_string(sysfs_dir(device).join(name)).ok()?.trim().parse().ok()
+    std::fs::read_to_string(block_device_dir(device).join(name)).ok()?.trim().parse().ok()
 }
 
 /// Contains what `dmsetup table` prints for a device. Empty if that is not available.

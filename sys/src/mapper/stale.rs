@@ -11,6 +11,7 @@ use super::error::MapperError;
 use super::ioctl;
 use super::table::{Number, Table};
 use crate::bare_loop;
+use crate::procfs::{block_device_dir, stat_fields};
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::io;
@@ -45,18 +46,12 @@ struct StaleDevice {
 
 /// The owner of the devices that the process with this PID creates. The start time tells it from a later process with the same PID.
 pub fn owner_of_process(pid: u32) -> Number {
-    let start_ticks = process_stat(pid).and_then(|fields| fields.get(19)?.parse::<u64>().ok());
+    let start_ticks = stat_fields(pid).and_then(|fields| fields.get(19)?.parse::<u64>().ok());
     (start_ticks.map_or(0, |ticks| MIN_START_TIME + (own_namespace() << START_TIME_BITS) + (ticks % (1 << START_TIME_BITS)) as u32), pid)
 }
 
 fn own_namespace() -> u32 {
     std::fs::metadata("/proc/self/ns/pid").map_or(0, |namespace| namespace.ino() % (1 << NAMESPACE_BITS)) as u32
-}
-
-/// The fields of `/proc/PID/stat` after the name, which may contain any character.
-fn process_stat(pid: u32) -> Option<Vec<String>> {
-    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    Some(stat.rsplit_once(") ")?.1.split(' ').map(str::to_owned).collect())
 }
 
 /// Whether this owner is a process in another PID namespace, such as a container. `/proc` cannot tell whether it is running.
@@ -70,7 +65,7 @@ pub fn has_exited(owner: Number) -> bool {
     if (1..MIN_START_TIME).contains(&start_time) || is_foreign(owner) {
         return false;
     }
-    let Some(fields) = process_stat(pid) else { return matches!(Path::new(&format!("/proc/{pid}")).try_exists(), Ok(false)) };
+    let Some(fields) = stat_fields(pid) else { return matches!(Path::new(&format!("/proc/{pid}")).try_exists(), Ok(false)) };
     let (current_start_time, _) = owner_of_process(pid);
     let is_reused = start_time != 0 && current_start_time != 0 && current_start_time != start_time;
     is_reused || fields.first().is_some_and(|state| state == "Z" || state == "X")
@@ -107,8 +102,7 @@ pub fn has_any(owner: Number) -> bool {
 /// # Errors
 /// I/O is still in flight.
 pub fn stop_all_on(lun: Number) -> Result<(), MapperError> {
-    let (major, minor) = lun;
-    let holders = entries(Path::new(&format!("/sys/dev/block/{major}:{minor}/holders"))).map_err(MapperError::Sysfs)?;
+    let holders = entries(&block_device_dir(lun).join("holders")).map_err(MapperError::Sysfs)?;
     // A running daemon whose volume has left the LUN may still have a device on it that is waiting to be removed.
     owners_of(&holders, "")?.into_iter().filter(|owner| has_exited(*owner) || is_foreign(*owner)).try_for_each(stop_all)?;
     stop_all(lun)
@@ -161,8 +155,7 @@ pub fn stop_all(wanted: Number) -> Result<(), MapperError> {
 pub fn cut_off_from_lun(wanted: Number) -> Result<(), MapperError> {
     let mut on_lun = Vec::new();
     for stale in devices_of(wanted).map_err(MapperError::Sysfs)? {
-        let (major, minor) = stale.device.number();
-        let below = entries(Path::new(&format!("/sys/dev/block/{major}:{minor}/slaves"))).map_err(MapperError::Sysfs)?;
+        let below = entries(&block_device_dir(stale.device.number()).join("slaves")).map_err(MapperError::Sysfs)?;
         // The preloaded table counts too, so the loop path is among them before and after a revocation.
         let owners = below.chunks(1).map(|device| owners_of(device, "")).collect::<Result<Vec<_>, _>>()?;
         let is_revoked = owners.iter().all(|owner| owner.contains(&wanted));

@@ -19,6 +19,7 @@ use luna_control::{
     reply::{Leaving, MetadataPaused, MetadataResumed},
 };
 use luna_sys::process::ProcessHandle;
+use luna_sys::procfs;
 use rustix::process::{Pid, Signal, geteuid};
 use serde::de::DeserializeOwned;
 use std::{
@@ -335,8 +336,7 @@ fn socket_owner(mount: &Mount) -> Option<i32> {
 }
 
 fn parent_of(pid: i32) -> Option<i32> {
-    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
-    status.lines().find_map(|line| line.strip_prefix("PPid:"))?.trim().parse().ok()
+    procfs::field(&procfs::read(format!("/proc/{pid}/status")), "PPid")?.parse().ok()
 }
 
 fn supervisor_of(daemon: Pid) -> Option<ProcessHandle> {

@@ -4,6 +4,7 @@
 //! `/proc/self/mountinfo`, and paths are compared as text.
 
 use anyhow::{Context, Result, bail};
+use luna_sys::procfs::{self, MountLine};
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 use rustix::mount::{FsOpenFlags, MountFlags, fsopen};
@@ -114,7 +115,7 @@ pub fn table() -> Result<Vec<Mount>> {
 pub fn id_of(file: &impl AsRawFd) -> Result<u64> {
     let path = format!("/proc/self/fdinfo/{}", file.as_raw_fd());
     let info = std::fs::read_to_string(&path).with_context(|| format!("cannot read {path}"))?;
-    info.lines().find_map(|line| line.strip_prefix("mnt_id:")?.trim().parse().ok()).with_context(|| format!("{path} names no mount"))
+    procfs::number(&info, "mnt_id").with_context(|| format!("{path} names no mount"))
 }
 
 /// The mounts that another process sees; none if it has exited.
@@ -244,23 +245,23 @@ pub fn absolute(dir: &Path) -> Result<PathBuf> {
 pub fn parse(table: &[u8]) -> Vec<Mount> {
     let text = |field: &[u8]| String::from_utf8_lossy(&unescape(field)).into_owned();
     let path = |field: &[u8]| PathBuf::from(OsString::from_vec(unescape(field)));
-    let parse_line = |line: &[u8]| {
-        let mut fields = line.split(|byte| *byte == b' ');
-        let id = text(fields.next()?).parse().ok()?;
-        let parent_id = text(fields.next()?).parse().ok()?;
-        let device = text(fields.next()?);
-        let root = path(fields.next()?);
-        let dir = path(fields.next()?);
-        let options = text(fields.next()?);
-        let tags: Vec<String> = fields.by_ref().take_while(|field| *field != b"-").map(text).collect();
-        let group = |name: &str| tags.iter().find_map(|tag| tag.strip_prefix(name)?.parse().ok());
-        let masters = ["master:", "propagate_from:"].into_iter().filter_map(group).collect();
-        let kind = text(fields.next()?);
-        let source = text(fields.next()?);
-        let is_read_only = options.starts_with("ro") || fields.next().is_some_and(|of_file_system| of_file_system.starts_with(b"ro"));
-        Some(Mount { id, parent_id, root, options, is_read_only, peer_group: group("shared:"), masters, dir, device, kind, source })
+    let decode = |line: MountLine<'_>| {
+        let group = |name: &str| line.optional_fields.iter().find_map(|tag| tag.strip_prefix(name)?.parse().ok());
+        Mount {
+            id: line.id,
+            parent_id: line.parent_id,
+            root: path(line.root),
+            options: text(line.options),
+            is_read_only: line.options.starts_with(b"ro") || line.super_options.starts_with(b"ro"),
+            peer_group: group("shared:"),
+            masters: ["master:", "propagate_from:"].into_iter().filter_map(group).collect(),
+            dir: path(line.mount_point),
+            device: line.device.to_owned(),
+            kind: text(line.kind),
+            source: text(line.source),
+        }
     };
-    table.split(|byte| *byte == b'\n').filter_map(parse_line).collect()
+    procfs::mount_lines(table).map(decode).collect()
 }
 
 /// Parses a device number in the form `MAJOR:MINOR`.

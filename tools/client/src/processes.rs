@@ -92,8 +92,7 @@ pub fn process_ids() -> BTreeSet<u32> {
 }
 
 fn state_of(pid: u32) -> Option<char> {
-    // "PID (NAME) STATE ..."; the name may contain any character, so search from the end
-    fs::read_to_string(format!("/proc/{pid}/stat")).ok()?.rsplit_once(") ")?.1.chars().next()
+    luna_sys::procfs::stat_fields(pid)?.first()?.chars().next()
 }
 
 /// Whether the main thread of the process still runs.

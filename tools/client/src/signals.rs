@@ -3,6 +3,7 @@
 //! Invariant: signals are caught, never ignored or blocked, because programs such as `fence_cmd` would inherit that.
 
 use libc::{SIGALRM, SIGHUP, SIGINT, SIGIO, SIGPROF, SIGPWR, SIGQUIT, SIGSTKFLT, SIGTERM, SIGUSR1, SIGUSR2, SIGVTALRM, SIGXCPU, SIGXFSZ};
+use luna_sys::procfs;
 use signal_hook::iterator::Signals;
 use std::io;
 
@@ -27,19 +28,19 @@ pub fn on_signal(signals: impl IntoIterator<Item = i32>, action: impl FnMut(i32)
 /// nohup. So is SIGRTMIN, which device-mapper calls use.
 pub fn ending_signals() -> impl Iterator<Item = i32> {
     let all = STOP.into_iter().chain([SIGHUP]).chain(STRAY).chain(libc::SIGRTMIN() + 1..=libc::SIGRTMAX());
-    let ignored = signal_set("self", "SigIgn:");
+    let ignored = signal_set("self", "SigIgn");
     all.filter(move |signal| !contains(ignored, *signal))
 }
 
 /// Whether a process has installed a handler for this signal.
 pub fn is_caught_by(pid: u32, signal: i32) -> bool {
-    contains(signal_set(&pid.to_string(), "SigCgt:"), signal)
+    contains(signal_set(&pid.to_string(), "SigCgt"), signal)
 }
 
 /// One of the signal sets in `/proc/PID/status`.
 fn signal_set(process: &str, field: &str) -> u64 {
-    let status = std::fs::read(format!("/proc/{process}/status")).unwrap_or_default();
-    String::from_utf8_lossy(&status).lines().find_map(|line| u64::from_str_radix(line.strip_prefix(field)?.trim(), 16).ok()).unwrap_or(0)
+    let status = procfs::read(format!("/proc/{process}/status"));
+    procfs::field(&status, field).and_then(|set| u64::from_str_radix(set, 16).ok()).unwrap_or(0)
 }
 
 fn contains(set: u64, signal: i32) -> bool {

@@ -8,6 +8,7 @@ use crate::paste::{self, word};
 use crate::{mounts, processes};
 use luna_control::disks::OpenDisk;
 use luna_sys::process::inode_of;
+use luna_sys::procfs;
 use std::{
     cell::LazyCell,
     collections::{BTreeMap, BTreeSet},
@@ -59,7 +60,7 @@ fn openers(device: &str, inodes: &BTreeSet<u64>) -> Vec<(u64, Opener)> {
         let table = LazyCell::new(|| mounts::table_of(pid));
         for fd in read_dir(process.join("fdinfo")).into_iter().flatten().flatten() {
             let info = read_to_string(fd.path()).unwrap_or_default();
-            let Some(mount) = field(&info, "mnt_id:") else { continue };
+            let Some(mount) = procfs::number(&info, "mnt_id") else { continue };
             let is_on_device = || table.iter().any(|other| other.id == mount && other.device == device);
             let Some(inode) = inode_of(&process.join("fd").join(fd.file_name()), &info, is_on_device) else { continue };
             if !inodes.contains(&inode) || seen.contains(&inode) {
@@ -75,11 +76,6 @@ fn openers(device: &str, inodes: &BTreeSet<u64>) -> Vec<(u64, Opener)> {
         }
     }
     found
-}
-
-/// A number in `/proc/PID/fdinfo/N`.
-fn field(info: &str, name: &str) -> Option<u64> {
-    info.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok())
 }
 
 /// Says how to keep the content of the deleted disks. Nothing, if no program has them open any more. `own`: the name of this host.

@@ -9,6 +9,7 @@ use luna_client::mounts::{self, Mount, parse_number};
 use luna_client::processes::{open_files, try_process_ids};
 use luna_sys::mapper::Number;
 use luna_sys::process::ProcessHandle;
+use luna_sys::procfs;
 use rustix::fs::{AtFlags, CWD, FileType, Statx, StatxFlags};
 use rustix::process::{Pid, Signal};
 use std::{
@@ -147,11 +148,9 @@ fn is_qemu(program: &Path) -> bool {
 
 /// Whether the process is the first one of a PID namespace below this one, and has its own root directory.
 fn is_container_init(dir: &Path) -> bool {
-    let status = fs::read(dir.join("status")).unwrap_or_default();
-    let status = String::from_utf8_lossy(&status);
-    let ids: Vec<&str> = status.lines().find_map(|line| line.strip_prefix("NSpid:")).unwrap_or_default().split_whitespace().collect();
+    let status = procfs::read(dir.join("status"));
     let identity = |root: &Path| cached_stat(root).map(|stat| (stat.stx_dev_major, stat.stx_dev_minor, stat.stx_ino));
-    matches!(ids[..], [_, .., "1"]) && identity(&dir.join("root")) != identity(Path::new("/"))
+    matches!(procfs::namespace_ids(&status)[..], [_, .., "1"]) && identity(&dir.join("root")) != identity(Path::new("/"))
 }
 
 /// Whether a container has this mount only because it has a directory of the host above it. Monitoring agents mount the host's root, and the

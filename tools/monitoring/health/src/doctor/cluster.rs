@@ -70,7 +70,7 @@ pub(super) fn resume(scene: &Scene) -> Vec<Finding> {
     let dir = dir(scene);
     let (_, problems) = verdict::judge(scene.status(), &dir);
     let problem = problems.into_iter().find(|p| p.kind == verdict::Kind::CannotResume);
-    let kernel = rustix::system::uname().release().to_string_lossy().into_owned();
+    let kernel = luna_sys::kernel::release();
     if let Some(seconds) = verdict::crash_beyond_resume_limit(scene.status()) {
         let found = format!("without another host or exact fencing, a crash takes {seconds} s, which exceeds the time limit for resuming");
         let advice = format!("mount with resume_within={}s", 2 * seconds);
