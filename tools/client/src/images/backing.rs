@@ -36,12 +36,13 @@ pub(super) fn backing_name(file: &std::fs::File) -> Result<Option<PathBuf>> {
         return Ok(None);
     }
     let header = Chunk::read(file, 0, HEADER_BYTES)?;
-    let offset = u64::from_be_bytes(header.bytes()[8..16].try_into()?);
-    let length = u64::from(u32::from_be_bytes(header.bytes()[16..20].try_into()?));
-    if !header.bytes().starts_with(MAGIC) || offset == 0 || length == 0 {
-        return Ok(None);
-    }
-    ensure!(length <= MAX_NAME_BYTES && offset.saturating_add(length) <= size, "the name of its backing file is out of bounds");
+    let Some(range) = backing_name_range(header.bytes()) else { return Ok(None) };
+    let offset = range.start as u64;
+    let length = range.len() as u64;
+    ensure!(
+        (1..=MAX_NAME_BYTES).contains(&length) && offset.saturating_add(length) <= size,
+        "the name of its backing file is out of bounds"
+    );
     let padding = offset % BLOCK_U64;
     let name = Chunk::read(file, offset - padding, padding + length)?;
     Ok(Some(PathBuf::from(OsStr::from_bytes(&name.bytes()[padding as usize..]))))
@@ -51,7 +52,7 @@ pub(super) fn backing_name(file: &std::fs::File) -> Result<Option<PathBuf>> {
 pub(super) fn backing_name_range(head: &[u8]) -> Option<Range<usize>> {
     let offset = usize::try_from(u64::from_be_bytes(*head.get(8..)?.first_chunk()?)).ok()?;
     let length = u32::from_be_bytes(*head.get(16..)?.first_chunk()?) as usize;
-    (head.starts_with(MAGIC) && offset > 0 && length > 0).then_some(offset..offset.checked_add(length)?)
+    (head.starts_with(MAGIC) && offset > 0 && length > 0).then_some(offset..offset.saturating_add(length))
 }
 
 /// The first bytes of an overlay, with another name for its backing file. `None` if that does not fit into its first cluster and block.

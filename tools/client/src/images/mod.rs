@@ -22,4 +22,4 @@ pub use entry::{Auxiliary, Entry, IMAGE_EXTENSIONS, Kind, has_image_extension, i
 pub use luna_format::image::MIN_IMAGE_BYTES;
 pub use policy::{Listing, Policy};
 pub(crate) use references::references_as;
-pub use references::{Format, HEAD_BYTES, Reference, data_files, references, references_in};
+pub use references::{Format, HEAD_BYTES, Reference, VmdkName, data_files, references, references_in, vmdk_names};

@@ -6,6 +6,7 @@ use crate::snapshots::chunks::{Chunk, open_direct};
 use anyhow::{Context, Result};
 use serde::{Deserialize, Serialize};
 use std::ffi::OsStr;
+use std::ops::Range;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
@@ -16,6 +17,8 @@ pub const HEAD_BYTES: u64 = 1 << 20;
 const EXTENSION_DATA_FILE: u32 = u32::from_be_bytes(*b"DATA");
 const EXTENSION_BACKING_FORMAT: u32 = 0xe279_2aca;
 const QCOW2_VERSION_2_HEADER_BYTES: u32 = 72;
+/// One of these begins each extent line of a VMDK descriptor.
+const VMDK_ACCESS_MODES: [&[u8]; 3] = [b"RW", b"RDONLY", b"NOACCESS"];
 
 /// How QEMU opens an image. It is never derived from the content, because the first bytes of a raw image belong to the guest.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -152,21 +155,53 @@ fn vmdk_descriptor(head: &[u8]) -> Option<Descriptor<'_>> {
     text.starts_with(b"# Disk DescriptorFile").then_some(Descriptor { text, is_embedded })
 }
 
+/// A file name in a VMDK descriptor.
+pub struct VmdkName {
+    /// Its bytes in the text, without the quotes.
+    pub range: Range<usize>,
+    /// It names the parent, rather than an extent.
+    pub is_parent: bool,
+}
+
+/// The file names in the text of a VMDK descriptor, whatever its encoding.
+pub fn vmdk_names(text: &[u8]) -> Vec<VmdkName> {
+    let mut names = Vec::new();
+    let mut start = 0;
+    for line in text.split(|byte| matches!(byte, b'\n' | b'\r')) {
+        let keyword = line.split(|byte| matches!(byte, b' ' | b'\t' | b'=')).find(|word| !word.is_empty()).unwrap_or_default();
+        let is_parent = keyword.eq_ignore_ascii_case(b"parentFileNameHint");
+        let is_extent = VMDK_ACCESS_MODES.iter().any(|mode| keyword.eq_ignore_ascii_case(mode));
+        let names_file = is_parent || is_extent;
+        let mut quotes = (start..).zip(line).filter(|(_, byte)| **byte == b'"').map(|(offset, _)| offset);
+        if names_file && let (Some(opening), Some(closing)) = (quotes.next(), quotes.next()) {
+            names.push(VmdkName { range: opening + 1..closing, is_parent });
+        }
+        start += line.len() + 1;
+    }
+    names
+}
+
 fn vmdk_files(descriptor: Descriptor<'_>) -> Vec<Reference> {
-    let parse = |line: &[u8]| {
-        let name = line.split(|byte| *byte == b'"').nth(1).filter(|name| !name.is_empty())?;
-        if line.starts_with(b"parentFileNameHint") {
+    let parse = |VmdkName { range, is_parent }| {
+        let name = descriptor.text.get(range).filter(|name| !name.is_empty())?;
+        if is_parent {
             return Some(Reference { name: OsStr::from_bytes(name).into(), format: Some(Format::Vmdk), is_written: false });
         }
-        let is_extent = !descriptor.is_embedded && (line.starts_with(b"RW ") || line.starts_with(b"RDONLY "));
-        is_extent.then(|| Reference::data_file(name))
+        (!descriptor.is_embedded).then(|| Reference::data_file(name))
     };
-    descriptor.text.split(|byte| *byte == b'\n').filter_map(parse).collect()
+    vmdk_names(descriptor.text).into_iter().filter_map(parse).collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_vmdk_names_its_files_in_any_spelling() {
+        let text = b"# Disk DescriptorFile\r parentfilenamehint = \"base.vmdk\"\r\n\tRW 8 FLAT \"a\" 0\nRW 8 ZERO\n# RW 8 FLAT \"b\"\n";
+        let found = Vec::from_iter(references_in(text, Format::Vmdk).into_iter().map(|file| (file.name, file.is_written)));
+        assert_eq!(found, [("base.vmdk".into(), false), ("a".into(), true)]);
+    }
 
     #[test]
     fn a_corrupted_header_yields_at_most_its_own_bytes() {

@@ -12,6 +12,7 @@ use super::{
 use anyhow::{Context, Result, bail, ensure};
 use encoding_rs::Encoding;
 use luna_client::escape::escaped;
+use luna_client::images::{VmdkName, vmdk_names};
 use luna_client::temporary::Scratch;
 use luna_descriptors::vmdk;
 use std::{
@@ -19,7 +20,6 @@ use std::{
     ffi::{OsStr, OsString},
     fs::File,
     io::Read,
-    ops::Range,
     os::unix::{ffi::OsStrExt, fs::symlink},
     path::{Path, PathBuf},
 };
@@ -72,24 +72,6 @@ pub(super) fn possible_names(name: &[u8]) -> BTreeSet<String> {
 /// Whether `name` from a descriptor matches `file` in any of the encodings.
 pub(super) fn can_mean(name: &[u8], file: &str) -> bool {
     possible_names(name).contains(&file.to_lowercase())
-}
-
-/// The byte ranges of the file names in a descriptor, each with whether it names the parent.
-fn names_in(text: &[u8]) -> Vec<(Range<usize>, bool)> {
-    let mut found = Vec::new();
-    let mut start = 0;
-    for line in text.split(|byte| matches!(byte, b'\n' | b'\r')) {
-        let first = line.split(|byte| matches!(byte, b' ' | b'\t' | b'=')).find(|word| !word.is_empty()).unwrap_or_default();
-        let is_parent = first.eq_ignore_ascii_case(b"parentFileNameHint");
-        let mut quotes = (start..).zip(line).filter(|(_, byte)| **byte == b'"').map(|(at, _)| at);
-        if (is_parent || vmdk::ACCESS.iter().any(|access| first.eq_ignore_ascii_case(access.as_bytes())))
-            && let (Some(from), Some(to)) = (quotes.next(), quotes.next())
-        {
-            found.push((from + 1..to, is_parent));
-        }
-        start += line.len() + 1;
-    }
-    found
 }
 
 /// The encoding that a descriptor declares.
@@ -171,7 +153,7 @@ impl Copies {
         };
         let mut new = Vec::new();
         let mut done = 0;
-        for (range, is_parent) in names_in(&text) {
+        for VmdkName { range, is_parent } in vmdk_names(&text) {
             let name = &text[range.clone()];
             new.extend_from_slice(&text[done..range.start]);
             done = range.end;
@@ -260,7 +242,7 @@ pub(super) fn respell(source: &Source) -> Result<Option<Respelled>> {
     let Some(text) = read_descriptor(&source.file)? else { return Ok(None) };
     let path = source.file.parent().unwrap_or(&source.file);
     let is_known = |name: &[u8]| std::str::from_utf8(name).is_ok_and(|name| path.join(name).exists());
-    if !text.is_edited && names_in(&text.bytes).iter().all(|(range, _)| is_known(&text.bytes[range.clone()])) {
+    if !text.is_edited && vmdk_names(&text.bytes).into_iter().all(|name| is_known(&text.bytes[name.range])) {
         return Ok(None);
     }
     let dir = Directory::read(path)?;

@@ -10,6 +10,7 @@ use super::{
     source::Source,
 };
 use anyhow::{Result, bail, ensure};
+use luna_client::images::{Format, references_in, vmdk_names};
 use luna_descriptors::vmdk;
 use serde_json::{Value, json};
 use std::{
@@ -103,21 +104,10 @@ impl Source {
 /// Lists the files that qemu-img would open to inspect the image that starts with `head`, in the form of `qemu-img info`. They must be
 /// checked first, because merely opening a FIFO blocks forever, and opening a watchdog device arms it.
 pub(super) fn named(head: &[u8]) -> Value {
-    const DATA_FILE: u32 = 0x4441_5441;
-    let number = |at: usize| Some(u32::from_be_bytes(head.get(at..at.checked_add(4)?)?.try_into().ok()?));
-    if head.starts_with(b"QFI\xfb") {
-        // From qcow2 version 3 on, the header records its length and is followed by extensions.
-        let mut at = if number(4) >= Some(3) { number(100).unwrap_or(0) as usize } else { head.len() };
-        while let (Some(kind @ 1..), Some(len)) = (number(at), number(at + 4)) {
-            let len = len as usize;
-            if let (DATA_FILE, Some(name)) = (kind, head.get(at + 8..at + 8 + len)) {
-                return json!({ "format": "qcow2", "format-specific": { "data": { "data-file": String::from_utf8_lossy(name) } } });
-            }
-            at += 8 + len.next_multiple_of(8);
-        }
-        return Value::Null;
+    if let Some(data_file) = references_in(head, Format::Qcow2).iter().find(|file| file.is_written) {
+        return json!({ "format": "qcow2", "format-specific": { "data": { "data-file": data_file.name.to_string_lossy() } } });
     }
-    if !may_be_descriptor(head) {
+    if head.starts_with(b"QFI\xfb") || !may_be_descriptor(head) {
         return Value::Null;
     }
     let extents = vmdk::extents(&String::from_utf8_lossy(head));
@@ -204,8 +194,9 @@ fn is_made_from(child: &Path, file: &Path) -> bool {
     }
     let mut head = vec![0; HEAD_BYTES];
     let Ok(len) = File::open(child).and_then(|f| f.read_at(&mut head, 0)) else { return false };
-    let Some(parent) = parent_in(&head[..len]).filter(|parent| !parent.is_empty()) else { return false };
-    let at = child.parent().unwrap_or(child).join(OsStr::from_bytes(parent));
+    let Some(parent) = parent_in(&head[..len]) else { return false };
+    let at = child.parent().unwrap_or(child).join(&parent);
+    let parent = parent.as_os_str().as_bytes();
     match at.canonicalize() {
         Ok(found) => found == file || found.parent() == file.parent() && name(&found) == own,
         // The path refers to the host that the image came from, so compare only the file name.
@@ -240,18 +231,12 @@ fn id(head: &[u8], of_parent: bool) -> Option<&[u8]> {
 }
 
 /// Extracts the backing file name from an image's first bytes.
-fn parent_in(head: &[u8]) -> Option<&[u8]> {
-    const HINT: &[u8] = b"parentFileNameHint=\"";
-    if head.starts_with(b"QFI\xfb") {
-        let at = usize::try_from(u64::from_be_bytes(head.get(8..16)?.try_into().ok()?)).ok()?;
-        let len = u32::from_be_bytes(head.get(16..20)?.try_into().ok()?) as usize;
-        return head.get(at..at.checked_add(len)?);
+fn parent_in(head: &[u8]) -> Option<PathBuf> {
+    if head.starts_with(vmdk::SPARSE_MAGIC) || head.starts_with(vmdk::FIRST_LINE) {
+        let parent = vmdk_names(head).into_iter().find(|name| name.is_parent && !name.range.is_empty())?;
+        return Some(OsStr::from_bytes(&head[parent.range]).into());
     }
-    if !head.starts_with(b"KDMV") && !head.starts_with(vmdk::FIRST_LINE) {
-        return None;
-    }
-    let at = head.windows(HINT.len()).position(|bytes| bytes == HINT)? + HINT.len();
-    head[at..].split(|byte| *byte == b'"').next()
+    references_in(head, Format::Qcow2).into_iter().find(|file| !file.is_written).map(|file| file.name)
 }
 
 #[cfg(test)]
