@@ -45,10 +45,13 @@ fn thousands_of_lines_are_checked_in_little_memory() -> Result {
     let table = dir.path().join("fstab");
     let line = |n| format!("{0}/lun{n} {0}/vms{n} luna _netdev 0 0\n", dir.path().display());
     std::fs::write(&table, String::from_iter((0..LINES).map(line)))?;
-    let mut doctor = Command::new("prlimit");
-    doctor.arg(format!("--data={}", 512 << 20)).arg(luna_bin()).arg("doctor").env("LIBMOUNT_FSTAB", &table);
-    let output = doctor.output()?;
-    let verdicts = String::from_utf8(output.stdout)?.lines().filter(|line| line.contains(" of /etc/fstab ")).count();
-    ensure!(verdicts == LINES, "{verdicts} verdicts, {}: {}", output.status, String::from_utf8_lossy(&output.stderr));
+    // Whether the threads exhaust the address space depends on their timing.
+    for limit in ["--data"].into_iter().chain(["--as"; 8]) {
+        let mut doctor = Command::new("prlimit");
+        doctor.arg(format!("{limit}={}", 512 << 20)).arg(luna_bin()).arg("doctor").env("LIBMOUNT_FSTAB", &table);
+        let output = doctor.output()?;
+        let verdicts = String::from_utf8(output.stdout)?.lines().filter(|line| line.contains(" of /etc/fstab ")).count();
+        ensure!(verdicts == LINES, "{limit}: {verdicts} verdicts, {}: {}", output.status, String::from_utf8_lossy(&output.stderr));
+    }
     Ok(())
 }

@@ -14,6 +14,7 @@ use luna_health::doctor::{Finding, State};
 use luna_lun::{LunSpec, device};
 use luna_setup::fstab::subject;
 use luna_supervisor::on_evict;
+use rustix::process::{Resource, getrlimit};
 use std::collections::HashMap;
 use std::io::ErrorKind;
 use std::net::{SocketAddr, TcpListener};
@@ -24,6 +25,8 @@ use std::time::{Duration, Instant};
 const TIMEOUT: Duration = Duration::from_secs(8);
 /// Each line whose LUN does not respond holds one thread.
 const MAX_THREADS: usize = 32;
+/// glibc maps 128 MiB to align the arena of a new thread. The rest is left for the allocations of all threads, whose failure would abort.
+const ADDRESS_SPACE_PER_THREAD_BYTES: u64 = 256 << 20;
 
 /// A line that awaits its check.
 struct Task {
@@ -67,13 +70,16 @@ impl Claims {
 /// The threads are not joined, because a check may never return.
 fn start_checks(tasks: Vec<Task>) {
     let claims = Arc::new(Claims::of(&tasks));
-    let thread_count = tasks.len().min(MAX_THREADS);
+    let address_space_bytes = getrlimit(Resource::As).current.unwrap_or(u64::MAX);
+    let affordable = (address_space_bytes / ADDRESS_SPACE_PER_THREAD_BYTES).clamp(1, MAX_THREADS as u64);
+    let thread_count = tasks.len().min(affordable as usize);
     let queue = Arc::new(Mutex::new(tasks.into_iter()));
     for _ in 0..thread_count {
         let claims = Arc::clone(&claims);
         let queue = Arc::clone(&queue);
         let next_task = move || queue.lock().ok()?.next();
-        std::thread::spawn(move || std::iter::from_fn(next_task).try_for_each(|task| task.run(&claims)));
+        // If a thread cannot start, the others take its lines.
+        let _ = std::thread::Builder::new().spawn(move || std::iter::from_fn(next_task).try_for_each(|task| task.run(&claims)));
     }
 }
 
