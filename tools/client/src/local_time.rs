@@ -1,6 +1,6 @@
 //! The date format of `luna status`, `luna events`, `luna disks` and `luna dump`, and the wall clock.
 
-use crate::duration;
+use crate::{duration, progress};
 use jiff::civil::{Date, DateTime, Time};
 use jiff::{Timestamp, tz::Offset, tz::TimeZone};
 
@@ -35,9 +35,18 @@ pub fn is_latest(text: &str) -> bool {
 }
 
 /// Parses a time such as `2026-12-22 10:15`, or a day: a date alone, `today` or `yesterday`. Without an offset, it is in the time zone of
-/// this host.
+/// this host. A time without a day means its last occurrence.
 pub fn parse_local(text: &str, bound: DayBound) -> Option<Timestamp> {
     text.trim().parse().ok().or_else(|| parse_at(&text.trim().to_ascii_lowercase(), bound, Timestamp::now(), TimeZone::system()))
+}
+
+/// Warns if the value of `--at` has not begun yet, which is usually a typing error.
+pub fn warn_if_in_future(at: Option<&str>) {
+    let Some(time) = at.and_then(|text| parse_local(text, DayBound::Start)) else { return };
+    if is_in_future(time.as_millisecond(), now_ms()) {
+        let shown = from_unix_ms(time.as_millisecond()).unwrap_or_default();
+        progress::warn(format!("{shown} is in the future, so --at selects the newest copy"));
+    }
 }
 
 fn parse_at(text: &str, bound: DayBound, now: Timestamp, zone: TimeZone) -> Option<Timestamp> {
@@ -61,7 +70,11 @@ fn parse_at(text: &str, bound: DayBound, now: Timestamp, zone: TimeZone) -> Opti
         let (day, time) = text.split_once(' ').or(text.split_once(['t', '_']))?;
         Some(parse_day(day, today)?.to_datetime(parse_time_of_day(time)?))
     };
-    let time_alone = || Some(today.to_datetime(parse_time_of_day(text)?));
+    let time_alone = || {
+        let time = parse_time_of_day(text)?;
+        let is_ahead = is_in_future(zone.to_timestamp(today.to_datetime(time)).ok()?.as_millisecond(), now.as_millisecond());
+        Some(if is_ahead { today.yesterday().ok()? } else { today }.to_datetime(time))
+    };
     zone.to_timestamp(day_alone().or_else(|| text.parse().ok()).or_else(day_and_time).or_else(time_alone)?).ok()
 }
 
@@ -138,6 +151,10 @@ mod tests {
         for text in ["2026-03-04", "20260304", "yesterday"] {
             assert_eq!(parsed(text).as_deref(), Some("2026-03-04T22:59:59Z"), "{text}");
             assert_eq!(bounded(text, DayBound::Start).as_deref(), Some("2026-03-03T23:00:00Z"), "{text}");
+        }
+        for (text, expected) in [("23:00", "04T22:00"), ("13:00", "05T12:00"), ("12:30 utc", "04T12:30"), ("today 23:00", "05T22:00")] {
+            assert_eq!(parsed(text), Some(format!("2026-03-{expected}:00Z")), "{text}");
+            assert_eq!(bounded(text, DayBound::Start), parsed(text), "{text}");
         }
         for text in ["", "7", "00001", "04/03/2026", "2026-02-30", "13pm", "25:00", "2 ago", "9:30 +99:00", "+01:00"] {
             assert_eq!(parsed(text), None, "{text}");

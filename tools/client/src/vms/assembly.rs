@@ -107,6 +107,12 @@ impl<'a> Assembly<'a> {
                 self.add(&path, if has_image_extension(&path) { Role::Disk } else { Role::Other })?;
             }
         }
+        if let Some(firewall) = description.firewall().map(|path| self.catalog.absolute(&path))
+            && self.depth == Depth::Full
+            && self.is_file_on_volume(&firewall)?
+        {
+            self.add(&firewall, Role::Other)?;
+        }
         Ok(())
     }
 

@@ -93,7 +93,8 @@ impl Catalog {
             let is_yielded = |image: &Path| description.borrowed.contains(image) && claimed.contains(image);
             let named =
                 description.images().filter(|image| !is_yielded(image)).map(Path::to_owned).chain(description.firmware.iter().cloned());
-            for path in named.chain(description.saved_files()).chain(description.directories.iter().cloned()) {
+            for path in named.chain(description.saved_files()).chain(description.firewall()).chain(description.directories.iter().cloned())
+            {
                 let owner = owners.entry(self.root.join(&path)).or_insert_with(|| source.clone());
                 if path.parent() == Some(&description.source) {
                     owner.clone_from(source);

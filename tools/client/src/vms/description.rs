@@ -14,6 +14,9 @@ use std::path::{Component, Path, PathBuf};
 /// Follows the file name of the saved definition.
 pub const DESCRIPTION_SUFFIX: &str = ".luna-vm";
 
+/// The extension that the copy of a Proxmox VE guest's firewall rules adds to the name of its saved definition.
+pub const FIREWALL_SUFFIX: &str = "fw";
+
 /// One guest. All paths are relative to the root of the volume.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -139,6 +142,12 @@ impl Description {
     /// The files that Luna has saved for it.
     pub fn saved_files(&self) -> impl Iterator<Item = PathBuf> {
         [self.definition.clone(), self.path()].into_iter().chain(self.copies.iter().cloned())
+    }
+
+    /// Where its firewall rules are saved, if it has any. Release 0.5.0 would remove them from [`Self::copies`] in each of its rounds.
+    pub fn firewall(&self) -> Option<PathBuf> {
+        let is_proxmox = self.definition.extension().is_some_and(|extension| extension == "conf");
+        is_proxmox.then(|| self.definition.with_added_extension(FIREWALL_SUFFIX))
     }
 
     /// The top layer of each disk on this volume.

@@ -23,6 +23,11 @@ pub fn shown_source(source: &str) -> &str {
     if source.is_empty() { ROOT_VM } else { source }
 }
 
+/// The source of a VM as a table shows it. A dot would look like the name of a guest there.
+pub fn listed_source(source: &str) -> &str {
+    if source.is_empty() { "(top directory)" } else { source }
+}
+
 /// A VM that a command could work on.
 #[derive(Clone, Debug, Default)]
 pub struct Candidate {

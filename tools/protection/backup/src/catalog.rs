@@ -70,6 +70,9 @@ impl Catalog {
 
     /// Whether the VM of a set still exists.
     pub fn presence(&self, set: &BackupSet) -> Presence {
+        if set.is_former {
+            return Presence::Forgotten;
+        }
         set.volume().and_then(|volume| self.inventory(volume)).map_or(Presence::Current, |inventory| inventory.presence(set))
     }
 
@@ -126,6 +129,11 @@ impl Catalog {
             }
         }
         for earlier in &mut history {
+            if let Some(name) = &set.selected_name {
+                let namesakes = earlier.series_called(name);
+                let owner = set.owner();
+                earlier.backups.retain(|backup| namesakes.contains(&backup.series.number) || backup.series.owner.is_same(&owner));
+            }
             earlier.backups.retain(|backup| backup.files.iter().any(|file| !backup.media.contains_key(&file.path)));
         }
         history.retain(|earlier| !earlier.backups.is_empty());

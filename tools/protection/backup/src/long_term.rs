@@ -3,6 +3,8 @@
 //! Invariants:
 //! - A backup displaces an older one only after it has left the daily retention. By then, the later backups have exposed a wrong date.
 //! - A period counts only if it has a backup that is intact.
+//! - Each guest that has had the path during a period keeps a backup of its own.
+//! - Release 0.5.0 has kept the first full backup of each period. Those that it has made stay for as long as they would have.
 
 use super::manifest::{DAY_MS, Manifest};
 use jiff::{Timestamp, tz::Offset};
@@ -64,32 +66,71 @@ impl Period {
     /// The backups that stand for `count` periods before the last `days` days, and for the periods since. They are given oldest first.
     pub(crate) fn kept(self, count: u16, days: u32, backups: &[Manifest], is_intact: impl Fn(&Manifest) -> bool) -> Vec<&Manifest> {
         let mut seen_days = BTreeSet::new();
-        let is_recent = |backup: &&Manifest| {
+        let is_within_days = |backup: &&Manifest| {
             seen_days.insert(backup.time_ms.div_euclid(DAY_MS));
             seen_days.len() <= days as usize
         };
-        let recent: BTreeSet<&String> = backups.iter().rev().take_while(is_recent).map(|backup| &backup.name).collect();
+        let recent: BTreeSet<&String> = backups.iter().rev().take_while(is_within_days).map(|backup| &backup.name).collect();
+        let is_recent = |backup: &Manifest| recent.contains(&backup.name);
         let current = backups.last().map(|newest| self.number(newest));
-        let mut groups = self.group(backups);
         let mut kept = Vec::new();
-        let mut counted = 0;
-        while counted < count
-            && let Some(mut candidates) = groups.pop()
-        {
-            let number = Some(self.number(candidates[0]));
-            let is_in_order = groups.last().map(|earlier| self.number(earlier[0])) < number && number <= current;
-            // An incremental backup would keep its chain too.
-            candidates.sort_by_key(|backup| (!backup.missing.is_empty(), !backup.is_full()));
-            for backup in candidates {
-                // One that seems damaged stays too, because the share may only have failed to answer.
-                kept.push(backup);
-                if is_intact(backup) {
-                    counted += u16::from(is_in_order && !recent.contains(&backup.name));
-                    break;
+        for rule in [Rule::LastFull, Rule::FirstFull] {
+            let mut groups = self.group(backups);
+            let mut counted = 0;
+            while counted < count
+                && let Some(group) = groups.pop()
+            {
+                let number = Some(self.number(group[0]));
+                let is_in_order = groups.last().map(|earlier| self.number(earlier[0])) < number && number <= current;
+                let mut has_past_backup = false;
+                for candidates in rule.rank(group, backups, is_recent) {
+                    let intact = candidates.iter().position(|backup| is_intact(backup));
+                    has_past_backup |= intact.is_some_and(|index| !is_recent(candidates[index]));
+                    // One that seems damaged stays too, because the share may only have failed to answer.
+                    let tried = candidates.into_iter().take(intact.map_or(usize::MAX, |index| index + 1));
+                    kept.extend(tried.filter(|backup| rule == Rule::LastFull || backup.guest.is_none()));
                 }
+                counted += u16::from(is_in_order && has_past_backup);
             }
         }
         kept
+    }
+}
+
+/// Which backup stands for a period. An incremental one is the last resort, because it keeps its chain too.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Rule {
+    LastFull,
+    /// The rule of release 0.5.0.
+    FirstFull,
+}
+
+impl Rule {
+    /// The backups of a period, the best first, in a list for each guest that keeps one. `all` are those of the set.
+    fn rank<'a>(self, mut period: Vec<&'a Manifest>, all: &[Manifest], is_recent: impl Fn(&Manifest) -> bool) -> Vec<Vec<&'a Manifest>> {
+        if self == Self::FirstFull {
+            period.sort_by_key(|backup| (!backup.missing.is_empty(), !backup.is_full()));
+            return vec![period];
+        }
+        // A VM that is created late in a period may have no other full backup in it than that of its blank disk.
+        let is_outgrown = |full: &Manifest| {
+            let later = period.iter().skip_while(|other| other.name != full.name);
+            let mut increments = later.filter(|later| !later.is_full() && later.series.number == full.series.number);
+            increments.any(|increment| increment.added_bytes() > full.added_bytes())
+        };
+        let newest_ms = all.last().map_or(0, |newest| newest.time_ms);
+        let is_backdated = |backup: &Manifest| {
+            let mut earlier = all.iter().take_while(|other| other.name != backup.name);
+            earlier.any(|other| backup.time_ms < other.time_ms && other.time_ms <= newest_ms)
+        };
+        let mut ranked = period.clone();
+        ranked.reverse();
+        ranked.sort_by_cached_key(|backup| {
+            let stands_alone = backup.is_full() && !is_outgrown(backup);
+            let is_doubtful = is_recent(backup) || is_backdated(backup);
+            (backup.series.number, !backup.missing.is_empty(), !stands_alone, is_doubtful)
+        });
+        ranked.chunk_by(|one, other| one.series.number == other.series.number).map(<[_]>::to_vec).collect()
     }
 }
 

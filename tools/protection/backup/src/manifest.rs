@@ -5,6 +5,8 @@ use anyhow::{Result, ensure};
 use luna_client::escape::escaped;
 use luna_client::images::links;
 use luna_client::images::vm::{FileId, Role, Usage};
+use luna_client::vms::description::DESCRIPTION_SUFFIX;
+use luna_client::vms::owner::{Owner, Series};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{File, Permissions};
@@ -50,6 +52,12 @@ pub struct Manifest {
     /// What its platform calls the VM.
     #[serde(default)]
     pub names: Vec<String>,
+    /// What its definition said about its guest. Releases before 0.6.0 do not record it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub guest: Option<Owner>,
+    /// Whose backup it is, among the guests that have had its path. That follows from all backups of its set.
+    #[serde(skip)]
+    pub series: Series,
     /// The symbolic links that the VM needs, each with its content.
     #[serde(default)]
     pub links: BTreeMap<String, String>,
@@ -88,6 +96,7 @@ pub struct Rights {
 
 impl Rights {
     pub(crate) const ONLY_ROOT: Self = Self { uid: 0, gid: 0, mode: 0o600 };
+    pub(crate) const PUBLIC_DIRECTORY: Self = Self { uid: 0, gid: 0, mode: 0o755 };
 
     /// `None` if it has been deleted since the snapshot.
     pub(crate) fn of(path: &Path) -> Option<Self> {
@@ -127,6 +136,27 @@ impl Manifest {
             ensure!(is_plain(path), "its entry for {} is invalid", escaped(path));
         }
         Ok(manifest)
+    }
+
+    /// The name of a libvirt domain or a Kubernetes claim, or that of a Proxmox VE guest, which follows its ID.
+    pub fn guest_name(&self) -> Option<&String> {
+        if self.is_from_proxmox() { self.names.last() } else { self.names.first() }
+    }
+
+    fn is_from_proxmox(&self) -> bool {
+        self.files.iter().any(|file| file.path.strip_suffix(DESCRIPTION_SUFFIX).is_some_and(|saved| saved.ends_with(".conf")))
+    }
+
+    /// What this backup alone says about its guest.
+    pub(crate) fn owner(&self) -> Owner {
+        let mut names = self.names.iter().cloned();
+        let first = names.next().into_iter().collect();
+        let of_earlier_release = if self.is_from_proxmox() {
+            Owner { names: names.collect(), ..Owner::default() }
+        } else {
+            Owner { names: first, uuids: names.collect(), ..Owner::default() }
+        };
+        self.guest.clone().unwrap_or(of_earlier_release).with_images(&self.volume, self.disks().map(|disk| disk.id))
     }
 
     /// The files with [`Role::Disk`].

@@ -67,7 +67,9 @@ pub fn prune(catalog: &Catalog, selected: &BackupSet, options: &PruneOptions) ->
     {
         return delete_all(&set, options.is_dry_run);
     }
-    let pruned = apply(&set, Retention { days, keeps_departed_disks: !options.drops_departed_disks }, &long_term, options.is_dry_run)?;
+    let keeps_departed_disks = !options.drops_departed_disks;
+    let retention = Retention { days, keeps_departed_disks, keeps_former_guests: keeps_departed_disks && !options.drops_removed_vms };
+    let pruned = apply(&set, retention, &long_term, options.is_dry_run)?;
     // This comes last, because a full share has no room for it before.
     if let Some(newest) = set.backups.last().filter(|newest| newest.keep_days != days && !options.is_dry_run) {
         set.write(&Manifest { keep_days: days, ..newest.clone() })?;

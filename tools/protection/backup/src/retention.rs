@@ -3,6 +3,7 @@
 //! Invariants:
 //! - Only days that have a backup that can be restored count. An outage deletes nothing, and a wrong clock costs one day for each run.
 //! - The newest good backup of each disk stays, even after the disk has left the VM. So does the newest backup that lacks no file.
+//! - The backups of a guest do not expire because a later one with its path gets backups.
 
 use super::manifest::{DAY_MS, Manifest};
 use luna_client::images::vm::Role;
@@ -16,6 +17,8 @@ const MAX_DISKS_PER_PATH: usize = 4;
 pub(crate) struct Retention {
     pub days: u32,
     pub keeps_departed_disks: bool,
+    /// Each guest that has had the path counts its own days.
+    pub keeps_former_guests: bool,
 }
 
 impl Retention {
@@ -27,12 +30,13 @@ impl Retention {
         is_held: impl Fn(&Manifest) -> bool,
     ) -> BTreeSet<&str> {
         let mut kept = Vec::new();
-        let mut days = BTreeSet::new();
+        let mut days_by_guest = BTreeMap::<usize, BTreeSet<i64>>::new();
         let mut disks = BTreeSet::new();
         let mut disks_per_path = BTreeMap::<&str, usize>::new();
         let mut has_complete = false;
         for backup in backups.iter().rev() {
             let day = backup.time_ms.div_euclid(DAY_MS);
+            let days = days_by_guest.entry(if self.keeps_former_guests { backup.series.number } else { 0 }).or_default();
             let is_recent = days.len() < self.days as usize || days.contains(&day);
             let unseen: Vec<_> = backup.files.iter().filter(|file| file.role == Role::Disk && !disks.contains(&file.id)).collect();
             let has_last_copy =
@@ -64,6 +68,8 @@ mod tests {
     use crate::long_term::Period;
     use crate::manifest::{Export, Rights, SavedFile};
 
+    const THREE_DAYS: Retention = Retention { days: 3, keeps_departed_disks: true, keeps_former_guests: true };
+
     /// Full backups of one disk on these days, named by their positions.
     fn backups(days: &[i64]) -> Vec<Manifest> {
         let backup = |(index, day): (usize, &i64)| {
@@ -77,60 +83,108 @@ mod tests {
                 settings: Default::default(),
                 chain,
             };
-            Manifest { name: index.to_string(), time_ms: day * DAY_MS, files: vec![file], ..Manifest::default() }
+            Manifest {
+                name: index.to_string(),
+                time_ms: day * DAY_MS,
+                files: vec![file],
+                guest: Some(Default::default()),
+                ..Manifest::default()
+            }
         };
         days.iter().enumerate().map(backup).collect()
     }
 
     fn kept(backups: &[Manifest], damaged: &str) -> String {
-        Retention { days: 3, keeps_departed_disks: true }
-            .kept(backups, |backup| !damaged.contains(&backup.name), |_| false)
-            .into_iter()
-            .collect()
+        THREE_DAYS.kept(backups, |backup| !damaged.contains(&backup.name), |_| false).into_iter().collect()
     }
 
     /// The days that are left after a backup on each of `days`, which count from 1970. Those on Thursdays are full ones.
     fn long_term(period: Period, count: u16, days: impl Iterator<Item = i64>, damaged_day: Option<i64>) -> Vec<i64> {
+        long_term_of(period, count, backups(&Vec::from_iter(days)), damaged_day)
+    }
+
+    fn long_term_of(period: Period, count: u16, all: Vec<Manifest>, damaged_day: Option<i64>) -> Vec<i64> {
         let is_intact = |backup: &Manifest| Some(backup.time_ms / DAY_MS) != damaged_day;
         let mut set: Vec<Manifest> = Vec::new();
-        for mut backup in backups(&Vec::from_iter(days)) {
+        for mut backup in all {
             if let Some(previous) = set.last().filter(|_| backup.time_ms / DAY_MS % 7 != 0) {
                 backup.files[0].chain.splice(..0, previous.exports().cloned());
             }
             set.push(backup);
             let marked = period.kept(count, 3, &set, is_intact);
             let is_marked = |backup: &Manifest| marked.iter().any(|other| other.name == backup.name);
-            let kept = Retention { days: 3, keeps_departed_disks: true }.kept(&set, is_intact, is_marked);
+            let kept = THREE_DAYS.kept(&set, is_intact, is_marked);
             set = set.iter().filter(|backup| kept.contains(backup.name.as_str())).cloned().collect();
         }
         set.iter().map(|backup| backup.time_ms / DAY_MS).collect()
     }
 
+    /// Daily backups from day 0 to `last_day`, each of which `change` has seen with its day.
+    fn daily(last_day: i64, change: impl Fn(i64, &mut Manifest)) -> Vec<Manifest> {
+        let mut all = backups(&Vec::from_iter(0..=last_day));
+        all.iter_mut().for_each(|backup| change(backup.time_ms / DAY_MS, backup));
+        all
+    }
+
     #[test]
-    fn each_period_keeps_its_first_intact_full_backup() {
+    fn each_period_keeps_its_last_intact_full_backup() {
         for (period, count, damaged_day, expected) in [
             (Period::Weekly, 0, None, &[][..]),
             (Period::Weekly, 2, None, &[784, 791]),
-            (Period::Monthly, 3, None, &[735, 763, 791]),
-            (Period::Monthly, 2, Some(763), &[763, 770, 791]),
-            (Period::Yearly, 2, None, &[371, 735]),
-            (Period::Yearly, 9, None, &[0, 371, 735]),
+            (Period::Monthly, 3, None, &[756, 784, 791]),
+            (Period::Monthly, 2, Some(784), &[777, 784, 791]),
+            (Period::Yearly, 2, None, &[728, 791]),
+            (Period::Yearly, 9, None, &[364, 728, 791]),
         ] {
             assert_eq!(long_term(period, count, 0..=800, damaged_day), [expected, &[798, 799, 800]].concat(), "{period:?} {count}");
         }
     }
 
     #[test]
+    fn a_blank_disk_does_not_stand_for_the_month_of_its_installation() {
+        let installed = daily(44, |day, backup| backup.files[0].chain[0].bytes = if day == 29 { 1000 } else { 1 });
+        assert_eq!(long_term_of(Period::Monthly, 2, installed[28..].to_vec(), None), [28, 29, 30, 35, 42, 43, 44]);
+        let filled_later = daily(66, |day, backup| backup.files[0].chain[0].bytes = if day == 57 { 1000 } else { 1 });
+        let with_two_full_backups = [&filled_later[49..50], &filled_later[56..]].concat();
+        assert_eq!(long_term_of(Period::Monthly, 2, with_two_full_backups, None), [56, 57, 58, 63, 64, 65, 66]);
+    }
+
+    #[test]
+    fn the_backups_of_0_5_stay_for_as_long_as_it_would_have_kept_them() {
+        for (period, count, upgrade_day) in [(Period::Weekly, 4, 40), (Period::Monthly, 3, 100), (Period::Yearly, 2, 380)] {
+            for last_day in (upgrade_day..800).step_by(37).chain(upgrade_day..upgrade_day + 8) {
+                let kept_if_upgraded_on = |upgrade_day: i64| {
+                    let all = daily(last_day, |day, backup| backup.guest = (day >= upgrade_day).then(Default::default));
+                    long_term_of(period, count, all, None)
+                };
+                let kept = kept_if_upgraded_on(upgrade_day);
+                let mut expected = kept_if_upgraded_on(i64::MAX);
+                expected.retain(|day| *day < upgrade_day);
+                assert!(expected.iter().all(|day| kept.contains(day)), "{period:?} on day {last_day}: {kept:?} lacks some of {expected:?}");
+            }
+        }
+        let upgraded = |last_day| daily(last_day, |day, backup| backup.guest = (day >= 380).then(Default::default));
+        assert_eq!(long_term_of(Period::Yearly, 2, upgraded(730), None)[..3], [0, 364, 371]);
+        assert_eq!(long_term_of(Period::Yearly, 2, upgraded(800), None)[..2], [371, 728]);
+    }
+
+    #[test]
+    fn a_guest_keeps_its_backups_when_another_one_takes_its_path() {
+        let all = daily(100, |day, backup| backup.series.number = usize::from(day >= 42));
+        assert_eq!(long_term_of(Period::Monthly, 9, all, None), [28, 35, 36, 37, 38, 39, 40, 41, 56, 84, 91, 98, 99, 100]);
+    }
+
+    #[test]
     fn a_week_without_a_full_backup_keeps_a_chain() {
-        assert_eq!(long_term(Period::Weekly, 1, [0, 1, 4, 5, 14, 15, 16].into_iter(), None), [0, 1, 4, 14, 15, 16]);
+        assert_eq!(long_term(Period::Weekly, 1, [0, 1, 4, 5, 14, 15, 16].into_iter(), None), [0, 1, 4, 5, 14, 15, 16]);
     }
 
     #[test]
     fn a_wrong_date_displaces_no_yearly_backup_and_expires() {
-        for wrong_day in [-7000, 7000] {
+        for wrong_day in [-7000, 350, 7000] {
             for day in [400, 750, 800] {
                 let until = |last: i64| long_term(Period::Yearly, 3, (0..=day).chain([wrong_day]).chain(day + 1..=last), None);
-                assert!([0, 371, 735].iter().all(|first| until(800).contains(first)), "{wrong_day} after {day}");
+                assert!([364, 728].iter().all(|last| until(810).contains(last)), "{wrong_day} after {day}");
                 assert!(!until(2300).contains(&wrong_day), "{wrong_day} after {day}");
             }
         }

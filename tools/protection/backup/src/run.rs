@@ -24,8 +24,10 @@ use luna_client::images::vm::{Role, VmFile, VmFiles};
 use luna_client::jobs::{Coverage, Disk, Filling, Job, JobKind, JobStore, Record};
 use luna_client::local_time::now_ms;
 use luna_client::snapshots::attribute::volume_of;
+use luna_client::vms::Owner;
 use luna_client::{paste, progress};
 use luna_export::{ExportOptions, Increment, TargetFull};
+use luna_guests::{Host, owner_in};
 use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder};
 use std::io::{self, ErrorKind};
@@ -178,14 +180,14 @@ impl Backup<'_> {
         let _lock = set::lock(&directory)?;
         let set = self.read_set(&directory)?;
         history::compare(record, &set);
-        let result = self.run_in_set(&set);
+        let result = self.run_in_set(&set, record);
         // Even a failed run may have pruned, to make room.
         self.read_set(&directory).iter().for_each(|set| history::remember(record, set));
         result
     }
 
-    fn run_in_set(&self, set: &BackupSet) -> Result<Finished> {
-        let manifest = self.new_manifest(set)?;
+    fn run_in_set(&self, set: &BackupSet, record: &Record) -> Result<Finished> {
+        let manifest = self.new_manifest(set, record)?;
         let name = manifest.name.clone();
         let working_directory = self.working_directory();
         delete_interrupted(set, &working_directory);
@@ -194,6 +196,9 @@ impl Backup<'_> {
         let released = snapshots::delete(&working_directory, |backup| (backup == name) != saved.is_ok());
         let mut finished = saved?;
         finished.warnings.extend(released.err().as_ref().map(one_line));
+        if self.paths[0].is_file() {
+            finished.warnings.extend(Host::default().overlay_warnings(self.store, &self.paths).unwrap_or_default());
+        }
         let keep_days = finished.manifest.keep_days;
         match self.read_set(&set.directory).and_then(|set| self.prune(&set, keep_days, &mut finished.warnings)) {
             Ok(pruned) => {
@@ -219,17 +224,19 @@ impl Backup<'_> {
             warnings.push(format!("the {} retention stays at {}; to shorten it, run: {command}", period.name(), stored[period]));
         }
         let long_term = prune::long_term_backups(set, &counts, set.backups.last().map_or(days, |newest| newest.keep_days));
-        let pruned = prune::apply(set, Retention { days, keeps_departed_disks: true }, &long_term, false)?;
+        let pruned = prune::apply(set, Retention { days, keeps_departed_disks: true, keeps_former_guests: true }, &long_term, false)?;
         if counts != stored {
             warnings.extend(set.store_long_term_counts(&counts).err().as_ref().map(one_line));
         }
         Ok(pruned)
     }
 
-    fn new_manifest(&self, set: &BackupSet) -> Result<Manifest> {
+    fn new_manifest(&self, set: &BackupSet, record: &Record) -> Result<Manifest> {
         let now = Timestamp::now();
         let sequence = set.names.iter().filter_map(|name| sequence_of(name)).max().unwrap_or(0).saturating_add(1);
+        let first_copy = if record.newest.is_some() { set.owner().first_copy } else { sequence };
         Ok(Manifest {
+            guest: Some(Owner { first_copy, ..Owner::default() }),
             format: FORMAT,
             name: format!("{sequence:05}-{}", time_in_name(now.as_millisecond())),
             time_ms: now.as_millisecond(),
@@ -293,7 +300,11 @@ impl Backup<'_> {
             manifest.directories.extend(Rights::of(directory).map(|rights| (self.store.relative(directory), rights)));
             manifest.quotas.extend(QuotaLimits::of(directory).map(|limits| (self.store.relative(directory), limits)));
         }
-        let previous = set.backups.last().filter(|_| !chain.is_reached(set, empty.time_ms));
+        let guest = manifest.guest.get_or_insert_default();
+        guest.names.extend(vm.claim().cloned());
+        guest.absorb(&vm.definition.as_ref().map(|path| owner_in(path, path)).unwrap_or_default());
+        let continues_series = guest.clone().with_images(&empty.volume, vm.disks().map(|disk| disk.id)).continues(&set.owner());
+        let previous = if continues_series && !chain.is_reached(set, empty.time_ms) { set.backups.last() } else { None };
         if previous.is_none() && chain.allows_increments() && lacks_room_for_new_chain(set) {
             return Err(io::Error::from(ErrorKind::StorageFull).into());
         }

@@ -2,6 +2,7 @@
 //!
 //! Invariants:
 //! - A VM is identified by its volume and its path, because several clusters may use one repository.
+//! - A name selects only the backups of its own guest, even after another guest has taken its ID or its path.
 //! - Pruning takes only paths, although a path is refused if it is also the name of another VM.
 //! - A selection for pruning has the sets of at most one volume, and a copy of a set only if its directory is named.
 
@@ -99,6 +100,7 @@ impl Selector<'_> {
         let sets = self.find(purpose)?;
         if let Some(vm) = self.vm
             && let [set] = &sets[..]
+            && !set.is_former
         {
             let candidates = self.candidates(&self.catalog.sets);
             self.among(&candidates).point_out_guest(vm, &self.candidate(set, false), self.guests);
@@ -126,6 +128,9 @@ impl Selector<'_> {
             sets.retain(|set| !set.is_from_script);
         }
         if let Some(vm) = self.vm {
+            if purpose != Purpose::Prune {
+                sets.iter_mut().for_each(|set| set.select_guest(&vm.to_string_lossy()));
+            }
             if self.keep_vm(&mut sets, vm, purpose)? == Reading::Directory {
                 return Ok(sets);
             }
@@ -191,7 +196,12 @@ impl Selector<'_> {
     fn keep_vm(&self, sets: &mut Vec<BackupSet>, word: &Path, purpose: Purpose) -> Result<Reading> {
         let candidates = self.candidates(sets);
         let selector = self.among(&candidates);
-        let selected = selector.select(word)?;
+        let selected = match selector.select(word) {
+            Err(error) if sets.iter().any(|set| set.is_former) => {
+                bail!("{error}; for a guest that no longer exists, also give --at its backup")
+            }
+            selected => selected?,
+        };
         let chosen: Vec<BackupSet> = selected.indexes.iter().map(|index| sets[*index].clone()).collect();
         // A guest that was defined anew is recognized by its image, unless the VM lives on under another name.
         let is_renamed = |guest: &Description| {
@@ -217,7 +227,9 @@ impl Selector<'_> {
     /// A VM may have had another name in an archive copy, or on a volume that has been replaced since.
     fn is_same_vm(&self, one: &BackupSet, other: &BackupSet) -> bool {
         let is_related = |(one, other): (&str, &str)| self.catalog.succeeds(one, other) || self.catalog.succeeds(other, one);
-        one.source == other.source && (one.volume() == other.volume() || one.volume().zip(other.volume()).is_some_and(is_related))
+        let has_same_volume = one.volume() == other.volume() || one.volume().zip(other.volume()).is_some_and(is_related);
+        let has_same_guest = one.selected_name == other.selected_name || one.owner().is_same(&other.owner());
+        one.source == other.source && has_same_volume && has_same_guest
     }
 
     /// A volume that has replaced a lost one may not have backed up all VMs yet.

@@ -7,6 +7,7 @@ use anyhow::Result;
 use luna_client::escape::escaped;
 use luna_client::failure::one_line;
 use luna_client::vms::Place;
+use luna_client::vms::description::FIREWALL_SUFFIX;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
@@ -28,7 +29,11 @@ pub(crate) struct HostFile {
 
 /// What the copy with this suffix holds.
 pub(crate) fn kind_of(suffix: &str) -> &'static str {
-    if suffix == NVRAM_SUFFIX { "UEFI variables" } else { "TPM state" }
+    match suffix {
+        NVRAM_SUFFIX => "UEFI variables",
+        FIREWALL_SUFFIX => "firewall rules",
+        _ => "TPM state",
+    }
 }
 
 /// QEMU writes the variables in place, but swtpm replaces the files in its directory. So this takes the path in the definition.

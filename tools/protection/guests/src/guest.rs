@@ -124,6 +124,8 @@ pub(crate) struct Guest {
     /// The firmware, kernel and similar files that it only reads.
     pub(crate) boot_files: Vec<PathBuf>,
     pub(crate) states: Vec<State>,
+    /// The firewall rules that Proxmox VE has for it now.
+    pub(crate) firewall: Option<Vec<u8>>,
     /// What a restore needs besides the files.
     pub(crate) notes: Vec<String>,
     /// Why its agent must not be asked for a freeze.
@@ -145,11 +147,16 @@ impl Guest {
             uuid: None,
             boot_files: Vec::new(),
             states: Vec::new(),
+            firewall: None,
             notes: Vec::new(),
             freeze_obstacle: None,
             is_running: false,
             traits: Traits::default(),
         }
+    }
+
+    pub(crate) fn is_container(&self) -> bool {
+        self.disks.iter().any(|disk| disk.label == "rootfs")
     }
 
     pub(crate) fn names(&self) -> Vec<String> {

@@ -160,3 +160,7 @@ pub(crate) fn changed(path: &Path) -> Option<SystemTime> {
     let metadata = path.metadata().ok()?;
     SystemTime::UNIX_EPOCH.checked_add(Duration::new(metadata.ctime().try_into().ok()?, metadata.ctime_nsec().try_into().ok()?))
 }
+
+pub(crate) fn unix_ms(time: SystemTime) -> Option<i64> {
+    time.duration_since(SystemTime::UNIX_EPOCH).ok()?.as_millis().try_into().ok()
+}

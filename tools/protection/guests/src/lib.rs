@@ -28,6 +28,7 @@ pub mod watchdog;
 pub use drafts::Request;
 pub use freezing::Frozen;
 pub use host::{Host, virsh_of_user};
+pub use identities::owner_in;
 use luna_client::images::defect::Defect;
 use luna_client::images::vm::{Role, VmFiles};
 pub use placement::Interest;

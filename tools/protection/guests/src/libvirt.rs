@@ -227,6 +227,11 @@ pub(crate) fn parse_any(host: &Host, text: &str) -> Option<Guest> {
     Some(guest)
 }
 
+/// The time in the XML of a snapshot, in seconds since the Unix epoch.
+pub(crate) fn creation_time(xml: &[u8]) -> Option<u64> {
+    child(Document::parse(str::from_utf8(xml).ok()?).ok()?.root_element(), "creationTime")?.text()?.parse().ok()
+}
+
 /// A running domain needs both what it has now and what it would start with.
 pub(crate) fn merge(defined: &mut Guest, live: Guest) {
     let inactive = std::mem::replace(&mut defined.disks, live.disks);

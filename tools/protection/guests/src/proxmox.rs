@@ -5,7 +5,8 @@ use crate::host::{Host, entries, read_file};
 use anyhow::{Context, Result};
 use luna_client::escape::escaped;
 use luna_client::images::{Format, is_medium};
-use std::collections::BTreeMap;
+use luna_client::vms::description::FIREWALL_SUFFIX;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 /// Without their numbers.
@@ -140,14 +141,31 @@ pub(crate) fn parse(id: GuestId, bytes: &[u8], storages: &Storages) -> Option<Gu
     is_guest.then(|| Guest { title, media, freeze_obstacle, ..Guest::new(id, bytes, disks) })
 }
 
-/// A container has none.
-pub(crate) fn smbios_uuid(configuration: &[u8]) -> Option<String> {
-    String::from_utf8_lossy(configuration).lines().find_map(|line| option(line.strip_prefix("smbios1:")?.trim(), "uuid").map(String::from))
+/// The values of the settings whose keys are `family` and a number, apart from those of snapshots.
+fn values_of<'a>(text: &'a str, family: &'a str) -> impl Iterator<Item = &'a str> {
+    let settings = text.lines().take_while(|line| !line.starts_with('[')).filter_map(|line| line.split_once(':'));
+    settings.filter(move |(key, _)| bus_of(key) == family).map(|(_, value)| value.trim())
 }
 
-/// Whether two configurations have different SMBIOS UUIDs.
-pub(crate) fn are_other_guests(one: &[u8], other: &[u8]) -> bool {
-    smbios_uuid(one).zip(smbios_uuid(other)).is_some_and(|(one, other)| one != other)
+/// A container has none.
+pub(crate) fn smbios_uuid(configuration: &[u8]) -> Option<String> {
+    values_of(&String::from_utf8_lossy(configuration), "smbios").find_map(|list| option(list, "uuid").map(String::from))
+}
+
+/// A container has its MAC address in the option `hwaddr`, and a VM in the one that names the model.
+pub(crate) fn mac_addresses(configuration: &[u8]) -> BTreeSet<String> {
+    let is_address = |word: &&str| word.len() == "00:00:00:00:00:00".len() && word.split(':').all(|part| part.len() == 2);
+    let text = String::from_utf8_lossy(configuration);
+    values_of(&text, "net").flat_map(|list| list.split([',', '='])).filter(is_address).map(str::to_ascii_uppercase).collect()
+}
+
+/// Whether a network interface asks for the firewall.
+pub(crate) fn uses_firewall(configuration: &[u8]) -> bool {
+    values_of(&String::from_utf8_lossy(configuration), "net").any(|list| option(list, "firewall") == Some("1"))
+}
+
+pub(crate) fn firewall_file(host: &Host, id: &GuestId) -> PathBuf {
+    host.root.join("etc/pve/firewall").join(id.file_name()).with_extension(FIREWALL_SUFFIX)
 }
 
 pub(crate) fn agent_socket(host: &Host, id: u32) -> PathBuf {
@@ -178,7 +196,9 @@ pub(crate) fn guests(host: &Host, is_wanted: &dyn Fn(&GuestId) -> bool) -> Resul
             if let Some(guest) = bytes.and_then(|bytes| parse(id.clone(), &bytes, &storages)) {
                 // The target of a migration has a process too, but does not own the guest yet.
                 let is_running = directory.parent() == Some(&own_node) && is_running(host, number);
-                guests.insert(id, Guest { is_running, ..guest });
+                let path = firewall_file(host, &id);
+                let firewall = read_file(&path).with_context(|| format!("cannot read {}", escaped(&path)))?;
+                guests.insert(id, Guest { firewall, is_running, ..guest });
             }
         }
     }

@@ -12,9 +12,10 @@ use crate::drafts::{Draft, Drafter, Request};
 use crate::firmware::{HostFile, NVRAM_SUFFIX};
 use crate::guest::{Guest, GuestId, INTERIM_EXTENSION};
 use crate::host::{Host, modified, read_file, replace};
+use crate::identities::owner_in;
 use crate::libvirt::{View, definition_file};
 use crate::platforms::{self, Volume};
-use crate::proxmox::{self, Storages};
+use crate::proxmox::Storages;
 use crate::store::directory::{DEFINITION_SUFFIX, Directory, key, key_of, lock};
 use crate::store::hosts::{Hosts, Members, Report};
 use crate::store::versions::{History, Origin};
@@ -193,10 +194,9 @@ impl Saver<'_> {
             escaped(self.path(&description.path()))
         );
         let content = read_file(&path);
-        // After a failover, this site may have a guest of its own with the same ID.
-        if description.disks.iter().all(|disk| disk.path.is_none())
-            && matches!(&content, Ok(Some(saved)) if proxmox::are_other_guests(saved, &guest.configuration))
-        {
+        // After a failover, this site may have a Proxmox VE guest of its own with the same ID.
+        let may_be_namesake = guest.uuid.is_none() && description.disks.iter().all(|disk| disk.path.is_none());
+        if may_be_namesake && !owner_in(&path, &path).is_same(&guest.owner()) {
             return Ok(None);
         }
         let is_unchanged = matches!(&content, Ok(Some(bytes)) if *bytes == guest.configuration);
@@ -236,6 +236,14 @@ impl Saver<'_> {
         }
         let mut history = History::read(Directory::inherit(self.request.store, previous.unwrap_or(&description), &description)?)?;
         description.copies = self.save_firmware(draft, previous, &mut history, &may_replace)?;
+        if let Some(copy) = description.firewall()
+            && self.read_copy(&copy)? != guest.firewall
+        {
+            match &guest.firewall {
+                Some(rules) => replace(&self.path(&copy), rules, None)?,
+                None => fs::remove_file(self.path(&copy))?,
+            }
+        }
         if is_unchanged || self.read_copy(&description.definition)?.as_ref() == Some(&guest.configuration) {
             let origin = Origin { host: self.members()?.own.clone(), instance: String::new() };
             history.record(DEFINITION_SUFFIX, &guest.configuration, origin, guest.is_running)?;
@@ -380,8 +388,9 @@ impl Saver<'_> {
         replace(&self.path(&description.path()), &serde_json::to_vec_pretty(description)?, None)?;
         if let Some(renamed) = previous.filter(|previous| previous.definition != description.definition) {
             // Their directory may be gone.
-            let _ = fs::remove_file(self.path(&renamed.path()));
-            let _ = fs::remove_file(self.path(&renamed.definition));
+            for path in [renamed.path(), renamed.definition.clone()].into_iter().chain(renamed.firewall()) {
+                let _ = fs::remove_file(self.path(&path));
+            }
         }
         Ok(())
     }

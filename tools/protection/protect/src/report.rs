@@ -94,6 +94,10 @@ impl VmReport {
 
     fn judge(&mut self, files: &VmFiles, facts: &Facts) {
         self.notes.clone_from(&files.notes);
+        if self.vm.is_empty() {
+            let images = Vec::from_iter(files.disks().filter_map(|disk| disk.path.file_name()?.to_str()));
+            self.notes.push(format!("it consists of {}; commands take it as '.'", images.join(", ")));
+        }
         for JobFacts { record, .. } in &facts.jobs {
             self.jobs.push(judge_job(record, facts.now_ms));
             self.notes.extend(record.newest.iter().flat_map(|newest| newest.notes.iter().cloned()));

@@ -1,5 +1,6 @@
 //! What the planner knows. All paths are those of this host, without symbolic links.
 
+use luna_client::vms::Owner;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
@@ -176,11 +177,24 @@ pub enum SavedMemory {
     On(String),
 }
 
+/// What the platform has recorded about the past of a guest's disks.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum PlatformRecord {
+    /// A snapshot whose data is in the images, and its time in seconds since the Unix epoch.
+    Snapshot(String, u64),
+    /// A checkpoint of libvirt, since which it tracks the changes for incremental backups.
+    Checkpoint(String),
+}
+
 /// A guest as it is now.
 #[derive(Clone, Debug, Default)]
 pub struct Guest {
     /// Which one.
     pub identity: Identity,
+    /// What tells it from other guests if it has no UUID.
+    pub owner: Owner,
+    /// Its snapshots and checkpoints on this host.
+    pub records: Vec<PlatformRecord>,
     /// The platform on this host has its definition.
     pub is_here: bool,
     /// The other hosts that have one.
@@ -237,8 +251,16 @@ pub struct Firmware {
 pub struct Definition {
     /// Whose it was, or that of the new guest.
     pub identity: Identity,
+    /// What all copies of that guest say about it.
+    pub owner: Owner,
     /// What the guest will write to.
     pub disks: Vec<Disk>,
+    /// Each file of the copy that a drive will get, with the source that the saved definition has for it, unless a description links the two.
+    pub guessed_sources: Vec<(PathBuf, PathBuf)>,
+    /// The labels of the disks that another Luna volume copies.
+    pub disks_elsewhere: Vec<String>,
+    /// How the firewall rules in Proxmox VE compare with those of the copy. `None` if the copy has none, and the guest needs none.
+    pub firewall: Option<Presence>,
     /// The disks that neither the copy nor this host has.
     pub missing_disks: Vec<PathBuf>,
     /// The devices and media that were taken out of it.
@@ -260,6 +282,8 @@ pub struct Facts {
     pub request: Request,
     /// An earlier command has not finished. It may have set back the files that look unchanged now.
     pub was_begun: bool,
+    /// When the disks were copied from this site, in seconds since the Unix epoch, or 0 if that is unknown.
+    pub time_seconds: u64,
     /// What the copy has.
     pub files: Vec<File>,
     /// See [`Reference`].

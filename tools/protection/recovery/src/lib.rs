@@ -6,6 +6,7 @@
 //! - A guest that the plan defines finds the disks, the backing files and the firmware state of one instant. Only shared disks can be newer.
 //! - No other guest reads other data afterwards, and none gets a second writer on its disk.
 //! - No guest is left with saved memory that is newer than its disks.
+//! - Whatever else belongs to a guest is restored, or is named in a note.
 //! - Every refusal has a way out.
 #![forbid(unsafe_code)]
 
@@ -17,8 +18,8 @@ mod sentences;
 mod tests;
 
 pub use facts::{
-    Definition, Disk, Facts, File, Firmware, Guest, Identity, Kind, Overlay, Overrides, Platform, Presence, Reference, Request, Role,
-    SavedMemory,
+    Definition, Disk, Facts, File, Firmware, Guest, Identity, Kind, Overlay, Overrides, Platform, PlatformRecord, Presence, Reference,
+    Request, Role, SavedMemory,
 };
 pub use outcome::{Action, Cause, Note, Plan, Refusal, Standing, Step};
 pub use planner::{find_subject, plan};

@@ -1,6 +1,6 @@
 //! What the planner answers. `sentences.rs` puts it into words.
 
-use crate::facts::{Identity, Kind, Reference, SavedMemory};
+use crate::facts::{Identity, Kind, Platform, PlatformRecord, Reference, SavedMemory};
 use serde::Serialize;
 use std::path::PathBuf;
 
@@ -23,6 +23,8 @@ pub enum Step {
     Rebase { image: PathBuf, backing_file: PathBuf },
     /// A file of this host gets the UEFI variables or the TPM state of the copy.
     InstallFirmware { definition: usize, path: PathBuf },
+    /// Proxmox VE gets the firewall rules of the copy.
+    InstallFirewall { definition: usize, name: String },
     /// The platform gets the definition, under the name that the guest has now.
     Define { definition: usize, name: String },
     /// The guest learns at its next start that it has been set back in time.
@@ -75,6 +77,14 @@ pub enum Note {
     NothingToRegister { path: PathBuf },
     /// The copy has no firmware state.
     NoFirmware { guest: String },
+    /// The guest does not get the firewall rules that it had. `is_saved`: the copy has them.
+    OtherFirewall { guest: String, is_saved: bool },
+    /// A snapshot or a checkpoint of the platform no longer matches the disks.
+    StaleRecord { guest: Identity, record: PlatformRecord },
+    /// The guest is defined anew, without what its platform keeps outside the definition.
+    SettingsLost { guest: String, platform: Platform },
+    /// Another Luna volume has the copies of this disk.
+    DiskElsewhere { label: String, guest: String },
 }
 
 /// What to do.
@@ -132,6 +142,8 @@ pub enum Cause {
     UnusualFirmwarePath { path: PathBuf },
     /// A header leads to the original files, and cannot be changed.
     StrayReference(Reference),
+    /// Two drives with different sources would get the same file.
+    MergedDisks { path: PathBuf, sources: [PathBuf; 2] },
     /// A new guest needs exactly one definition.
     NoDefinition,
 }

@@ -1,6 +1,6 @@
 //! The rules of a recovery. The *subject* of a definition is the guest that it belongs to, as that guest is now.
 
-use crate::facts::{Definition, Disk, Facts, File, Guest, Identity, Kind, Platform, Presence, Request, Role, SavedMemory};
+use crate::facts::{Definition, Disk, Facts, File, Guest, Identity, Kind, Platform, PlatformRecord, Presence, Request, Role, SavedMemory};
 use crate::outcome::{Action, Cause, Note, Plan, Refusal, Standing, Step};
 use std::path::Path;
 
@@ -16,8 +16,9 @@ pub(crate) enum Rule {
     TakenNames,
 }
 
-/// The position of the guest to which a definition with this identity and these disks belongs.
-pub fn find_subject(identity: &Identity, disks: &[Disk], guests: &[Guest]) -> Option<usize> {
+/// The position of the guest to which a definition belongs.
+pub fn find_subject(definition: &Definition, guests: &[Guest]) -> Option<usize> {
+    let Definition { identity, owner, disks, .. } = definition;
     let has_uuid = |guest: &Guest| identity.uuid.is_some() && guest.identity.uuid == identity.uuid;
     let has_disk = |guest: &Guest| disks.iter().any(|disk| !disk.is_shareable && guest.uses(&disk.path));
     let lacks_uuid = |guest: &Guest| identity.uuid.is_none() || guest.identity.uuid.is_none();
@@ -26,7 +27,8 @@ pub fn find_subject(identity: &Identity, disks: &[Disk], guests: &[Guest]) -> Op
         // qmrestore gives a second guest the same SMBIOS UUID.
         Platform::Proxmox => guest.identity.has_name_of(identity) && has_uuid(guest),
     };
-    let is_namesake = |guest: &Guest| guest.identity.has_name_of(identity) && lacks_uuid(guest) && has_disk(guest);
+    let is_namesake =
+        |guest: &Guest| guest.identity.has_name_of(identity) && lacks_uuid(guest) && has_disk(guest) && owner.is_same(&guest.owner);
     guests.iter().position(is_same).or_else(|| guests.iter().position(is_namesake))
 }
 
@@ -38,8 +40,7 @@ pub fn plan(facts: &Facts) -> Result<Plan, Refusal> {
 pub(crate) fn plan_without(facts: &Facts, removed_rule: Option<Rule>) -> Result<Plan, Refusal> {
     let request = facts.request;
     let definitions = if matches!(request.kind, Kind::Copy | Kind::View) { &[] } else { &facts.definitions[..] };
-    let subject = |definition: &Definition| find_subject(&definition.identity, &definition.disks, &facts.guests);
-    let subjects = definitions.iter().map(subject).collect();
+    let subjects = definitions.iter().map(|definition| find_subject(definition, &facts.guests)).collect();
     let planner = Planner { facts, request, definitions, subjects, removed_rule, plan: Plan::default() };
     planner.run().map_err(|cause| Refusal { kind: request.kind, cause })
 }
@@ -66,6 +67,9 @@ impl<'a> Planner<'a> {
             return Err(Cause::NoDefinition);
         }
         (0..self.definitions.len()).try_for_each(|index| self.require_free_name(index))?;
+        if self.request.registers {
+            self.require_distinct_disks()?;
+        }
         for file in &facts.files {
             let action = self.decide_file(file)?;
             self.plan.actions.push(action);
@@ -142,6 +146,16 @@ impl<'a> Planner<'a> {
         let is_taken = is_new_namesake || self.has_rival(definition);
         if self.request.registers && is_taken && self.applies(Rule::TakenNames) {
             return Err(Cause::NameTaken { name: identity.name.clone() });
+        }
+        Ok(())
+    }
+
+    fn require_distinct_disks(&self) -> Result<(), Cause> {
+        let guesses = self.definitions.iter().flat_map(|definition| &definition.guessed_sources);
+        for (path, source) in guesses.clone() {
+            if let Some((_, other)) = guesses.clone().find(|(other_path, other)| other_path == path && other != source) {
+                return Err(Cause::MergedDisks { path: path.clone(), sources: [source.clone(), other.clone()] });
+            }
         }
         Ok(())
     }
@@ -290,6 +304,11 @@ impl<'a> Planner<'a> {
         let keeps_fitting_definition = is_here && uses_restored_disks;
         if defines || keeps_fitting_definition {
             self.decide_firmware(index, defines || sets_back)?;
+            self.decide_firewall(index, defines);
+        }
+        if changes_disks && self.request.kind != Kind::NewVm {
+            let note = |label: &String| Note::DiskElsewhere { label: label.clone(), guest: guest.clone() };
+            self.plan.notes.extend(definition.disks_elsewhere.iter().map(note));
         }
         let is_defined_elsewhere = !hosts.is_empty();
         if is_defined_elsewhere && (defines || changes_disks) {
@@ -310,6 +329,9 @@ impl<'a> Planner<'a> {
         self.check_uncopied_disks(index)?;
         if !definition.removed_devices.is_empty() {
             self.plan.notes.push(Note::DevicesRemoved { guest: guest.clone(), devices: definition.removed_devices.clone() });
+        }
+        if subject.is_none() && self.request.kind != Kind::NewVm {
+            self.plan.notes.push(Note::SettingsLost { guest: guest.clone(), platform: definition.identity.platform });
         }
         if !is_here || self.applies(Rule::Redefinition) {
             self.plan.steps.push(Step::Define { definition: index, name: guest });
@@ -423,6 +445,26 @@ impl<'a> Planner<'a> {
         Ok(())
     }
 
+    /// The rules count as a part of the definition. They are installed first, so that the guest is never without them.
+    fn decide_firewall(&mut self, index: usize, defines: bool) {
+        let name = self.identity(index).name.clone();
+        let presence = self.definitions[index].firewall;
+        let may_install = if presence == Some(Presence::Absent) { self.request.registers } else { defines };
+        match presence {
+            None | Some(Presence::Same) => {}
+            Some(Presence::Uncopied) => self.plan.notes.push(Note::OtherFirewall { guest: name, is_saved: false }),
+            Some(_) if may_install => self.plan.steps.push(Step::InstallFirewall { definition: index, name }),
+            Some(_) => self.plan.notes.push(Note::OtherFirewall { guest: name, is_saved: true }),
+        }
+    }
+
+    /// A snapshot from before the copy has its data in the copy. No checkpoint survives, because its bitmap is set back with its disk.
+    fn note_stale_records(&mut self, guest: &Guest) {
+        let is_stale = |record: &&PlatformRecord| !matches!(record, PlatformRecord::Snapshot(_, time) if *time < self.facts.time_seconds);
+        let note = |record: &PlatformRecord| Note::StaleRecord { guest: guest.identity.clone(), record: record.clone() };
+        self.plan.notes.extend(guest.records.iter().filter(is_stale).map(note));
+    }
+
     /// Looks at the finished plan from the side of each guest that it affects.
     fn decide_guest(&mut self, index: usize) -> Result<(), Cause> {
         let guest = &self.facts.guests[index];
@@ -439,7 +481,7 @@ impl<'a> Planner<'a> {
         let is_reconfigured = self.plan.steps.iter().any(|step| match step {
             Step::InstallFirmware { definition, .. } | Step::Define { definition, .. } => Some(*definition) == own_definition,
             Step::Rebase { image, .. } => guest.uses(image),
-            Step::RenewGenerationId { .. } => false,
+            Step::InstallFirewall { .. } | Step::RenewGenerationId { .. } => false,
         });
         // It may have run on the other host since this one has saved its memory.
         let returns = is_subject && self.request.kind == Kind::Registration && self.request.replaces && !guest.other_hosts.is_empty();
@@ -474,6 +516,12 @@ impl<'a> Planner<'a> {
             self.plan.notes.extend(changed.iter().map(|file| Note::DiskChanges { path: file.path.clone(), guest: name.clone() }));
         }
         let is_redefined = own_definition.is_some_and(|own| self.plan.standings[own] == Standing::Registered);
+        // A guest that loses an overlay writes to its base again.
+        let writes_to_base = |own: usize| self.definitions[own].disks.iter().any(|disk| guest.backing_files.contains(&disk.path));
+        let loses_overlay = is_redefined && own_definition.is_some_and(writes_to_base);
+        if !changed.is_empty() || loses_overlay {
+            self.note_stale_records(guest);
+        }
         if guest.has_generation_id && !changed.is_empty() && !is_redefined {
             self.plan.steps.push(Step::RenewGenerationId { guest: index, name });
         }

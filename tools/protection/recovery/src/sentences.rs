@@ -1,6 +1,6 @@
 //! Puts steps, notes and refusals into words. Nothing decides by these.
 
-use crate::facts::{Kind, Platform, Reference, SavedMemory};
+use crate::facts::{Kind, Platform, PlatformRecord, Reference, SavedMemory};
 use crate::outcome::{Cause, Note, Refusal, Step};
 use luna_client::escape::escaped;
 use luna_client::paste;
@@ -11,6 +11,7 @@ impl Display for Step {
         f.write_str(&escaped(match self {
             Self::Rebase { image, backing_file } => format!("{} gets the backing file {}", image.display(), backing_file.display()),
             Self::InstallFirmware { path, .. } => format!("{} gets the saved firmware state", path.display()),
+            Self::InstallFirewall { name, .. } => format!("guest {name} gets the saved firewall rules"),
             Self::Define { name, .. } => format!("guest {name} gets the saved definition"),
             Self::RenewGenerationId { name, .. } => format!("guest {name} gets a new VM generation ID"),
         }))
@@ -62,6 +63,38 @@ impl Display for Note {
             Self::RunsElsewhere { guest, host } => write!(f, "guest {guest} is running on {host}, so it is left alone"),
             Self::DevicesRemoved { guest, devices } => write!(f, "guest {guest} is defined without {}", devices.join(", ")),
             Self::NothingToRegister { path } => write!(f, "no definition was saved with {}, so no guest is registered", path.display()),
+            Self::OtherFirewall { guest, is_saved: true } => {
+                write!(f, "guest {guest} does not have the saved firewall rules; --replace --register would install them")
+            }
+            Self::OtherFirewall { guest, .. } => {
+                write!(f, "no firewall rules were saved for guest {guest}; check them before you start it")
+            }
+            Self::StaleRecord { guest, record } => {
+                let id = paste::word(&guest.name);
+                let (kind, name) = match record {
+                    PlatformRecord::Snapshot(name, _) => ("snapshot", name),
+                    PlatformRecord::Checkpoint(name) => ("checkpoint", name),
+                };
+                let command = match guest.platform {
+                    Platform::Libvirt => format!("virsh {kind}-delete --metadata {id} {}", paste::word(name)),
+                    Platform::Proxmox => format!("qm delsnapshot {id} {} --force", paste::word(name)),
+                };
+                write!(
+                    f,
+                    "the {kind} {name} of guest {} no longer matches its disks, so do not use it; remove it with: {command}",
+                    guest.name
+                )
+            }
+            Self::SettingsLost { guest, platform } => {
+                let settings = match platform {
+                    Platform::Libvirt => "autostart, snapshots and checkpoints",
+                    Platform::Proxmox => "permissions, pool, HA resource, snapshots, and backup and replication jobs",
+                };
+                write!(f, "the {settings} of guest {guest} are not saved; set up again what it needs")
+            }
+            Self::DiskElsewhere { label, guest } => {
+                write!(f, "the disk {label} of guest {guest} is on another Luna volume; recover the VM there too before you start it")
+            }
             Self::NoFirmware { guest } => {
                 write!(
                     f,
@@ -111,6 +144,9 @@ impl Cause {
                 format!("the definition has its firmware state in {}, which is outside libvirt's directories", path.display())
             }
             Self::StrayReference(reference) => stray(reference),
+            Self::MergedDisks { path, sources: [one, other] } => {
+                format!("the definition has both {} and {}, and either could be {}", one.display(), other.display(), path.display())
+            }
             Self::NoDefinition => "this copy does not have the definition of exactly one guest".to_owned(),
         }
     }
@@ -169,6 +205,7 @@ impl Refusal {
             (Cause::StrayReference(_), _) => {
                 "recover only the files, change that path in the header, and define the guest afterwards".into()
             }
+            (Cause::MergedDisks { .. }, _) => "recover only the files, and define the guest yourself".into(),
             (Cause::NoDefinition, _) => "omit --as, copy the files with --into, and define a guest for them yourself".into(),
         }
     }

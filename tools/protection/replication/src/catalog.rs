@@ -44,8 +44,13 @@ impl Point {
         &self.manifest.name
     }
 
-    pub(crate) fn paths(&self) -> impl Iterator<Item = &str> {
+    pub(crate) fn paths(&self) -> impl Iterator<Item = &str> + Clone {
         self.manifest.images.iter().map(|image| image.path.as_str())
+    }
+
+    /// The paths of its images, and then those of the files that they need from other sets.
+    pub(crate) fn paths_and_needs(&self) -> impl Iterator<Item = &str> + Clone {
+        self.paths().chain(self.manifest.gaps.needs.iter().map(String::as_str))
     }
 
     fn has_snapshots(&self, exists: impl Fn(&str) -> bool) -> bool {

@@ -14,6 +14,7 @@ pub mod decision;
 mod defects;
 mod departures;
 mod fingerprint;
+mod guests;
 mod images;
 mod incoming;
 mod link;

@@ -2,6 +2,7 @@
 
 use super::catalog::{Catalog, DamagedState, Point, STATE_FILE, describe, newest_point, point_of_manifest, read_state};
 use super::defects;
+use super::guests::{Guest, description_in, guests_of};
 use super::report::{Role, seconds_since};
 use super::store::Store;
 use crate::rules::manifest::{Image, is_point_name};
@@ -10,12 +11,10 @@ use jiff::Timestamp;
 use luna_client::escape::escaped;
 use luna_client::failure::one_line;
 use luna_client::images::Policy;
-use luna_client::local_time::{DayBound, from_unix_ms, is_in_future, is_latest, now_ms, parse_local};
+use luna_client::local_time::{DayBound, from_unix_ms, is_in_future, is_latest, now_ms, parse_local, warn_if_in_future};
 use luna_client::progress;
-use luna_client::vms::description::{Description, is_description};
+use luna_client::vms::Description;
 use luna_client::vms::selection::{Candidate, Reach, VmSelector, require_unambiguous_among};
-use luna_format::image::MIN_IMAGE_BYTES;
-use std::io::BufReader;
 use std::path::{Path, PathBuf};
 
 /// The images of a VM at one instant.
@@ -68,6 +67,7 @@ pub enum At {
 impl At {
     /// Reads `latest`, a name or a time. A time without an offset is in the time zone of this host, and a day stands for its end.
     pub fn parse(text: &str) -> Result<Self> {
+        warn_if_in_future(Some(text));
         if is_latest(text) { Ok(Self::Time(Timestamp::MAX)) } else { Self::parse_with(text, DayBound::End) }
     }
 
@@ -171,14 +171,33 @@ pub fn sets_below(root: &Path) -> Result<Vec<PathBuf>> {
     Ok(sets)
 }
 
+/// Whose names select a replica directory.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Guests {
+    /// Only that of its newest recovery point. A deletion would affect the others too.
+    Present,
+    /// Also the guests that have had its ID or path before.
+    PresentAndFormer,
+}
+
 /// The replica directory in or below `root` of the VM with this ID, name or path.
-pub fn set_of_vm(root: &Path, vm: &Path) -> Result<PathBuf> {
+pub fn set_of_vm(root: &Path, vm: &Path, scope: Guests) -> Result<PathBuf> {
     let mut sets = sets_below(root)?;
-    let candidate = |set: &PathBuf| {
-        let describe_vm = |(store, newest): (Store, Point)| description_in(&store, &newest).or_else(|| without_definition(set, &newest));
-        let Description { source, names, .. } = newest_point(set).and_then(describe_vm).unwrap_or_default();
-        Candidate { source, names, directory: Some(set.clone()), ..Candidate::default() }
+    let describe_vm = |set: &Path| {
+        let store = Store::open(set).ok()?;
+        let mut guests = guests_of(&store, &Catalog::default().points(&store).ok()?);
+        let present = guests.pop()?;
+        if scope == Guests::PresentAndFormer
+            && !present.is_called(vm)
+            && let Some(former) = guests.into_iter().rfind(|guest| guest.is_called(vm))
+        {
+            let Description { source, names, .. } = former.description?;
+            return Some(Candidate { source, names, is_discontinued: true, ..Candidate::default() });
+        }
+        let Description { source, names, .. } = present.description.or_else(|| without_definition(set, present.points.last()?))?;
+        Some(Candidate { source, names, ..Candidate::default() })
     };
+    let candidate = |set: &PathBuf| Candidate { directory: Some(set.clone()), ..describe_vm(set).unwrap_or_default() };
     let candidates: Vec<Candidate> = sets.iter().map(candidate).collect();
     let selector = VmSelector { candidates: &candidates, reach: Reach::Single };
     let index = selector.select(vm)?.indexes.pop().with_context(|| {
@@ -186,6 +205,19 @@ pub fn set_of_vm(root: &Path, vm: &Path) -> Result<PathBuf> {
     })?;
     selector.point_out_guest(vm, &candidates[index], &[]);
     Ok(sets.swap_remove(index))
+}
+
+/// Narrows `--at` to the recovery points of the guest with this name, if the set also has those of other guests.
+pub fn point_of_guest(set: &Path, vm: &Path, at: Option<At>) -> Result<Option<At>> {
+    let store = Store::open(set)?;
+    let mut points = Catalog::default().points(&store)?;
+    let (named, others): (Vec<Guest>, Vec<Guest>) = guests_of(&store, &points).into_iter().partition(|guest| guest.is_called(vm));
+    let is_of_other = |point: &Point| others.iter().any(|guest| guest.has(point));
+    if named.is_empty() || others.is_empty() || !is_of_other(choose(&store, &points, at.as_ref())?) {
+        return Ok(at);
+    }
+    points.retain(|point| !is_of_other(point));
+    Ok(Some(At::Name(choose(&store, &points, at.as_ref())?.name().to_owned())))
 }
 
 /// Fails if the replica directory of one VM is given as a plain word, and that is the name of the guest in a directory beside it.
@@ -209,11 +241,5 @@ fn without_definition(set: &Path, newest: &Point) -> Option<Description> {
 
 /// That of the guest in the newest recovery point.
 fn newest_description(set: &Path) -> Option<Description> {
-    let (store, newest) = newest_point(set)?;
-    description_in(&store, &newest)
-}
-
-fn description_in(store: &Store, point: &Point) -> Option<Description> {
-    let saved = point.manifest.images.iter().find(|image| is_description(image.path.as_ref()) && image.size < MIN_IMAGE_BYTES)?;
-    serde_json::from_reader(BufReader::new(point.open(store, &saved.name).ok()??)).ok()
+    description_in(set, &newest_point(set)?.1)
 }

@@ -72,6 +72,6 @@ pub(super) fn whole_mount(store: &Store) -> Result<PathBuf> {
     if store.mount.is_whole() {
         return Ok(store.mount.dir.clone());
     }
-    let whole = luna_client::mounts::table()?.into_iter().find(|mount| mount.device == store.mount.device && mount.is_whole());
+    let whole = luna_client::mounts::whole(&store.mount.device)?;
     Ok(whole.with_context(|| format!("only a part of the volume of {} is mounted here", escaped(&store.path)))?.dir)
 }

@@ -2,7 +2,8 @@
 //!
 //! Invariant: the replica site keeps their recovery points.
 
-use super::catalog::{Catalog, Point, newest_point, read_state, snapshot_name};
+use super::catalog::{Catalog, Point, newest_point, read_state};
+use super::guests::description_in;
 use super::neighbors::{self, Neighbor};
 use super::register::{registered, unregister, whole_mount};
 use super::store::{SEND_LOCK, Store};
@@ -11,12 +12,8 @@ use crate::rules::primary::Role;
 use anyhow::{Context, Result};
 use luna_client::images::is_medium;
 use luna_client::kubernetes::{self, Location};
-use luna_client::vms::Description;
 use luna_client::vms::description::is_description;
-use luna_guests::recovery::read_head;
 use std::path::{Path, PathBuf};
-
-const MAX_DESCRIPTION_BYTES: u64 = 1 << 20;
 
 /// Stops monitoring a set at its primary site, and frees the snapshots that it keeps for the next round. Another round would resume it.
 pub fn retire(replica_directory: &Path) -> Result<()> {
@@ -81,15 +78,9 @@ pub(crate) fn regrouped_among<'a>(directories: impl Iterator<Item = &'a PathBuf>
     sets.iter().filter(|(directory, newest)| has_successors(directory, newest)).map(|(directory, _)| (*directory).clone()).collect()
 }
 
-fn only_guest(directory: &Path, point: &Point) -> Option<Description> {
-    let descriptions: Vec<_> = point.manifest.images.iter().filter(|image| is_description(image.path.as_ref())).collect();
-    let [image] = descriptions[..] else { return None };
-    serde_json::from_slice(&read_head(&directory.join(snapshot_name(&image.name, point.name())), MAX_DESCRIPTION_BYTES).ok()?).ok()
-}
-
 /// The sets of the domains and claims that have moved to another directory, each with a set that has a later recovery point of them.
 pub(crate) fn superseded_among(sets: &[(PathBuf, Point)]) -> Vec<(PathBuf, PathBuf)> {
-    let described = sets.iter().filter_map(|(directory, point)| Some((directory, &point.manifest, only_guest(directory, point)?)));
+    let described = sets.iter().filter_map(|(directory, point)| Some((directory, &point.manifest, description_in(directory, point)?)));
     let mut domains: Vec<_> = described.filter(|(_, _, guest)| guest.uuid.is_some()).collect();
     domains.sort_by_key(|(_, manifest, guest)| (guest.uuid.clone(), manifest.time_ms));
     let mut superseded = Vec::new();

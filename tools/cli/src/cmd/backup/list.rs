@@ -14,8 +14,7 @@ use luna_client::escape::escaped;
 use luna_client::failure::one_line;
 use luna_client::local_time::from_unix_ms;
 use luna_client::size::human;
-use luna_client::vms::description::DESCRIPTION_SUFFIX;
-use luna_client::vms::selection::shown_source;
+use luna_client::vms::selection::listed_source;
 use serde::Serialize;
 use std::collections::BTreeMap;
 
@@ -32,6 +31,8 @@ struct Row<'a> {
     set: &'a BackupSet,
     vm: &'a str,
     names: &'a [String],
+    #[serde(skip)]
+    guest: String,
     presence: Presence,
     volume: &'a str,
     volume_label: Option<&'a str>,
@@ -56,6 +57,15 @@ struct FileJson<'a> {
     export: String,
 }
 
+/// The images in the root of a volume have neither a guest nor a directory to tell what they are, so they are named themselves.
+fn guest_of(backup: &Manifest) -> String {
+    match backup.guest_name() {
+        Some(name) => name.clone(),
+        None if backup.source.is_empty() => Vec::from_iter(backup.disks().map(|disk| disk.path.as_str())).join(","),
+        None => "-".to_owned(),
+    }
+}
+
 impl<'a> Row<'a> {
     fn new(catalog: &'a Catalog, set: &'a BackupSet, verified: &Verified, backup: &'a Manifest, result: &Result<()>) -> Self {
         let files =
@@ -64,7 +74,8 @@ impl<'a> Row<'a> {
             set,
             vm: &set.source,
             names: &backup.names,
-            presence: catalog.presence(set),
+            guest: guest_of(backup),
+            presence: if set.is_of_former_guest(backup) { Presence::Forgotten } else { catalog.presence(set) },
             volume: &backup.volume,
             volume_label: catalog.label(&backup.volume),
             verified_ms: verified.since_ms(backup),
@@ -81,14 +92,6 @@ impl<'a> Row<'a> {
         }
     }
 
-    /// The name of a libvirt domain, or that of a Proxmox VE guest, which follows its ID.
-    fn guest(&self) -> &str {
-        let is_proxmox =
-            self.files.iter().any(|file| file.path.strip_suffix(DESCRIPTION_SUFFIX).is_some_and(|saved| saved.ends_with(".conf")));
-        let name = if is_proxmox { self.names.last() } else { self.names.first() };
-        name.map_or("-", String::as_str)
-    }
-
     fn cells(&self) -> [String; 8] {
         let state = match &self.error {
             Some(error) => format!("damaged: {error}"),
@@ -102,8 +105,8 @@ impl<'a> Row<'a> {
         let kind = if self.full { "full" } else { "incremental" };
         let taken = from_unix_ms(self.time_ms).unwrap_or_default();
         [
-            escaped(shown_source(self.vm)),
-            escaped(self.guest()),
+            escaped(listed_source(self.vm)),
+            escaped(&self.guest),
             escaped(self.backup),
             taken,
             kind.to_owned(),

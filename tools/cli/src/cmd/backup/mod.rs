@@ -21,6 +21,7 @@ use luna_backup::run::Backup;
 use luna_backup::selector::{Purpose, Selector};
 use luna_backup::set::BackupSet;
 use luna_client::escape::escaped;
+use luna_client::local_time::warn_if_in_future;
 use luna_client::lun_check::require_lun_of;
 use luna_client::progress;
 use luna_client::size::human;
@@ -159,6 +160,7 @@ impl Outcome for HoldOutcome {
 }
 
 fn hold(args: &HoldArgs) -> Result<()> {
+    warn_if_in_future(args.at.as_deref());
     let catalog = args.selection.catalog()?;
     let hold_one = |vm: &BackupSet| {
         let Choice { set, backup } = Choice::find(&catalog, vm, args.at.as_deref())?;
@@ -177,6 +179,14 @@ fn release(args: &HoldArgs, includes_restores: bool) -> Result<()> {
         let choice = args.at.as_deref().map(|at| Choice::find(&catalog, set, Some(at))).transpose()?;
         let chosen = choice.as_ref().map(|choice| &choice.backup);
         let mut backups = Vec::new();
+        // Releases before 0.6.0 took a time without a date for one of today, and a script must not release more than it did then.
+        let of_today = args.at.as_ref().and_then(|at| Choice::find(&catalog, set, Some(&format!("today {at}"))).ok());
+        if let Some((chosen, of_today)) = chosen.zip(of_today)
+            && chosen.name != of_today.backup.name
+        {
+            progress::notice(format!("--at can mean {} or {}; give it a name, or a time with its day", chosen.name, of_today.backup.name));
+            return Ok(HoldOutcome { held: false, backups });
+        }
         for earlier in catalog.earlier_history(set) {
             for backup in earlier.backups.iter().filter(|backup| chosen.is_none_or(|chosen| chosen.name == backup.name)) {
                 if holds::release_earlier(set, &earlier, backup)? {

@@ -11,7 +11,7 @@ use luna_backup::restore::destination::Destination;
 use luna_backup::selector::Selector;
 use luna_client::escape::escaped;
 use luna_client::limited::own_command;
-use luna_client::local_time::from_unix_ms;
+use luna_client::local_time::{from_unix_ms, warn_if_in_future};
 use luna_client::{paste, progress};
 use std::fs::File;
 use std::io::{Write, stderr, stdout};
@@ -22,6 +22,7 @@ pub(super) fn run(args: &MountArgs) -> Result<()> {
     if !args.foreground && !args.detached && !args.dry_run {
         return run_in_background(args);
     }
+    warn_if_in_future(args.at.as_deref());
     let catalog = Catalog::read(Repository::at(&args.repository)?)?;
     let selector = Selector { catalog: &catalog, vm: Some(&args.vm), volume: args.volume.as_deref(), guests: &[] };
     let destination = Destination::at(&args.dir)?;

@@ -9,7 +9,7 @@ use luna_backup::restore::{Options, Restore, RestoredVm, Wanted};
 use luna_backup::selector::Selector;
 use luna_client::escape::escaped;
 use luna_client::failure::one_line;
-use luna_client::local_time::from_unix_ms;
+use luna_client::local_time::{from_unix_ms, warn_if_in_future};
 use luna_client::lun_check::require_lun_of;
 use luna_client::progress;
 use luna_client::size::human;
@@ -76,6 +76,7 @@ fn restore_vm(args: &RestoreArgs, restore: &Restore<'_>, choice: &Choice) -> Res
 
 pub(crate) fn run(args: &RestoreArgs) -> Result<()> {
     let selection = &args.selection;
+    warn_if_in_future(args.at.as_deref());
     let mut catalog = selection.catalog()?;
     let into = args.into.clone().map_or_else(|| selection.selector(&catalog).home(), Ok)?;
     let _lun = require_lun_of(&into, None)?;

@@ -5,7 +5,7 @@ use luna_client::duration::{approximate, in_whole_units};
 use luna_client::escape::escaped;
 use luna_client::jobs::{JobKind, JobStore};
 use luna_client::paste;
-use luna_client::vms::selection::shown_source;
+use luna_client::vms::selection::listed_source;
 use luna_protect::policy::Policy;
 use luna_protect::report::{JobReport, Report, VmReport};
 
@@ -67,7 +67,7 @@ fn age(job: &JobReport) -> String {
 }
 
 fn name(relative: &str) -> String {
-    escaped(shown_source(relative))
+    escaped(listed_source(relative))
 }
 
 /// The name of a libvirt domain, or that of a Proxmox VE guest, which follows its ID.

@@ -10,7 +10,7 @@ use luna_client::jobs::JobStore;
 use luna_client::lun_check::require_lun_of;
 use luna_client::vms::selection::require_unambiguous_path;
 use luna_guests::recovery::NewVm;
-use luna_replication::list::{self, At};
+use luna_replication::list::{self, At, Guests};
 use luna_replication::prune::Before;
 use std::path::PathBuf;
 
@@ -133,9 +133,9 @@ struct PointArgs {
 }
 
 impl Selection {
-    fn resolve(&self) -> Result<RestoreArgs> {
+    fn resolve(&self, guests: Guests) -> Result<RestoreArgs> {
         let _lun = require_lun_of(&self.dir, Some(self.patience.into()))?;
-        let dir = self.vm.as_ref().map_or_else(|| Ok(self.dir.clone()), |vm| list::set_of_vm(&self.dir, vm))?;
+        let dir = self.vm.as_ref().map_or_else(|| Ok(self.dir.clone()), |vm| list::set_of_vm(&self.dir, vm, guests))?;
         Ok(RestoreArgs {
             all: list::sets_below(&dir)? != [dir.canonicalize()?],
             dir,
@@ -156,7 +156,12 @@ impl Selection {
     }
 
     fn resolve_at(&self, point: &PointArgs) -> Result<RestoreArgs> {
-        Ok(RestoreArgs { at: point.at.clone(), replace: point.replace, dry_run: point.dry_run, checks: point.checks, ..self.resolve()? })
+        let resolved = self.resolve(Guests::PresentAndFormer)?;
+        let at = match &self.vm {
+            Some(vm) => list::point_of_guest(&resolved.dir, vm, point.at.clone())?,
+            None => point.at.clone(),
+        };
+        Ok(RestoreArgs { at, replace: point.replace, dry_run: point.dry_run, checks: point.checks, ..resolved })
     }
 }
 
@@ -190,7 +195,7 @@ fn hand_over(selection: &Selection) -> Result<()> {
 /// Runs the command.
 pub fn run(args: &ReplicaArgs) -> Result<()> {
     restore::run(&match &args.action {
-        Action::List(selection) => RestoreArgs { list: true, ..selection.resolve()? },
+        Action::List(selection) => RestoreArgs { list: true, ..selection.resolve(Guests::PresentAndFormer)? },
         Action::Test { selection, into, new_name, point } => {
             let resolved = selection.resolve_at(point)?;
             ensure!(new_name.is_none() || !resolved.all, "--as creates one VM; specify its ID or name after the directory");
@@ -200,7 +205,7 @@ pub fn run(args: &ReplicaArgs) -> Result<()> {
         Action::Failover { selection, point, register } => RestoreArgs { register: *register, ..selection.resolve_at(point)? },
         Action::Handover(selection) => return hand_over(selection),
         Action::Prune { selection, before, yes, dry_run } => {
-            RestoreArgs { prune: Some(before.clone()), yes: *yes, dry_run: *dry_run, ..selection.resolve()? }
+            RestoreArgs { prune: Some(before.clone()), yes: *yes, dry_run: *dry_run, ..selection.resolve(Guests::Present)? }
         }
     })
 }

@@ -5,6 +5,7 @@ use crate::values;
 use anyhow::{Result, anyhow};
 use luna_client::escape::{escaped, json_line};
 use luna_client::failure::one_line;
+use luna_client::jobs::JobStore;
 use luna_client::local_time::{from_unix_ms, now_ms};
 use luna_client::signals;
 use luna_client::size::human;
@@ -119,6 +120,7 @@ pub fn run(args: &SendArgs) -> Result<()> {
         is_final: args.is_final,
         timeout: args.timeout,
     };
+    warn_of_overlays(&args.images);
     let result = send(&options, &|event| match event {
         Event::Delivered(delivered) => print_delivery(args, &delivered),
         Event::Failed(error, NextStep::NextTarget) => print_failure(args, error, "; trying the next host"),
@@ -195,4 +197,13 @@ fn print(args: &SendArgs, text: &str, mut values: EventJson) {
     let line = if args.json { json_line(&values) } else { format!("{}  {text}", from_unix_ms(now_ms()).unwrap_or_default()) };
     // Replication goes on even if its log is closed or full.
     let _ = writeln!(std::io::stdout(), "{line}");
+}
+
+/// The command itself reports a path that leads nowhere.
+fn warn_of_overlays(arguments: &[PathBuf]) {
+    let located = arguments.iter().filter_map(|argument| JobStore::holding(argument).ok());
+    let (stores, images): (Vec<JobStore>, Vec<PathBuf>) = located.filter(|(_, path)| path.is_file()).unzip();
+    if let Some(store) = stores.first() {
+        luna_guests::Host::default().overlay_warnings(store, &images).unwrap_or_default().iter().for_each(luna_client::progress::warn);
+    }
 }

@@ -8,7 +8,7 @@ use luna_client::escape::escaped;
 use luna_client::jobs::JobStore;
 use luna_client::lun_check::require_lun_of;
 use luna_client::size::human;
-use luna_client::vms::selection::shown_source;
+use luna_client::vms::selection::listed_source;
 use luna_client::{local_time, mounts, progress};
 use luna_protect::overview::{Overview, Unused, Vm, VmSnapshot};
 use std::path::PathBuf;
@@ -82,7 +82,7 @@ fn joined<'a>(words: impl IntoIterator<Item = &'a String>) -> String {
 }
 
 fn vm_cells(vm: &Vm) -> [String; 6] {
-    let path = escaped(shown_source(&vm.vm));
+    let path = escaped(listed_source(&vm.vm));
     let used = human(vm.disks.iter().map(|disk| disk.used).sum());
     let is_stopped = vm.hosts.is_empty() && !vm.defined_on.is_empty();
     let hosts = if is_stopped { format!("({})", joined(&vm.defined_on)) } else { joined(&vm.hosts) };

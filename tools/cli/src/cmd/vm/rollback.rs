@@ -5,6 +5,7 @@ use crate::cmd::overrides::VmOverrides;
 use crate::output::print_json;
 use anyhow::{Context, Result, bail};
 use luna_client::escape::escaped;
+use luna_client::local_time::warn_if_in_future;
 use luna_guests::recovery::{RolledBack, roll_back};
 use luna_recovery::Kind;
 use serde::Serialize;
@@ -46,6 +47,7 @@ struct RollbackJson<'a> {
 
 /// Runs the command.
 pub fn run(args: &RollbackArgs) -> Result<()> {
+    warn_if_in_future(args.at.as_deref());
     let volume = Volume::open(&args.dir)?;
     let source = volume.select(&args.vm)?;
     let shown = escaped(&args.vm);

@@ -87,7 +87,7 @@ fn tone(state: State) -> Tone {
 }
 
 fn name(relative: &str) -> String {
-    escaped(if relative.is_empty() { "(top directory)" } else { relative })
+    escaped(luna_client::vms::selection::listed_source(relative))
 }
 
 fn last_copy(job: &JobReport, reading_age: u64) -> Markup {

@@ -12,7 +12,7 @@ use anyhow::{Context, Result, bail, ensure};
 use luna_client::escape::escaped;
 use luna_client::images::vm::{Role, Usage};
 use luna_client::jobs::JobStore;
-use luna_client::local_time::{DayBound, from_unix_ms, is_latest, parse_local};
+use luna_client::local_time::{DayBound, from_unix_ms, is_in_future, is_latest, now_ms, parse_local};
 use luna_client::progress;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -48,16 +48,15 @@ pub fn choose<'a>(set: &'a BackupSet, at: Option<&str>) -> Result<&'a Manifest> 
     }
     let limit = parse_local(at, DayBound::End)
         .with_context(|| format!("'{}' is neither a backup nor a time such as '2026-12-27 11:30'", escaped(at)))?;
-    let is_earlier = |backup: &&Manifest| backup.time_ms / 1000 <= limit.as_second();
-    let count = set.backups.iter().take_while(is_earlier).count();
-    if let Some(other) = set.backups[count..].iter().rfind(is_earlier) {
-        bail!(
-            "the clock was wrong for {} or for {}; give --at the name of a backup instead of a time",
-            set.backups[count].name,
-            other.name
-        );
+    let is_earlier = |backup: &Manifest| backup.time_ms / 1000 <= limit.as_second();
+    // A backup that a wrong clock has dated into the future can stay for years, and must not hide those that follow it.
+    let backups = Vec::from_iter(set.backups.iter().filter(|backup| is_earlier(backup) || !is_in_future(backup.time_ms, now_ms())));
+    let count = backups.iter().take_while(|backup| is_earlier(backup)).count();
+    let earlier = backups[..count].last().copied();
+    let is_better_match = |other: &Manifest| is_earlier(other) && earlier.is_none_or(|earlier| earlier.time_ms < other.time_ms);
+    if let Some(other) = backups[count..].iter().rfind(|other| is_better_match(other)) {
+        bail!("the clock was wrong for {} or for {}; give --at the name of a backup instead of a time", backups[count].name, other.name);
     }
-    let earlier = set.backups[..count].last();
     let oldest = set.backups.first().and_then(|oldest| from_unix_ms(oldest.time_ms)).unwrap_or_default();
     earlier.with_context(|| {
         format!("there is no backup from before {}; the oldest is from {oldest}", from_unix_ms(limit.as_millisecond()).unwrap_or_default())
@@ -74,8 +73,14 @@ impl Choice {
             set.backups.iter().any(|backup| backup.name == at || Some(backup.time_ms / 1000) <= limit)
         };
         let earlier = if is_covered(set) { None } else { catalog.earlier_history(set).into_iter().find(is_covered) };
+        let owner = set.owner();
         let set = earlier.unwrap_or_else(|| set.clone());
-        Ok(Self { backup: choose(&set, at)?.clone(), set })
+        let backup = choose(&set, at)?.clone();
+        if set.is_of_former_guest(&backup) || !backup.series.owner.is_same(&owner) {
+            let guest = backup.guest_name().map(|name| format!(" ({name})")).unwrap_or_default();
+            progress::warn(format!("the backup {} is of an earlier guest{guest} than the last one at {}", backup.name, set.source));
+        }
+        Ok(Self { set, backup })
     }
 
     /// Other VMs may be reading such a medium, so it is replaced only if it is restored by itself.
@@ -121,7 +126,8 @@ impl Choice {
         };
         let mut paths: BTreeSet<_> = self.backup.files.iter().map(|file| &file.path).collect();
         let mut ids: BTreeSet<_> = self.backup.files.iter().map(|file| file.id).collect();
-        for earlier in self.set.backups.iter().rev().skip_while(|backup| backup.name != self.backup.name) {
+        let is_own = |backup: &&Manifest| backup.series.number == self.backup.series.number;
+        for earlier in self.set.backups.iter().rev().skip_while(|backup| backup.name != self.backup.name).filter(is_own) {
             for disk in
                 earlier.disks().filter(|disk| paths.insert(&disk.path) & ids.insert(disk.id)).filter(|disk| !has_moved(disk, earlier))
             {

@@ -34,6 +34,10 @@ pub(super) fn nearest_existing(path: &Path) -> &Path {
     path.ancestors().find(|above| above.exists()).unwrap_or(path)
 }
 
+fn open_directory(path: &Path) -> std::io::Result<File> {
+    Ok(rustix::fs::open(path, OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty())?.into())
+}
+
 impl Destination {
     /// Changes nothing.
     pub fn at(into: &Path) -> Result<Self> {
@@ -70,9 +74,13 @@ impl Destination {
         Ok(path)
     }
 
-    /// Creates the missing directories above a file.
+    /// Creates the missing directories above a file. Those down to the destination get the rights that a new VM has under the empty path.
     pub(super) fn create_directories(&self, backup: &Manifest, file: &str) -> Result<()> {
+        let missing: Vec<&Path> = self.path.ancestors().take_while(|above| !above.exists()).collect();
         fs::create_dir_all(&self.path).with_context(|| format!("cannot create {}", escaped(&self.path)))?;
+        if let Some(rights) = backup.directories.get("") {
+            missing.into_iter().try_for_each(|directory| rights.apply(&open_directory(directory)?))?;
+        }
         for relative in file.match_indices('/').map(|(end, _)| &file[..end]).filter(|relative| !self.path.join(relative).exists()) {
             let directory = self.path.join(relative);
             DirBuilder::new().mode(0o700).create(&directory).with_context(|| format!("cannot create {}", escaped(&directory)))?;
@@ -80,7 +88,7 @@ impl Destination {
                 // A missing quota is reported at the end of the restore.
                 let _ = QuotaLimits::prepare(&directory);
             }
-            let opened = File::from(rustix::fs::open(&directory, OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty())?);
+            let opened = open_directory(&directory)?;
             backup.directories.get(relative).map_or(Ok(()), |rights| rights.apply(&opened))?;
             sync_directory(dir_of(&directory))?;
         }

@@ -1,7 +1,7 @@
 //! Shows a backup to the recovery planner.
 
 use super::choice::Choice;
-use crate::manifest::{Manifest, SavedFile};
+use crate::manifest::{Manifest, Rights, SavedFile};
 use anyhow::Result;
 use luna_client::images::vm::Role;
 use luna_client::images::{HEAD_BYTES, backing_file, rebased_header};
@@ -27,6 +27,8 @@ impl Choice {
         let mut backup = Manifest { files: self.backup.files.iter().map(rename).collect(), ..self.backup.clone() };
         backup.links.clear();
         backup.quotas.clear();
+        let original = self.backup.disks().find_map(|disk| self.backup.directories.get(disk.path.rsplit_once('/')?.0));
+        backup.directories = [(String::new(), original.copied().unwrap_or(Rights::PUBLIC_DIRECTORY))].into();
         let mut set = self.set.clone();
         set.backups = vec![backup.clone()];
         Self { set, backup }
@@ -70,9 +72,8 @@ impl Choice {
         };
         let files = original.backup.files.iter().enumerate().map(describe).collect();
         let time = UNIX_EPOCH.checked_add(Duration::from_millis(self.backup.time_ms.unsigned_abs()));
-        Recovery::plan(
-            site,
-            &VmCopy { files, was_begun, time, links: self.backup.links.keys().map(|link| into.join(link)).collect(), read: &read },
-        )
+        let links = self.backup.links.keys().map(|link| into.join(link)).collect();
+        let Manifest { time_ms, series, .. } = &self.backup;
+        Recovery::plan(site, &VmCopy { files, was_begun, time, taken_ms: Some(*time_ms), owner: &series.owner, links, read: &read })
     }
 }

@@ -3,6 +3,7 @@
 //! Invariants:
 //! - No content is lost. A file is replaced only on request, and only after a snapshot of it is durable.
 //! - A file that already has the content of the backup is accepted, so a restore can be repeated, and overlays get one backing file.
+//! - If a file changes after it was compared, the restore fails before it replaces any.
 //! - The checksums are verified first. A new file gets its name when it is complete and durable, and existing ones change only when all are.
 
 use super::choice::Choice;
@@ -26,7 +27,7 @@ use luna_client::snapshots::rollback::{keep_content, roll_back};
 use luna_client::snapshots::users::require_unused;
 use luna_client::temporary::Unfinished;
 use luna_format::attribute::MakeAction;
-use luna_guests::recovery::{Outcome, Recovery, RestoredFile, Site};
+use luna_guests::recovery::{Outcome, Recovery, RestoredFile, Site, Stamps};
 use luna_recovery::{Action, Kind, Presence};
 use serde::Serialize;
 use std::collections::BTreeSet;
@@ -150,6 +151,7 @@ impl VmRestore<'_> {
 
     pub(super) fn run(&self) -> Result<RestoredVm> {
         let Choice { set, backup } = self.choice;
+        let mut stamps = Stamps::take(backup.files.iter().map(|file| self.destination.path.join(&file.path)));
         let presences = self.compare()?;
         let marks = self.marks();
         let was_begun = marks.unfinished().is_some();
@@ -169,13 +171,14 @@ impl VmRestore<'_> {
         });
         let marked: Vec<&str> = written.files.iter().chain(reconfigured.take(1)).map(|file| file.path.as_str()).collect();
         // The guest may be started, hibernated or changed during the hours of copying.
-        let confirm = || {
+        let confirm = |stamps: &Stamps| {
             let (confirmed, _) = self.plan(&presences, was_begun)?;
             ensure!(confirmed.plan.actions == recovery.plan.actions, "its guests have changed in the meantime; run the command again");
             recovery = confirmed;
+            recovery.require_unchanged(stamps)?;
             recovery.keep_present_state(&backup.name)
         };
-        let result = marks.set(&backup.name, marked.into_iter()).and_then(|()| self.write(&mut restored, confirm));
+        let result = marks.set(&backup.name, marked.into_iter()).and_then(|()| self.write(&mut restored, &mut stamps, confirm));
         // A failure that has changed nothing must not stop the jobs of the disks that are already there.
         let has_changed = |target: &RestoredFile| target.kept_as.is_some() || target.created && target.path.try_exists().unwrap_or(true);
         if let Err(error) = result {
@@ -202,7 +205,7 @@ impl VmRestore<'_> {
     }
 
     /// `confirm` is called before the first file is replaced, and names the snapshots of the old content.
-    fn write(&self, restored: &mut [RestoredFile], confirm: impl FnOnce() -> Result<String>) -> Result<()> {
+    fn write(&self, restored: &mut [RestoredFile], stamps: &mut Stamps, confirm: impl FnOnce(&Stamps) -> Result<String>) -> Result<()> {
         let Choice { set, backup } = self.choice;
         let mut replacements = Vec::new();
         for (file, target) in backup.files.iter().zip(restored).filter(|(_, target)| target.is_written()) {
@@ -213,11 +216,12 @@ impl VmRestore<'_> {
             let new = content::write(&set.top_of(file), file, &target.path, self.sharing.base_of(&target.path)).context(context.clone())?;
             if target.created {
                 publish(new, file, &target.path).context(context)?;
+                stamps.renew(&target.path);
             } else {
                 replacements.push((snapshot_of(&new).context(context)?, target));
             }
         }
-        let occasion = confirm()?;
+        let occasion = confirm(stamps)?;
         for (snapshot, target) in replacements {
             target.kept_as = Some(keep_content(&target.path, &occasion)?);
             roll_back(&target.path, snapshot.path(), &token(snapshot.path())?)?;

@@ -7,11 +7,12 @@ use super::{configuration, domain};
 use crate::firmware::{NVRAM_SUFFIX, original_of};
 use crate::guest::{Guest, GuestId, State};
 use crate::host::read_file;
-use crate::proxmox::Storages;
+use crate::proxmox::{Storages, firewall_file, uses_firewall};
 use anyhow::{Context, Result};
 use luna_client::escape::escaped;
 use luna_client::snapshots::names::dir_of;
-use luna_client::vms::Place;
+use luna_client::vms::description::FIREWALL_SUFFIX;
+use luna_client::vms::{Owner, Place};
 use luna_recovery::{self as planner, Definition, Firmware, Kind, Presence, find_subject};
 use std::collections::BTreeMap;
 use std::path::{Component, Path, PathBuf};
@@ -50,8 +51,9 @@ pub(super) fn adapt(
     if let Some(name) = &site.new_name {
         definition.identity.name.clone_from(name);
         definition.identity.uuid.clone_from(&new_uuid);
+        definition.owner = Owner::default();
     }
-    let subject = find_subject(&definition.identity, &definition.disks, guests);
+    let subject = find_subject(&definition, guests);
     let present = subject.map(|index| &guests[index]);
     let is_lost = |disk: &planner::Disk| {
         let is_further = definition.disks.iter().all(|own| own.path != disk.path) && copy.files.iter().all(|file| file.path != disk.path);
@@ -77,19 +79,47 @@ pub(super) fn adapt(
     let local = subject.and_then(|index| known[index].local.as_ref());
     definition.is_installed = local.is_some_and(|local| local.is_equivalent(&guest));
     definition.removed_devices = edited.removed_devices;
+    if matches!(guest.id, GuestId::Proxmox(_)) {
+        let path = firewall_file(&site.host, &guest.id);
+        definition.firewall = match saved.firmware.get(FIREWALL_SUFFIX) {
+            Some(rules) => Some(presence_of(&path, rules)?),
+            None if local.is_none() && uses_firewall(&guest.configuration) => Some(Presence::Uncopied),
+            None => None,
+        };
+    }
     let effective = if site.request.defines(&definition, present) { Some(&guest) } else { local };
     let suffixes = effective.map(|effective| adapter.add_firmware(&mut definition, effective, local)).transpose()?.unwrap_or_default();
     Ok((Adapted { saved, guest, subject, suffixes }, definition))
 }
 
+fn presence_of(path: &Path, content: &[u8]) -> Result<Presence> {
+    Ok(match read_file(path).with_context(|| format!("cannot read {}", escaped(path)))? {
+        None => Presence::Absent,
+        Some(present) if present == content => Presence::Same,
+        Some(_) => Presence::Different,
+    })
+}
+
 impl Adapter<'_> {
+    fn is_on_volume(&self, path: &Path) -> bool {
+        path.is_absolute() && self.site.volume.as_ref().is_some_and(|volume| volume.locate(path).is_some())
+    }
+
     /// The description knows which disks were on the volume, and where their symbolic links led.
     fn restored(&self, name: &str, path: &Path) -> Option<&CopiedFile> {
         let namesakes: Vec<_> = self.saved.description.iter().flat_map(|guest| &guest.disks).filter(|disk| disk.name == name).collect();
         match namesakes[..] {
             [disk] => self.copy.with_origin(&disk.layers.first()?.path),
+            _ if self.is_on_other_storage(path) => None,
             _ => self.copy.meant_by(self.site.volume.as_ref(), path),
         }
+    }
+
+    /// If one disk leads to its file of the copy, the volume has its former path. A disk that lies elsewhere then only has a similar name.
+    fn is_on_other_storage(&self, path: &Path) -> bool {
+        let mut disks = self.saved.guest.disks.iter().filter_map(|disk| disk.path.as_deref());
+        let is_found = |disk: &Path| self.is_on_volume(disk) && self.copy.meant_by(self.site.volume.as_ref(), disk).is_some();
+        !self.is_on_volume(path) && disks.any(is_found)
     }
 
     fn target(&self, name: &str, path: &Path) -> Target {
@@ -116,12 +146,22 @@ impl Adapter<'_> {
     }
 
     fn with_disks(&self) -> Definition {
-        let mut definition = Definition { identity: self.saved.guest.identity(), ..Definition::default() };
+        let mut definition = Definition { identity: self.saved.guest.identity(), owner: self.saved.guest.owner(), ..Definition::default() };
+        definition.owner.absorb(self.copy.owner);
+        let described = self.saved.description.iter().flat_map(|guest| &guest.disks);
+        definition.disks_elsewhere = described.clone().filter(|disk| disk.is_protected_elsewhere).map(|disk| disk.label.clone()).collect();
         for disk in &self.saved.guest.disks {
             let Some(named) = &disk.path else { continue };
             let restored = self.restored(&disk.source, named);
             if restored.is_none() && disk.is_writable && self.site.request.kind == Kind::NewVm {
                 continue;
+            }
+            if let Some(file) = restored
+                && described.clone().filter(|other| other.name == disk.source).count() != 1
+                && !self.is_on_volume(named)
+            {
+                let source = if named.is_absolute() { named.clone() } else { PathBuf::from(&disk.source) };
+                definition.guessed_sources.push((file.path.clone(), source));
             }
             let path = restored.map_or_else(|| self.site.resolve(named), |file| file.path.clone());
             definition.missing_disks.extend((self.target(&disk.source, named) == Target::Missing).then(|| path.clone()));
@@ -147,11 +187,7 @@ impl Adapter<'_> {
             for (suffix, content) in &self.saved.firmware {
                 let Some(named) = original_of(state, suffix) else { continue };
                 let path = self.site.resolve(&named);
-                let presence = match read_file(&path).with_context(|| format!("cannot read {}", escaped(&path)))? {
-                    None => Presence::Absent,
-                    Some(present) if present == *content => Presence::Same,
-                    Some(_) => Presence::Different,
-                };
+                let presence = presence_of(&path, content)?;
                 definition.firmware.push(Firmware {
                     path: path.clone(),
                     presence,

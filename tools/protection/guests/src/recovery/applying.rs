@@ -2,7 +2,7 @@
 
 use super::adaptation::Adapted;
 use super::configuration;
-use super::installing::write_firmware;
+use super::installing::{write_cluster_file, write_firmware};
 use super::outcome::{Outcome, Registration};
 use super::planning::Recovery;
 use super::relocation::random_uuid;
@@ -12,6 +12,7 @@ use crate::domains::forget_images;
 use crate::firmware::Firmware;
 use crate::guest::GuestId;
 use crate::host::{read_file, replace};
+use crate::proxmox::firewall_file;
 use crate::store::directory::{DEFINITION_SUFFIX, Directory, key, lock};
 use crate::store::hosts::{Hosts, Members, Report};
 use crate::store::instants::{Instant, snapshot_path};
@@ -26,6 +27,7 @@ use luna_client::progress;
 use luna_client::snapshots::attribute::is_snapshot;
 use luna_client::snapshots::rollback::keep_content;
 use luna_client::snapshots::users::require_unused;
+use luna_client::vms::description::FIREWALL_SUFFIX;
 use luna_recovery::{Action, Kind, Role, Standing, Step};
 use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, UTIME_NOW, utimensat};
 use std::fs::File;
@@ -68,7 +70,8 @@ impl Recovery {
             let layers = guest.disks.iter().map(|disk| &disk.path).chain(guest.backing_files.iter().filter(is_restored));
             let is_image = |path: &&PathBuf| volume.locate(path).is_some() && matches!(is_snapshot(path), Ok(false));
             let images: Vec<PathBuf> = layers.filter(is_own).filter(is_image).cloned().collect();
-            let replaces_state = |step: &Step| matches!(step, Step::Define { .. } | Step::InstallFirmware { .. });
+            let replaces_state =
+                |step: &Step| matches!(step, Step::Define { .. } | Step::InstallFirmware { .. } | Step::InstallFirewall { .. });
             let is_reconfigured = guest.is_here && self.plan.steps.iter().any(replaces_state);
             let is_set_back = is_reconfigured || images.iter().any(|image| is_replaced(image));
             subjects.extend((is_set_back && !images.is_empty()).then_some((&self.known[subject], images)));
@@ -167,6 +170,15 @@ impl Recovery {
                 let content = &adapted.saved.firmware[suffix];
                 let kept = read_file(path)?.map(|old| self.archive(adapted, suffix, &old, content)).transpose()?;
                 write_firmware(path, content).map(|()| kept)
+            }
+            Step::InstallFirewall { definition, .. } => {
+                let adapted = &self.definitions[*definition];
+                let path = firewall_file(host, &adapted.guest.id);
+                let rules = &adapted.saved.firmware[FIREWALL_SUFFIX];
+                let kept = read_file(&path)?.map(|old| self.archive(adapted, FIREWALL_SUFFIX, &old, rules)).transpose()?;
+                // On any other host than a Proxmox VE node, the write fails.
+                let _ = std::fs::create_dir(path.with_file_name(""));
+                write_cluster_file(&path, rules).map(|()| kept)
             }
             Step::Define { definition, .. } => {
                 let adapted = &self.definitions[*definition];

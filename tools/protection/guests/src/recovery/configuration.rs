@@ -37,6 +37,15 @@ pub(super) fn setting<'a>(text: &'a [u8], key: &str) -> Option<&'a str> {
     value_of(current_lines(text).find(|line| key_of(line) == key)?)
 }
 
+/// The name and the time of each snapshot.
+pub(super) fn snapshots(text: &[u8]) -> Vec<(String, u64)> {
+    let parse = |section: &str| {
+        let (name, settings) = section.trim_start_matches('[').split_once("]\n")?;
+        Some((name.to_owned(), setting(settings.as_bytes(), "snaptime")?.parse().ok()?))
+    };
+    String::from_utf8_lossy(sections(text)).split("\n[").filter_map(parse).collect()
+}
+
 /// The configuration with which the guest boots from its restored disks.
 pub(super) fn bootable(text: &[u8]) -> Vec<u8> {
     let is_stale = |key: &str| STALE_KEYS.contains(&key) || key.starts_with(STALE_KEY_PREFIX);
@@ -123,6 +132,12 @@ mod tests {
         let expected = "cores: 2\nname: web-900\nscsi0: vms:900/a.raw,size=1G\nscsi1: /new/b.qcow2,format=qcow2\nsmbios1: uuid=2-2\n";
         assert_eq!(String::from_utf8_lossy(&edited.text), expected);
         assert_eq!(edited.removed_devices, ["ide2", "net0", "scsi2"]);
+    }
+
+    #[test]
+    fn only_sections_with_a_time_are_snapshots() {
+        let found = snapshots(b"cores: 4\n[a]\nsnaptime: 5\n\n[PENDING]\ncores: 8\n[b]\ncores: 1\nsnaptime: 7\n");
+        assert_eq!(found, [("a".into(), 5), ("b".into(), 7)]);
     }
 
     #[test]

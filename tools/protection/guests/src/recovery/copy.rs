@@ -7,8 +7,8 @@ use crate::proxmox::Storages;
 use anyhow::Result;
 use luna_client::images::vm::resolve_reference;
 use luna_client::images::{Format, HEAD_BYTES, backing_file, rebased_header, references_in};
-use luna_client::vms::Description;
 use luna_client::vms::description::DESCRIPTION_SUFFIX;
+use luna_client::vms::{Description, Owner};
 use luna_recovery::{Presence, Reference, Role};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -37,6 +37,10 @@ pub struct VmCopy<'a> {
     pub was_begun: bool,
     /// When it was made, if it may lack the backing files of its images.
     pub time: Option<SystemTime>,
+    /// When the disks were copied, if that was at this site.
+    pub taken_ms: Option<i64>,
+    /// What the copies of its series say about its guest.
+    pub owner: &'a Owner,
     /// Reads at most so many bytes from the start of the file with this index. On the volume, the service may have replaced it already.
     pub read: &'a dyn Fn(usize, u64) -> Result<Vec<u8>>,
 }
@@ -47,7 +51,7 @@ pub(super) struct SavedGuest {
     pub(super) file: CopiedFile,
     /// `None` if an administrator or an early release has saved the definition.
     pub(super) description: Option<Description>,
-    /// By their suffixes.
+    /// Its firmware state and its firewall rules, by their suffixes.
     pub(super) firmware: BTreeMap<String, Vec<u8>>,
 }
 

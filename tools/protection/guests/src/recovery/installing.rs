@@ -88,16 +88,19 @@ impl Host {
         let mut paths = [&own_node].into_iter().chain(&nodes).map(|node| node.join(directory_name(present)).join(present.id.file_name()));
         let is_unchanged = |path: &Path| read_file(path).ok().flatten().as_ref() == Some(&present.configuration);
         let path = paths.find(|path| is_unchanged(path)).context("its configuration has just been changed")?;
-        // pmxcfs has neither permissions nor locks.
-        let temporary = path.with_added_extension(format!("tmp.{}", std::process::id()));
-        fs::write(&temporary, content)
-            .and_then(|()| fs::rename(&temporary, &path))
-            .with_context(|| format!("cannot write {}", escaped(&path)))
+        write_cluster_file(&path, content)
     }
 }
 
+/// Creates or replaces a file below `/etc/pve`, which has neither permissions nor locks.
+pub(super) fn write_cluster_file(path: &Path, content: &[u8]) -> Result<()> {
+    let temporary = path.with_added_extension(format!("tmp.{}", std::process::id()));
+    let written = fs::write(&temporary, content).and_then(|()| fs::rename(&temporary, path));
+    written.with_context(|| format!("cannot write {}", escaped(path)))
+}
+
 fn directory_name(guest: &Guest) -> &'static str {
-    if guest.disks.iter().any(|disk| disk.label == "rootfs") { "lxc" } else { "qemu-server" }
+    if guest.is_container() { "lxc" } else { "qemu-server" }
 }
 
 /// A replaced file keeps its owner and its permissions, because libvirt may be configured not to set those.

@@ -16,9 +16,11 @@ pub(crate) mod installing;
 mod new_vm;
 mod outcome;
 mod planning;
+mod records;
 mod relocation;
 mod rollback;
 mod site;
+mod stamps;
 mod stored;
 mod stored_state;
 
@@ -28,4 +30,5 @@ pub use outcome::{Outcome, Registration, RestoredFile};
 pub use planning::Recovery;
 pub use rollback::{RolledBack, roll_back};
 pub use site::Site;
+pub use stamps::Stamps;
 pub use stored::{read_head, record_snapshot, register, register_restored};

@@ -3,14 +3,14 @@
 use super::adaptation::{Adapted, adapt};
 use super::copy::{CopiedFile, SavedGuest, VmCopy};
 use super::site::{KnownGuest, Site};
-use crate::host::{changed, modified};
+use crate::host::{changed, modified, unix_ms};
 use anyhow::Result;
 use luna_client::images::vm::resolve_reference;
 use luna_client::images::{Format, HEAD_BYTES, backing_file, references_in};
 use luna_client::jobs::JobStore;
 use luna_client::snapshots::names::dir_of;
 use luna_client::snapshots::users::{other_hosts, wait_until_unused};
-use luna_client::vms::Description;
+use luna_client::vms::Owner;
 use luna_recovery::{Action, Facts, File, Kind, Plan, Presence, Request, Role};
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -28,7 +28,7 @@ pub struct Recovery {
 }
 
 fn role_of(file: &CopiedFile, guests: &[SavedGuest]) -> Role {
-    let mut saved_files = guests.iter().flat_map(|saved| &saved.description).flat_map(Description::saved_files);
+    let mut saved_files = guests.iter().flat_map(|saved| &saved.description).flat_map(|guest| guest.saved_files().chain(guest.firewall()));
     if saved_files.any(|saved| saved == file.origin) { Role::Saved } else { file.role }
 }
 
@@ -77,6 +77,7 @@ impl Recovery {
         let mut facts = Facts {
             request,
             was_begun: copy.was_begun,
+            time_seconds: copy.taken_ms.and_then(|time_ms| u64::try_from(time_ms / 1000).ok()).unwrap_or(0),
             files: copy.files.iter().enumerate().map(describe).collect(),
             references: copy.stray_references(site.volume.as_ref(), &saved)?,
             definitions: Vec::new(),
@@ -104,7 +105,10 @@ impl Recovery {
         let presence = if snapshot.is_some() { Presence::Different } else { Presence::Absent };
         let file = CopiedFile { origin: store.relative(&path).into(), path, role: Role::Own, presence };
         let time = snapshot.and_then(changed);
-        Self::plan(&site, &VmCopy { files: vec![file], links: Vec::new(), was_begun: false, time, read: &|_, _| Ok(Vec::new()) }).map(Some)
+        let taken_ms = time.and_then(unix_ms);
+        let owner = &Owner::default();
+        let copy = VmCopy { files: vec![file], links: Vec::new(), was_begun: false, time, taken_ms, owner, read: &|_, _| Ok(Vec::new()) };
+        Self::plan(&site, &copy).map(Some)
     }
 
     /// Whether a definition in the copy has this file as a writable disk.

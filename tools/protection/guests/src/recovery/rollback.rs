@@ -5,17 +5,19 @@
 
 use super::outcome::{Outcome, RestoredFile};
 use super::site::Site;
+use super::stamps::Stamps;
 use super::stored::{Content, StoredCopy, describe, present_state};
-use crate::host::{changed, entries, modified, replace};
+use crate::host::{changed, entries, modified, replace, unix_ms};
 use crate::store::directory::Directory;
 use crate::store::instants::{self, Instant, snapshot_path};
 use anyhow::{Context, Result, bail, ensure};
 use luna_client::escape::escaped;
 use luna_client::file_flags::require_unprotected;
 use luna_client::images::restore_marks::{Mark, RESTORE_MARK};
+use luna_client::images::vm::FileId;
 use luna_client::jobs::{JobStore, short_hash};
 use luna_client::local_time::{DayBound, is_latest, parse_local};
-use luna_client::snapshots::attribute::{SCHEDULE_MARK, is_snapshot, read};
+use luna_client::snapshots::attribute::{SCHEDULE_MARK, is_snapshot, read, volume_of};
 use luna_client::snapshots::changes::is_unchanged;
 use luna_client::snapshots::create::time_as_name;
 use luna_client::snapshots::names::dir_of;
@@ -23,8 +25,8 @@ use luna_client::snapshots::new_file::{NewFile, NewKind, make_durable};
 use luna_client::snapshots::rollback::{self, keep_content};
 use luna_client::snapshots::source::Source;
 use luna_client::snapshots::users::require_unused;
-use luna_client::vms::Inventory;
 use luna_client::vms::description::Layer;
+use luna_client::vms::{Inventory, Owner};
 use luna_client::{paste, progress};
 use luna_recovery::{Action, Presence, Role};
 use serde::Serialize;
@@ -128,6 +130,7 @@ pub fn roll_back(site: &Rc<Site>, inventory: &Inventory, source: &Path, at: Opti
         );
         bail!("it has no snapshot of all its disks{which}; give --at one of the names that this command shows: {list}");
     };
+    let stamps = Stamps::take(snapshot.images.clone());
     let mut copy = rollback.copy_of(snapshot)?;
     copy.was_begun = begun.is_some();
     let recovery = copy.plan(site)?;
@@ -140,6 +143,7 @@ pub fn roll_back(site: &Rc<Site>, inventory: &Inventory, source: &Path, at: Opti
     if is_dry_run {
         return Ok(RolledBack { snapshot: snapshot.name.clone(), files, outcome: recovery.preview() });
     }
+    recovery.require_unchanged(&stamps)?;
     let occasion = format!("rollback-{}", time_as_name(std::time::SystemTime::now().try_into()?));
     let occasion = recovery.keep_present_state(&occasion)?;
     for file in files.iter_mut().filter(|file| file.replaced) {
@@ -208,6 +212,13 @@ impl Rollback<'_> {
         let root = &self.store.root;
         snapshot.instant.iter().try_for_each(|instant| self.require_intact(instant))?;
         let mut copy = StoredCopy::default();
+        let last_change = || changed(&snapshot_path(snapshot.images.first()?, &snapshot.name)).and_then(unix_ms);
+        copy.taken_ms = snapshot.instant.as_ref().map(|instant| instant.time_ms).or(snapshot.time_ms).or_else(last_change);
+        let images = match snapshot.instant.as_ref().filter(|instant| !instant.images.is_empty()) {
+            Some(instant) => instant.images.clone(),
+            None => snapshot.images.iter().filter_map(|image| FileId::of(image).ok()).collect(),
+        };
+        copy.owner = Owner::default().with_images(&volume_of(root)?, images);
         for image in &snapshot.images {
             let path = snapshot_path(image, &snapshot.name);
             let presence = match image.symlink_metadata() {

@@ -2,6 +2,7 @@
 
 use super::configuration;
 use super::installing::identity;
+use super::records::records_of;
 use crate::guest::{Guest, GuestId};
 use crate::host::{Host, modified};
 use crate::libvirt::{View, definition_file};
@@ -11,13 +12,15 @@ use crate::store::directory::{key, key_of};
 use crate::store::hosts::{Hosts, Members};
 use anyhow::Result;
 use luna_client::failure::one_line;
+use luna_client::images::vm::FileId;
 use luna_client::images::{Format, Policy, backing_file};
 use luna_client::jobs::JobStore;
+use luna_client::snapshots::attribute::volume_of;
 use luna_client::snapshots::names::dir_of;
 use luna_client::vms::description::Layer;
 use luna_client::vms::{Catalog, Description, Inventory};
 use luna_client::{concurrent, progress};
-use luna_recovery::{self as planner, Identity, Kind, Overlay, Request, SavedMemory};
+use luna_recovery::{self as planner, Kind, Overlay, Request, SavedMemory};
 use std::cell::{OnceCell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -158,6 +161,7 @@ impl Site {
         let is_rolled_back = self.request.kind == Kind::ImageRollback && lock == Some("rollback");
         planner::Guest {
             identity: guest.identity(),
+            owner: guest.owner(),
             is_here: true,
             lock: lock.filter(|task| *task != "suspended").map(String::from),
             running_on: guest.is_running.then(|| own_host.to_owned()),
@@ -198,7 +202,8 @@ impl Site {
             }
             chains = described;
         }
-        facts.saved_files = description.iter().flat_map(Description::saved_files).map(|path| volume.root.join(path)).collect();
+        facts.saved_files =
+            description.iter().flat_map(|guest| guest.saved_files().chain(guest.firewall())).map(|path| volume.root.join(path)).collect();
         KnownGuest { local, description, is_current_here, facts, chains }
     }
 
@@ -209,18 +214,28 @@ impl Site {
         let mut hallmarks = facts.saved_files.iter().filter(|_| self.request.registers).chain(facts.disks.first().map(|disk| &disk.path));
         facts.is_recovered_too |= hallmarks.any(|path| self.all_files.contains(path) && !files.contains(path.as_path()));
         let Some(volume) = self.volume.as_ref().filter(|_| files.iter().any(|path| facts.uses(path))) else { return facts };
-        if guest.local.is_none() && facts.identity.uuid.is_none() {
-            facts.identity = self.saved_identity(volume, guest).unwrap_or(facts.identity);
+        match (&guest.local, &guest.description) {
+            // Proxmox VE knows which of its snapshots its own rollback keeps.
+            (Some(_), _) if guest.facts.is_recovered_too => {}
+            (Some(local), _) => facts.records = records_of(&self.host, local),
+            // A description lacks the UUID of a Proxmox VE guest.
+            (None, Some(description)) if facts.identity.uuid.is_none() => {
+                if let Some(saved) = self.host.read_configuration(&volume.root.join(&description.definition), &Storages::default()) {
+                    facts.identity = saved.identity();
+                    facts.owner = saved.owner();
+                }
+            }
+            (None, _) => {}
+        }
+        if facts.identity.uuid.is_none() {
+            let on_volume = facts.disks.iter().filter(|disk| volume.locate(&disk.path).is_some());
+            let images = on_volume.filter_map(|disk| FileId::of(&disk.path).ok());
+            facts.owner = facts.owner.with_images(&volume_of(&volume.root).unwrap_or_default(), images);
         }
         let layers = guest.chains.iter().flat_map(|named| Inventory::layers(&volume.root, &volume.resolver, named));
         let paths = layers.map(|layer| volume.root.join(layer.path));
         facts.backing_files = paths.filter(|path| facts.disks.iter().all(|disk| disk.path != *path)).collect();
         facts
-    }
-
-    /// A description lacks the UUID of a Proxmox VE guest.
-    fn saved_identity(&self, volume: &Volume, guest: &KnownGuest) -> Option<Identity> {
-        Some(self.host.read_configuration(&volume.root.join(&guest.description.as_ref()?.definition), &Storages::default())?.identity())
     }
 
     /// The first call reads the headers of all images, except for those that are known to be raw.

@@ -14,8 +14,8 @@ use crate::store::versions::{History, Origin};
 use anyhow::{Context, Result};
 use luna_client::escape::escaped;
 use luna_client::jobs::JobStore;
-use luna_client::vms::description::{DESCRIPTION_SUFFIX, DescribedDisk, is_description};
-use luna_client::vms::{Catalog, Description};
+use luna_client::vms::description::{DESCRIPTION_SUFFIX, DescribedDisk, FIREWALL_SUFFIX, is_description};
+use luna_client::vms::{Catalog, Description, Owner};
 use luna_recovery::{Presence, Role};
 use std::fs::File;
 use std::io::Read;
@@ -42,6 +42,8 @@ pub(super) struct StoredCopy {
     pub(super) files: Vec<CopiedFile>,
     pub(super) was_begun: bool,
     pub(super) time: Option<SystemTime>,
+    pub(super) taken_ms: Option<i64>,
+    pub(super) owner: Owner,
     contents: Vec<Content>,
 }
 
@@ -74,10 +76,8 @@ impl StoredCopy {
             Content::File(path) => read_head(path, limit),
             Content::Bytes(bytes) => Ok(bytes.clone()),
         };
-        Recovery::plan(
-            site,
-            &VmCopy { files: self.files.clone(), links: Vec::new(), was_begun: self.was_begun, time: self.time, read: &read },
-        )
+        let Self { was_begun, time, taken_ms, ref owner, .. } = *self;
+        Recovery::plan(site, &VmCopy { files: self.files.clone(), links: Vec::new(), was_begun, time, taken_ms, owner, read: &read })
     }
 }
 
@@ -112,6 +112,7 @@ pub(super) fn describe(site: &Site, known: &KnownGuest) -> Option<(Description, 
         }
     }
     state.insert(DEFINITION_SUFFIX.to_owned(), guest.configuration.clone());
+    state.extend(guest.firewall.clone().map(|rules| (FIREWALL_SUFFIX.to_owned(), rules)));
     let disks = guest.disks.iter().map(|disk| DescribedDisk {
         label: disk.label.clone(),
         name: disk.source.clone(),
@@ -138,6 +139,7 @@ pub(super) fn present_state(site: &Site, store: &JobStore, guest: &Description) 
     // All nodes of Proxmox VE have the same configuration.
     if has_saved_name && (local.uuid.is_none() || is_from_here(DEFINITION_SUFFIX, "", &state)) {
         state.insert(DEFINITION_SUFFIX.to_owned(), local.configuration.clone());
+        state.remove(FIREWALL_SUFFIX);
     }
     for file in Firmware::read(volume, local, true).on_host {
         if is_from_here(&file.suffix, &file.instance, &state) {

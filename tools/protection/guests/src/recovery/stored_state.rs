@@ -9,7 +9,9 @@ use luna_client::escape::escaped;
 use luna_client::jobs::JobStore;
 use luna_client::snapshots::names::dir_of;
 use luna_client::vms::Description;
+use luna_client::vms::description::FIREWALL_SUFFIX;
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
 /// The content for each suffix.
@@ -27,6 +29,10 @@ pub(super) fn stored_state(store: &JobStore, history: &History, guest: &Descript
         let content = if counts { read_file(&path)? } else { None }.or(stored.map(|(content, _)| content));
         let distrust = || format!("{} is missing, or others than root can replace it; check it, and install it yourself", escaped(&path));
         state.insert(suffix.to_owned(), content.with_context(distrust)?);
+    }
+    let is_trusted = |path: &PathBuf| is_only_for_root(path) && is_only_for_root(dir_of(path));
+    if let Some(path) = guest.firewall().map(|copy| store.root.join(copy)).filter(is_trusted) {
+        state.extend(read_file(&path)?.map(|rules| (FIREWALL_SUFFIX.to_owned(), rules)));
     }
     Ok(state)
 }

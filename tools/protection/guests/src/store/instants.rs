@@ -34,6 +34,9 @@ pub(crate) struct Instant {
     pub(crate) versions: BTreeMap<String, String>,
     /// The identity of each image's snapshot. A later snapshot may get the same name.
     pub(crate) snapshots: BTreeMap<PathBuf, FileId>,
+    /// The identities of the images themselves. Release 0.5.0 does not record them.
+    #[serde(default)]
+    pub(crate) images: BTreeSet<FileId>,
     /// When each backing file without a snapshot had last been written.
     pub(crate) backing_files: BTreeMap<PathBuf, SystemTime>,
 }
@@ -55,6 +58,7 @@ impl Instant {
             description,
             versions: BTreeMap::new(),
             snapshots,
+            images: images.iter().filter_map(|image| FileId::of(image).ok()).collect(),
             backing_files,
         })
     }

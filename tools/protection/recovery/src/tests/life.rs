@@ -3,7 +3,7 @@
 //! Afterwards, the VM must be right and all others unchanged. A VM with a backup must always come back, and in its own place unless
 //! another one has taken that.
 
-use super::site::{Backup, HOSTS, Site, Vm};
+use super::site::{Backup, Site, Vm};
 use crate::planner::{Rule, plan_without};
 use crate::*;
 use fastrand::Rng;
@@ -21,6 +21,8 @@ enum Mutant {
     Planner(Rule),
     /// The selector takes a word for a path without looking at the names.
     PathsBeforeNames,
+    /// A backup does not say whose it is.
+    WithoutOwners,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -54,6 +56,7 @@ impl Life<'_> {
                 0..=7 => self.restore_one()?,
                 8..=10 => self.register_one()?,
                 11 => self.restore_volume()?,
+                12 => self.restore_volume_below_hosts()?,
                 _ => self.site.change(&mut self.rng),
             }
         }
@@ -81,7 +84,14 @@ impl Life<'_> {
     }
 
     fn restore_one(&mut self) -> Result<(), Violation> {
-        let Some(backup) = self.rng.choice(&self.site.backups).cloned() else { return Ok(()) };
+        let Some(position) = self.rng.choice(0..self.site.backups.len()) else { return Ok(()) };
+        let mut backup = self.site.backups[position].clone();
+        if self.site.platform == Platform::Proxmox {
+            require(self.site.series_of(position).iter().all(|uuid| *uuid == backup.vm.uuid), Violation::WrongVm)?;
+        }
+        if self.mutant == Some(Mutant::WithoutOwners) {
+            backup.owner = Default::default();
+        }
         let present = self.site.vms.iter().find(|vm| vm.uuid == backup.vm.uuid);
         present.map(|vm| self.select_by_name(vm)).transpose()?;
         let kind = if self.rng.bool() { Kind::Restore } else { Kind::Rollback };
@@ -89,7 +99,7 @@ impl Life<'_> {
         let has_same_disks =
             |vm: &&Vm| vm.disks[1..] == backup.vm.disks[1..] && self.site.chain(&vm.disks[0].path).contains(&backup.vm.disks[0].path);
         let own_host = present.filter(has_same_disks).and_then(|vm| vm.host).filter(|_| kind == Kind::Restore && self.rng.bool());
-        let host = own_host.unwrap_or_else(|| self.rng.usize(..HOSTS));
+        let host = own_host.unwrap_or_else(|| self.site.any_host(&mut self.rng));
         let replaces = own_host.is_some() || kind == Kind::Rollback || present.is_some();
         self.recover(backup, host, Request { kind, replaces, registers: own_host.is_none(), ..Request::default() }).map(drop)
     }
@@ -101,7 +111,7 @@ impl Life<'_> {
 
     fn register_one(&mut self) -> Result<(), Violation> {
         let Some(vm) = self.site.vms.iter().find(|vm| vm.host.is_none()).cloned() else { return Ok(()) };
-        let host = self.rng.usize(..HOSTS);
+        let host = self.site.any_host(&mut self.rng);
         self.register(&vm, host)
     }
 
@@ -118,6 +128,26 @@ impl Life<'_> {
         for backup in backups {
             let kind = self.recover(backup, 0, Request { registers: true, ..Request::default() })?;
             require(kind == Kind::Restore, Violation::NotRecovered)?;
+        }
+        Ok(())
+    }
+
+    /// Only the volume is lost. The hosts keep their definitions, and a TPM state and saved memory that are newer than the backups.
+    fn restore_volume_below_hosts(&mut self) -> Result<(), Violation> {
+        let mut backups = Vec::new();
+        for index in 0..self.site.vms.len() {
+            let host = self.site.vms[index].host.unwrap_or(0);
+            self.site.run(index, host);
+            backups.push((self.site.copy(&self.site.vms[index]), host));
+            self.site.run(index, host);
+            self.site.vms[index].has_saved_memory = self.rng.bool();
+        }
+        self.rng.shuffle(&mut backups);
+        self.site.images.clear();
+        for (backup, host) in backups {
+            let kind = self.recover(backup, host, Request { registers: true, ..Request::default() })?;
+            require(kind == Kind::Restore, Violation::NotRecovered)?;
+            self.seen.insert("BelowHosts".into());
         }
         Ok(())
     }
@@ -140,6 +170,13 @@ impl Life<'_> {
                 Cause::Exists { .. } => request.replaces = true,
                 Cause::OtherDisks { .. } => request.registers = true,
                 Cause::SavedMemory { guest, .. } => vms.filter(|vm| vm.name == guest.name).for_each(|vm| vm.has_saved_memory = false),
+                // Nobody can give a guest of Proxmox VE another ID.
+                Cause::NameTaken { name } if self.site.platform == Platform::Proxmox => {
+                    require(vms.filter(|vm| vm.name == name).all(|vm| vm.uuid != uuid), Violation::NotRecovered)?;
+                    self.seen.insert("ReusedId".into());
+                    backup = self.site.for_new_vm(&backup);
+                    request = Request { kind: Kind::NewVm, registers: true, ..Request::default() };
+                }
                 Cause::NameTaken { name } => {
                     vms.filter(|vm| vm.name == name && vm.uuid != uuid).for_each(|vm| vm.name = format!("old-{}", self.rng.u64(..)))
                 }
@@ -174,7 +211,10 @@ impl Life<'_> {
             if old.uuid == vm.uuid {
                 require(!vm.has_saved_memory || before.boot(old) == boot && old.host == vm.host, Violation::StaleMemory)?;
             } else {
-                require(site.vms.contains(old) && site.boot(old) == before.boot(old), Violation::OtherVmChanged)?;
+                // A guest whose disks are lost may get its template or a shared disk back early. Its own restore judges it.
+                let is_lost = !before.images.contains_key(&old.disks[0].path);
+                let has_same_data = is_lost || site.boot(old) == before.boot(old);
+                require(site.vms.contains(old) && has_same_data, Violation::OtherVmChanged)?;
                 require(old.name != vm.name, Violation::SameName)?;
             }
         }
@@ -184,18 +224,19 @@ impl Life<'_> {
 }
 
 fn live(seed: u64, mutant: Option<Mutant>, seen: &mut BTreeSet<String>) -> Result<(), Violation> {
-    Life { site: Site::default(), rng: Rng::with_seed(seed), mutant, seen }.live()
+    let platform = if seed % 4 == 3 { Platform::Proxmox } else { Platform::Libvirt };
+    Life { site: Site::with(platform), rng: Rng::with_seed(seed), mutant, seen }.live()
 }
 
 #[test]
 fn every_recovery_returns_the_right_vm_and_changes_no_other() {
-    let mut runs = luna_seeds::explore(SEEDS / 4, |seed| {
+    let mut runs = luna_seeds::explore(SEEDS / 3, |seed| {
         let mut seen = BTreeSet::new();
         assert_eq!(live(seed, None, &mut seen), Ok(()));
         seen
     });
-    for case in "Restore Rollback Registration NewVm DiskTaken NameTaken OtherDisks Overlay SavedMemory UnknownOverlay WrongHost".split(' ')
-    {
+    let kinds = "Restore Rollback Registration NewVm BelowHosts ReusedId";
+    for case in kinds.split(' ').chain("DiskTaken NameTaken OtherDisks Overlay SavedMemory UnknownOverlay WrongHost".split(' ')) {
         runs.expect_any(case, |seen| seen.contains(case));
     }
 }
@@ -204,6 +245,7 @@ fn every_recovery_returns_the_right_vm_and_changes_no_other() {
 fn each_removed_rule_is_noticed() {
     for (mutant, violation) in [
         (Mutant::PathsBeforeNames, Violation::WrongVm),
+        (Mutant::WithoutOwners, Violation::OtherVmChanged),
         (Mutant::Planner(Rule::SharedDisks), Violation::NotRecovered),
         (Mutant::Planner(Rule::SavedMemory), Violation::StaleMemory),
         (Mutant::Planner(Rule::DisksOfOthers), Violation::OtherVmChanged),

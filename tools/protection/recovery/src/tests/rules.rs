@@ -21,6 +21,7 @@ fn plain_restore() -> Facts {
         request: Request { replaces: true, registers: true, ..Request::default() },
         files: ["os", "data"].map(|path| File { path: path.into(), presence: Presence::Different, ..File::default() }).into(),
         was_begun: false,
+        time_seconds: 100,
         references: Vec::new(),
         definitions: vec![Definition {
             identity: web.identity.clone(),
@@ -204,4 +205,46 @@ fn definitions_and_firmware_state() {
         (&[|facts| facts.definitions[0].lacks_firmware = true], "Replace Replace InstallFirmware NoFirmware"),
         (&[ONE_IMAGE, |facts| facts.request.kind = Kind::NewVm], "NoDefinition"),
     ]);
+}
+
+#[test]
+fn what_the_platform_keeps_beside_the_definition() {
+    const LATER: Change = |facts| facts.guests[0].records.push(PlatformRecord::Snapshot("upgrade".into(), 100));
+    const OTHER_RULES: Change = |facts| facts.definitions[0].firewall = Some(Presence::Different);
+    const UNDEFINED: Change = |facts| {
+        DELETED(facts);
+        EDITED(facts);
+        facts.guests.clear();
+    };
+    const LOSES_OVERLAY: Change = |facts| {
+        EDITED(facts);
+        facts.guests[0].disks[0] = disk("top");
+        facts.guests[0].backing_files.insert("os".into());
+    };
+    check(&[
+        (&[LATER], "Replace Replace InstallFirmware StaleRecord"),
+        (&[LATER, ONE_IMAGE], "Replace DiskChanges StaleRecord"),
+        (&[LATER, UNCHANGED], "Keep Keep InstallFirmware"),
+        (&[LATER, UNCHANGED, LOSES_OVERLAY], "Keep Keep InstallFirmware Define DiskUnused StaleRecord"),
+        (&[LATER, |facts| facts.time_seconds = 101], PLAIN),
+        (
+            &[|facts| facts.guests[0].records.push(PlatformRecord::Checkpoint("daily".into()))],
+            "Replace Replace InstallFirmware StaleRecord",
+        ),
+        (&[OTHER_RULES], "Replace Replace InstallFirmware InstallFirewall"),
+        (&[OTHER_RULES, NO_REGISTER], "Replace Replace InstallFirmware OtherFirewall"),
+        (&[UNDEFINED, OTHER_RULES], "Create Create InstallFirmware InstallFirewall Define SettingsLost"),
+        (
+            &[UNDEFINED, |facts| facts.definitions[0].firewall = Some(Presence::Uncopied)],
+            "Create Create InstallFirmware Define OtherFirewall SettingsLost",
+        ),
+        (&[|facts| facts.definitions[0].disks_elsewhere.push("vdc".into())], "Replace Replace InstallFirmware DiskElsewhere"),
+    ]);
+}
+
+#[test]
+fn no_two_sources_become_one_file() {
+    const GUESSED: Change = |facts| facts.definitions[0].guessed_sources.push(("os".into(), "/vms/os".into()));
+    const OTHER_STORAGE: Change = |facts| facts.definitions[0].guessed_sources.push(("os".into(), "/nas/os".into()));
+    check(&[(&[GUESSED, GUESSED], PLAIN), (&[GUESSED, OTHER_STORAGE], "MergedDisks"), (&[GUESSED, OTHER_STORAGE, NO_REGISTER], PLAIN)]);
 }

@@ -1,13 +1,15 @@
-//! A simulated site with libvirt on three hosts: what happens to its VMs, what its backups hold, and what a plan does to it.
+//! A simulated site with libvirt on three hosts, or with Proxmox VE: what happens to its VMs, what its backups hold, and what a plan does to it.
 //!
 //! Every write gets a new number, so a guest is right exactly if it finds the numbers that it had at the time of its backup.
 
 use crate::*;
 use fastrand::Rng;
+use luna_client::images::vm::FileId;
+use luna_client::vms::owner::{Owner, series_of};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-pub(super) const HOSTS: usize = 3;
+const HOSTS: usize = 3;
 pub(super) const NAMES: [&str; 5] = ["web", "db", "mail", "dns", "crm"];
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -16,9 +18,19 @@ pub(super) struct Image {
     backing_file: Option<PathBuf>,
 }
 
+/// In Proxmox VE, the name of a [`Vm`] is its ID.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum VmKind {
+    Domain,
+    ProxmoxVm,
+    Container { hostname: u32, has_network: bool },
+}
+
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Vm {
+    /// The planner does not learn that of a container.
     pub(super) uuid: u32,
+    kind: VmKind,
     pub(super) name: String,
     /// It keeps this path when it is renamed.
     pub(super) source: PathBuf,
@@ -43,12 +55,16 @@ pub(super) struct Boot {
 pub(super) struct Backup {
     pub(super) vm: Vm,
     pub(super) boot: Boot,
+    pub(super) owner: Owner,
     files: BTreeMap<PathBuf, (Image, Role)>,
 }
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Site {
+    pub(super) platform: Platform,
     counter: u32,
+    /// An image keeps its number when its content is replaced.
+    inodes: BTreeMap<PathBuf, u32>,
     pub(super) images: BTreeMap<PathBuf, Image>,
     pub(super) vms: Vec<Vm>,
     /// By host and UUID. A host keeps the state of a guest that has left it.
@@ -62,7 +78,9 @@ fn presence<T: PartialEq>(present: Option<&T>, wanted: &T) -> Presence {
 
 impl Vm {
     fn identity(&self) -> Identity {
-        Identity { platform: Platform::Libvirt, name: self.name.clone(), uuid: Some(self.uuid.to_string()) }
+        let platform = if self.kind == VmKind::Domain { Platform::Libvirt } else { Platform::Proxmox };
+        let has_uuid = !matches!(self.kind, VmKind::Container { .. });
+        Identity { platform, name: self.name.clone(), uuid: has_uuid.then(|| self.uuid.to_string()) }
     }
 
     fn tpm_path(&self) -> PathBuf {
@@ -71,6 +89,35 @@ impl Vm {
 }
 
 impl Site {
+    pub(super) fn with(platform: Platform) -> Self {
+        Self { platform, ..Self::default() }
+    }
+
+    /// All nodes of Proxmox VE have the same definitions, so they count as one host.
+    pub(super) fn any_host(&self, rng: &mut Rng) -> usize {
+        if self.platform == Platform::Proxmox { 0 } else { rng.usize(..HOSTS) }
+    }
+
+    fn owner(&self, vm: &Vm) -> Owner {
+        let mut owner = Owner { uuids: vm.identity().uuid.into_iter().collect(), is_container: Some(false), ..Owner::default() };
+        if let VmKind::Container { hostname, has_network } = vm.kind {
+            owner.is_container = Some(true);
+            owner.names.insert(hostname.to_string());
+            owner.addresses.extend(has_network.then(|| vm.uuid.to_string()));
+        }
+        let present = vm.disks.iter().filter(|disk| self.images.contains_key(&disk.path));
+        owner.with_images("volume", present.flat_map(|disk| FileId::from_token(&format!("{}:1", self.inodes[&disk.path]))))
+    }
+
+    /// The UUIDs of the backups that the repository takes for those of the same guest as the one at this position.
+    pub(super) fn series_of(&self, position: usize) -> Vec<u32> {
+        let backup = &self.backups[position];
+        let set: Vec<(usize, &Backup)> = self.backups.iter().enumerate().filter(|(_, other)| other.vm.source == backup.vm.source).collect();
+        let series = series_of(set.iter().map(|(_, other)| other.owner.clone()));
+        let own = set.iter().zip(&series).find(|((index, _), _)| *index == position).map(|(_, series)| series.number);
+        set.iter().zip(&series).filter(|(_, series)| Some(series.number) == own).map(|((_, other), _)| other.vm.uuid).collect()
+    }
+
     fn number(&mut self) -> u32 {
         self.counter += 1;
         self.counter
@@ -80,6 +127,7 @@ impl Site {
         let content = self.number();
         let path = if self.images.contains_key(&path) { path.with_extension(content.to_string()) } else { path };
         self.images.insert(path.clone(), Image { content, backing_file });
+        self.inodes.insert(path.clone(), content);
         Disk { path, is_shareable: false }
     }
 
@@ -107,6 +155,7 @@ impl Site {
         Backup {
             vm: vm.clone(),
             boot: self.boot(vm),
+            owner: self.owner(vm),
             files: vm.disks.iter().flat_map(|disk| self.chain(&disk.path)).filter_map(with_role).collect(),
         }
     }
@@ -114,11 +163,16 @@ impl Site {
     /// A reused name brings the same path and the same names of images, as a reused ID does in Proxmox VE.
     fn create_vm(&mut self, name: &str, host: usize, template: Option<PathBuf>) {
         let uuid = self.number();
+        let kind = match (self.platform, Rng::with_seed(uuid.into()).u32(..3)) {
+            (Platform::Libvirt, _) => VmKind::Domain,
+            (Platform::Proxmox, 0) => VmKind::ProxmoxVm,
+            (Platform::Proxmox, choice) => VmKind::Container { hostname: uuid, has_network: choice == 1 },
+        };
         let is_taken = self.vms.iter().any(|vm| vm.source == Path::new(name));
         let source = if is_taken { format!("{name}.{uuid}") } else { name.to_owned() }.into();
         let disks = vec![self.create_image(format!("{name}-os").into(), template), self.create_image(format!("{name}-data").into(), None)];
         self.tpms.insert((host, uuid), uuid);
-        self.vms.push(Vm { uuid, name: name.to_owned(), source, disks, host: Some(host), has_saved_memory: false, saved_tpm: uuid });
+        self.vms.push(Vm { uuid, kind, name: name.to_owned(), source, disks, host: Some(host), has_saved_memory: false, saved_tpm: uuid });
     }
 
     pub(super) fn run(&mut self, index: usize, host: usize) {
@@ -135,7 +189,7 @@ impl Site {
 
     /// One thing that administrators do, or that happens to them.
     pub(super) fn change(&mut self, rng: &mut Rng) {
-        let host = rng.usize(..HOSTS);
+        let host = self.any_host(rng);
         let free_name = rng.choice(NAMES).filter(|name| self.vms.iter().all(|vm| vm.name != *name));
         let defined: Vec<usize> = (0..self.vms.len()).filter(|index| self.vms[*index].host.is_some()).collect();
         let (Some(&one), Some(&other)) = (rng.choice(&defined), rng.choice(&defined)) else {
@@ -144,6 +198,14 @@ impl Site {
         let vm = self.vms[one].clone();
         let chain = self.chain(&vm.disks[0].path);
         match (rng.u32(..20), free_name) {
+            // A guest of Proxmox VE keeps its ID and its disks, and is often deleted here, so that its ID is reused.
+            (3 | 4, _) if self.platform == Platform::Proxmox => {
+                if let VmKind::Container { has_network: true, .. } = vm.kind {
+                    self.vms[one].kind = VmKind::Container { hostname: self.number(), has_network: true };
+                }
+            }
+            (5..=9 | 11, _) if self.platform == Platform::Proxmox && rng.bool() => self.delete(one),
+            (5..=9 | 11, _) if self.platform == Platform::Proxmox => self.backups.push(self.copy(&vm)),
             (0..=2, Some(name)) => self.create_vm(name, host, chain.get(1).filter(|_| rng.bool()).cloned()),
             (3, Some(name)) => self.vms[one].name = name.to_owned(),
             (4, _) => self.vms[one].name = std::mem::replace(&mut self.vms[other].name, vm.name),
@@ -169,14 +231,16 @@ impl Site {
                     vm.has_saved_memory = false;
                 }
             }
-            (12, _) => {
-                self.vms.remove(one);
-                self.delete_unused_images();
-            }
+            (12, _) => self.delete(one),
             (13..=15, _) => self.backups.push(self.copy(&vm)),
             (16, _) => self.run(one, host),
             _ => self.run(one, vm.host.unwrap_or(host)),
         }
+    }
+
+    fn delete(&mut self, index: usize) {
+        self.vms.remove(index);
+        self.delete_unused_images();
     }
 
     pub(super) fn delete_unused_images(&mut self) {
@@ -190,7 +254,12 @@ impl Site {
         let source = PathBuf::from(format!("new-{uuid}"));
         let files = backup.files.iter().map(|(path, file)| (source.join(path), file.clone())).collect();
         let disks = backup.vm.disks.iter().map(|disk| Disk { path: source.join(&disk.path), ..*disk }).collect();
-        Backup { files, boot: backup.boot.clone(), vm: Vm { uuid, name: format!("new-{uuid}"), source, disks, ..backup.vm.clone() } }
+        Backup {
+            files,
+            owner: Owner::default(),
+            boot: backup.boot.clone(),
+            vm: Vm { uuid, name: format!("new-{uuid}"), source, disks, ..backup.vm.clone() },
+        }
     }
 
     /// What `host` knows.
@@ -219,6 +288,7 @@ impl Site {
             let other_host = (vm.host != Some(host)).then(|| format!("{:?}", vm.host));
             Guest {
                 identity: vm.identity(),
+                owner: self.owner(vm),
                 is_here: other_host.is_none(),
                 saved_memory: vm.has_saved_memory.then(|| other_host.clone().map_or(SavedMemory::Here, SavedMemory::On)),
                 other_hosts: Vec::from_iter(other_host),
@@ -236,6 +306,7 @@ impl Site {
         };
         let definition = Definition {
             identity: saved.identity(),
+            owner: backup.owner.clone(),
             disks: saved.disks.clone(),
             firmware: vec![tpm],
             is_installed: self.vms.iter().any(|vm| vm.uuid == saved.uuid && vm.host == Some(host) && vm.disks == saved.disks),
@@ -244,6 +315,7 @@ impl Site {
         Facts {
             request,
             was_begun: false,
+            time_seconds: 0,
             files: backup.files.iter().map(file).collect(),
             references: backup.files.iter().filter_map(stray).collect(),
             definitions: vec![definition],
@@ -254,7 +326,10 @@ impl Site {
     pub(super) fn apply(&mut self, backup: &Backup, host: usize, plan: &Plan) {
         let saved = &backup.vm;
         for ((path, (image, _)), _) in backup.files.iter().zip(&plan.actions).filter(|(_, action)| **action != Action::Keep) {
-            self.images.insert(path.clone(), image.clone());
+            if self.images.insert(path.clone(), image.clone()).is_none() {
+                let inode = self.number();
+                self.inodes.insert(path.clone(), inode);
+            }
         }
         for step in &plan.steps {
             match step {
@@ -265,9 +340,9 @@ impl Site {
                     let is_free = self.vms.iter().all(|vm| vm.source != saved.source);
                     let source = if is_free { saved.source.clone() } else { saved.uuid.to_string().into() };
                     let present = present.unwrap_or(Vm { source, has_saved_memory: false, ..saved.clone() });
-                    self.vms.push(Vm { name: name.clone(), host: Some(host), disks: saved.disks.clone(), ..present });
+                    self.vms.push(Vm { name: name.clone(), kind: saved.kind, host: Some(host), disks: saved.disks.clone(), ..present });
                 }
-                Step::RenewGenerationId { .. } => {}
+                Step::InstallFirewall { .. } | Step::RenewGenerationId { .. } => {}
             }
         }
         for vm in self.vms.iter_mut().filter(|vm| vm.uuid == saved.uuid && vm.host == Some(host)) {

@@ -4,7 +4,7 @@ use super::files::Layout;
 use super::options::RestoreOptions;
 use crate::catalog::{Catalog, DamagedState, Point, STATE_FILE, describe, read_state, set_id};
 use crate::decision::NeedsDecision;
-use crate::list::{self};
+use crate::list;
 use crate::register::whole_mount;
 use crate::rules::manifest::Image;
 use crate::rules::primary::{Role, SetState};
@@ -26,18 +26,22 @@ const DAMAGED_STATE_FILE: &str = "set.json.damaged";
 
 /// A test ends with `rm -r` of its directory, so that may hold nothing but earlier test copies of these sets.
 pub(super) fn require_no_other_files(options: &RestoreOptions, layout: Layout<'_>, sets: &[PathBuf]) -> Result<()> {
-    let Some(directory) = layout.test_directory().filter(|directory| !options.allows.other_files && directory.is_dir()) else {
+    let Some(directory) = layout.test_directory() else { return Ok(()) };
+    if options.allows.other_files || !directory.is_dir() {
         return Ok(());
-    };
+    }
     let mut copies = HashSet::from([TEST_COPY_MARK.to_owned()]);
-    // An earlier test may have had all VMs.
-    let parents: HashSet<&Path> = sets.iter().filter_map(|set| set.parent()).filter(|_| matches!(layout, Layout::Tree(_))).collect();
-    let sets: HashSet<PathBuf> = parents.into_iter().flat_map(list::sets_below).flatten().chain(sets.iter().cloned()).collect();
+    let mut sets: HashSet<PathBuf> = sets.iter().cloned().collect();
+    if matches!(layout, Layout::Tree(_)) {
+        // An earlier test may have had all VMs.
+        let parents: HashSet<PathBuf> = sets.iter().filter_map(|set| set.parent()).map(Path::to_owned).collect();
+        sets.extend(parents.iter().flat_map(|parent| list::sets_below(parent)).flatten());
+    }
     for point in sets.iter().filter_map(|set| Catalog::default().points(&Store::open(set).ok()?).ok()).flatten() {
         match layout {
             Layout::Flat(_) => copies.extend(point.manifest.images.iter().map(|image| image.name.clone())),
             Layout::NewVm(_, new_vm) => copies.extend(new_vm.file_names.values().cloned()),
-            _ => copies.extend(point.paths().map(String::from).chain(point.manifest.gaps.needs.clone())),
+            _ => copies.extend(point.paths_and_needs().map(String::from)),
         }
     }
     for file in Policy::Schedule.walk(directory) {
@@ -81,7 +85,10 @@ pub(super) fn usable_state(lock: &StateLock<'_>, points: &[Point], point: &Point
 /// Nobody wants to fail over to a VM's configuration alone.
 pub(super) fn require_disk(points: &[Point], point: &Point) -> Result<()> {
     let has_disk = |point: &&Point| point.manifest.disks().next().is_some();
-    let Some(last) = points.iter().filter(|old| old.is_complete).rfind(has_disk).filter(|_| !has_disk(&point)) else { return Ok(()) };
+    if has_disk(&point) {
+        return Ok(());
+    }
+    let Some(last) = points.iter().filter(|old| old.is_complete).rfind(has_disk) else { return Ok(()) };
     let disks: Vec<String> = last.manifest.disks().map(|disk| escaped(&disk.name)).collect();
     bail!(NeedsDecision(format!(
         "the recovery point {} has no disk image; for the last one with {}, add --at {}. To restore anyway, add --allow-incomplete or --force",
@@ -91,29 +98,43 @@ pub(super) fn require_disk(points: &[Point], point: &Point) -> Result<()> {
     )))
 }
 
-/// Fails if the recovery point may be stale, or if it names paths that the set has never had. A stolen sender key could otherwise choose which
-/// files root creates or replaces.
-pub(super) fn require_no_doubt(options: &RestoreOptions, store: &Store, state: &SetState, point: &Point, is_newest: bool) -> Result<()> {
-    let mut doubts = Vec::new();
+/// Why a recovery point is restored.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Choice {
+    /// The administrator expects the newest data.
+    Newest,
+    /// The administrator has named it, or another recovery point needs it.
+    Deliberate,
+}
+
+/// Why newer data than that of the recovery point may exist.
+fn staleness(store: &Store, state: &SetState, point: &Point, choice: Choice) -> Option<String> {
     if let Some(successor) = &state.successor {
-        doubts.push(format!(
+        return Some(format!(
             "the other site took over {}, and none of its recovery points has arrived here, so this would restore stale data; run 'luna replica handover' \
             there first, unless that site is lost",
             describe(successor)
         ));
-    } else if state.role(&store.volume) == Role::Primary && point.manifest.primary.is_same(&state.primary) {
-        doubts.push("this recovery point was taken at this site, so it has none of the other site's changes; to fail back, run 'luna replica handover' there first".into());
-    } else if state.role(&store.volume) == Role::Primary && state.confirmed_ms.is_some() && is_newest {
+    }
+    if state.role(&store.volume) != Role::Primary {
+        None
+    } else if point.manifest.primary.is_same(&state.primary) {
+        Some("this recovery point was taken at this site, so it has none of the other site's changes; to fail back, run 'luna replica handover' there first".into())
+    } else if state.confirmed_ms.is_some() && choice == Choice::Newest {
         // The sender has deleted its own recovery points for lack of space.
-        doubts.push(
+        Some(
             "this site has sent newer data than this recovery point holds; to fail back, run 'luna replica failover' at the other site"
                 .into(),
-        );
+        )
+    } else {
+        None
     }
-    doubts.retain(|_| !options.allows.stale);
-    let stale_count = doubts.len();
-    let root = whole_mount(store)?;
-    for path in point.paths().filter(|path| !options.allows.new_paths && !state.known_paths.iter().any(|known| known == path)) {
+}
+
+/// A sentence for each doubtful path that the set has never had. A stolen sender key could otherwise choose which files root creates or replaces.
+fn new_paths(root: &Path, state: &SetState, point: &Point) -> Vec<String> {
+    let mut doubts = Vec::new();
+    for path in point.paths().filter(|path| !state.known_paths.iter().any(|known| known == path)) {
         let image = root.join(path);
         if !state.known_paths.iter().any(|known| Path::new(known).parent() == Path::new(path).parent()) {
             doubts.push(format!("{} is in another directory than the set's earlier images", escaped(&image)));
@@ -121,22 +142,31 @@ pub(super) fn require_no_doubt(options: &RestoreOptions, store: &Store, state: &
             doubts.push(format!("{} exists, and has not belonged to this set so far", escaped(&image)));
         }
     }
-    let flags = match (stale_count, doubts.len() - stale_count) {
-        (_, 0) => "--allow-stale",
-        (0, _) => "--allow-new-paths",
-        _ => "--allow-stale --allow-new-paths",
+    doubts
+}
+
+/// Fails if the recovery point may be stale, or if it names paths that the set has never had.
+pub(super) fn require_no_doubt(options: &RestoreOptions, store: &Store, state: &SetState, point: &Point, choice: Choice) -> Result<()> {
+    let root = whole_mount(store)?;
+    let stale = if options.allows.stale { None } else { staleness(store, state, point, choice) };
+    let paths = if options.allows.new_paths { Vec::new() } else { new_paths(&root, state, point) };
+    let flags = match (&stale, &paths[..]) {
+        (None, []) => return Ok(()),
+        (Some(_), []) => "--allow-stale",
+        (None, _) => "--allow-new-paths",
+        (Some(_), _) => "--allow-stale --allow-new-paths",
     };
-    ensure!(doubts.is_empty(), NeedsDecision(format!("{}. To restore anyway, add {flags} or --force", doubts.join("; "))));
-    Ok(())
+    let doubts = Vec::from_iter(stale.into_iter().chain(paths)).join("; ");
+    bail!(NeedsDecision(format!("{doubts}. To restore anyway, add {flags} or --force")))
 }
 
 /// Somebody may have sent only some disks of the VM by hand.
 pub(super) fn warn_of_dropped_images(points: &[Point], point: &Point) {
     let earlier: Vec<&Point> = points.iter().take_while(|other| other.name() != point.name()).collect();
-    let is_dropped =
-        |old: &&Image| !point.manifest.images.iter().any(|image| image.path == old.path || old.id.is_some() && image.id == old.id);
-    let dropped: Vec<&String> =
-        earlier.last().into_iter().flat_map(|previous| &previous.manifest.images).filter(is_dropped).map(|old| &old.path).collect();
+    let Some(previous) = earlier.last() else { return };
+    let is_renamed = |old: &Image| old.id.is_some() && point.manifest.images.iter().any(|image| image.id == old.id);
+    let is_dropped = |old: &&Image| point.manifest.image_at(&old.path).is_none() && !is_renamed(old);
+    let dropped: Vec<&String> = previous.manifest.images.iter().filter(is_dropped).map(|old| &old.path).collect();
     for path in &dropped {
         progress::notice(format!("{} is in the previous recovery point, but not in this one; use --at if the VM needs it", escaped(path)));
     }

@@ -12,6 +12,7 @@ use luna_client::snapshots::new_file::{self, NewFile, NewKind, make_durable};
 use luna_client::snapshots::rollback::{keep_content, roll_back};
 use luna_client::snapshots::source::Source;
 use luna_client::snapshots::users::require_unused;
+use luna_client::vms::Owner;
 use luna_guests::recovery::{CopiedFile, NewVm, Recovery, Site, VmCopy, read_head};
 use luna_recovery::{self as planner, Presence};
 use std::rc::Rc;
@@ -48,8 +49,14 @@ impl<'a> Layout<'a> {
         destination(self, store, &Image { path: path.to_owned(), ..Image::default() })
     }
 
-    pub(super) fn has_links(self) -> bool {
-        matches!(self, Self::Failover | Self::Tree(_))
+    /// The files of other sets that are restored with a recovery point.
+    pub(super) fn needs(self, point: &Point) -> &[String] {
+        if matches!(self, Self::Flat(_)) { &[] } else { &point.manifest.gaps.needs }
+    }
+
+    /// The symbolic links that are restored with a recovery point, each with its target.
+    pub(super) fn links(self, point: &Point) -> Vec<(&String, &String)> {
+        if matches!(self, Self::Failover | Self::Tree(_)) { point.manifest.gaps.links.iter().collect() } else { Vec::new() }
     }
 }
 
@@ -71,7 +78,7 @@ pub struct RestoredImage {
     /// Where the image is restored to.
     #[serde(rename = "path", serialize_with = "lossy_path")]
     pub image: PathBuf,
-    /// What that takes.
+    /// What it takes to give the image the content of the recovery point.
     pub action: Action,
     /// The snapshot with the previous content of a replaced image.
     #[serde(serialize_with = "lossy_optional_path")]
@@ -98,13 +105,13 @@ pub(super) fn plan(
     layout: Layout<'_>,
     store: &Store,
     point: &Point,
+    owner: &Owner,
     images: &mut [RestoredImage],
     was_begun: bool,
 ) -> Result<Recovery> {
     if matches!(layout, Layout::Failover) {
         point.paths().try_for_each(|path| luna_client::kubernetes::require_not_moved(&store.mount.dir, path))?;
     }
-    let gaps = &point.manifest.gaps;
     let describe = |(restored, origin): (&RestoredImage, &str)| {
         let presence = match restored.action {
             Action::Created => Presence::Absent,
@@ -115,7 +122,7 @@ pub(super) fn plan(
     };
     let mut files: Vec<CopiedFile> = images.iter().zip(point.paths()).map(describe).collect();
     // These come from other sets, and are never replaced. A path that cannot be used is reported then.
-    for origin in gaps.needs.iter().filter(|_| !matches!(layout, Layout::Flat(_))) {
+    for origin in layout.needs(point) {
         let borrowed = |path| CopiedFile { origin: origin.into(), path, role: planner::Role::Borrowed, presence: Presence::Same };
         files.extend(layout.place_of(store, origin).map(borrowed));
     }
@@ -124,8 +131,9 @@ pub(super) fn plan(
         None if files[index].path.is_file() => read_head(&files[index].path, limit),
         None => Ok(Vec::new()),
     };
-    let links = gaps.links.keys().filter(|_| layout.has_links()).filter_map(|link| layout.place_of(store, link).ok()).collect();
-    let recovery = Recovery::plan(site, &VmCopy { files: files.clone(), links, was_begun, time: None, read: &read })?;
+    let links = layout.links(point).into_iter().filter_map(|(link, _)| layout.place_of(store, link).ok()).collect();
+    let recovery =
+        Recovery::plan(site, &VmCopy { files: files.clone(), links, was_begun, time: None, taken_ms: None, owner, read: &read })?;
     for (restored, action) in images.iter_mut().zip(&recovery.plan.actions) {
         match action {
             planner::Action::Create => {}
@@ -141,13 +149,8 @@ pub(super) fn plan(
 
 /// What each image would take to get the content of the recovery point.
 pub(super) fn compare(layout: Layout<'_>, store: &Store, point: &Point) -> Result<Vec<RestoredImage>> {
-    point
-        .manifest
-        .images
-        .iter()
-        .zip(point.open_all(store)?)
-        .map(|(entry, file)| compare_image(layout, store, point, entry, &file))
-        .collect()
+    let snapshots = point.manifest.images.iter().zip(point.open_all(store)?);
+    snapshots.map(|(entry, file)| compare_image(layout, store, point, entry, &file)).collect()
 }
 
 pub(super) fn compare_image(layout: Layout<'_>, store: &Store, point: &Point, entry: &Image, file: &File) -> Result<RestoredImage> {
@@ -218,11 +221,13 @@ pub(super) fn apply(steps: &mut [RestoredImage], occasion: &str) -> Result<()> {
     steps.last().map_or(Ok(()), |step| make_durable(&step.image))
 }
 
-/// An existing directory keeps its permissions. The other site cannot make a new one writable for everybody.
+/// An existing directory keeps its permissions. Those of a new one do not depend on the umask, because QEMU must be able to enter it. The other
+/// site cannot make it writable for everybody.
 pub(super) fn create_directory(directory: &Path, mode: Option<u32>) -> std::io::Result<()> {
-    if directory.is_dir() {
+    if directory.is_dir() || directory.as_os_str().is_empty() {
         return Ok(());
     }
+    create_directory(dir_of(directory), None)?;
     std::fs::create_dir_all(directory)?;
-    mode.map_or(Ok(()), |mode| std::fs::set_permissions(directory, Permissions::from_mode(mode & 0o775 | 0o700)))
+    std::fs::set_permissions(directory, Permissions::from_mode(mode.unwrap_or(0o755) & 0o775 | 0o700))
 }

@@ -1,6 +1,6 @@
 //! Adds what the images of a recovery point need from elsewhere, and finds out whether QEMU could open them.
 
-use super::doubts::require_no_doubt;
+use super::doubts::{Choice, require_no_doubt};
 use super::files::{Layout, RestoredImage, apply, compare_image, create_directory};
 use super::options::RestoreOptions;
 use crate::catalog::{Catalog, Point};
@@ -35,8 +35,7 @@ pub(super) fn restore_link(
 ) -> Result<()> {
     let root = if let Layout::Tree(directory) = layout { directory.canonicalize()? } else { whole_mount(store)? };
     let path = layout.place_of(store, link)?;
-    let gaps = &point.manifest.gaps;
-    let target = links::target_below(&root, point.paths().chain(gaps.needs.iter().chain(gaps.links.keys()).map(String::as_str)), target);
+    let target = links::target_below(&root, point.paths_and_needs().chain(point.manifest.gaps.links.keys().map(String::as_str)), target);
     if !resolve_reference(&path, &target).starts_with(&root) {
         progress::warn(format!(
             "the symbolic link {} to {} is not restored, because it leaves the volume",
@@ -68,17 +67,21 @@ pub(super) fn broken_references(
         |path| fingerprint::expected(&point.manifest, path).cloned().or_else(|| fingerprint::of_snapshot(store, &point.manifest, path));
     let mut defects = Vec::new();
     while let Some((image, image_origin)) = pending.pop() {
-        for name in references(&image, &image).map_err(|error| defects.push(one_line(&error))).unwrap_or_default() {
+        let names = references(&image, &image).unwrap_or_else(|error| {
+            defects.push(one_line(&error));
+            Vec::new()
+        });
+        for name in names {
             let file = resolve_reference(&image, &name);
             if !seen.insert(file.clone()) {
                 continue;
             }
             let origin = image_origin.and_then(|path| origin_of(point, path, &name));
             let need = format!("{} needs the backing or data file {}", escaped(&image), escaped(&file));
+            let differs = || origin.and_then(expected).is_some_and(|expected| fingerprint::of_file(&file) != Some(expected));
             if !file.exists() {
                 defects.push(format!("{need}, which does not exist{advice}"));
-            } else if !is_rebased(&file) && origin.and_then(expected).is_some_and(|expected| fingerprint::of_file(&file) != Some(expected))
-            {
+            } else if !is_rebased(&file) && differs() {
                 defects.push(format!("{need}, which differs from the original or cannot be read"));
             } else if file.starts_with(&root) && file.is_file() {
                 pending.push((file, origin));
@@ -91,8 +94,7 @@ pub(super) fn broken_references(
 /// The path on the sender's volume to which a name in the header of `image` led. An absolute name begins with an unknown mount point.
 fn origin_of<'a>(point: &'a Point, image: &str, name: &Path) -> Option<&'a str> {
     let target = resolve_reference(Path::new(image), name);
-    let known = point.paths().chain(point.manifest.gaps.needs.iter().map(String::as_str));
-    known.filter(|path| target.ends_with(path)).max_by_key(|path| path.len())
+    point.paths_and_needs().filter(|path| target.ends_with(path)).max_by_key(|path| path.len())
 }
 
 /// A sentence for each existing data file of a test copy that is not a test copy itself, because the header has its absolute path.
@@ -179,7 +181,7 @@ pub(super) fn restore_need(
         return Ok(None);
     }
     if matches!(layout, Layout::Failover) {
-        require_no_doubt(options, &holder.store, &holder.state, point, false)?;
+        require_no_doubt(options, &holder.store, &holder.state, point, Choice::Deliberate)?;
     }
     create(compare_image(layout, &holder.store, point, entry, &file)?)
 }
