@@ -215,6 +215,8 @@ fn a_killed_run_and_a_wrong_clock_leave_no_trap() -> Result {
         lab.day.set(day);
         lab.ok(RUN)?;
     }
+    // Once its date has passed, nothing tells which of two backups has the wrong one.
+    lab.day.set(40_000);
     lab.fails("backup restore SHARE --into VOLUME/test --at 2100-01-01", "the clock was wrong")?;
     lab.finish()
 }

@@ -293,7 +293,9 @@ fn a_deletion_by_date_keeps_that_day_and_questions_the_future() -> Result {
     ensure!(on_terminal("n", "--dry-run")?.code == 0 && history.points("101")? == all[2..]);
     ensure!(on_terminal("y", "")?.code == 0 && history.points("101")? == all[4..]);
     ensure!(on_terminal("n", "--yes")?.code == 0);
-    let output = history.run("replica prune REMOTE/replica 100 --before 23:00")?.ok("a script with a future time")?;
+    let output = history.run("replica prune REMOTE/replica 103 --before 23:00")?.ok("a time of yesterday")?;
+    ensure!(output.err.is_empty() && history.points("103")?.len() == 1, "{output:?}");
+    let output = history.run("replica prune REMOTE/replica 100 --before DAY-0T23:00")?.ok("a script with a future time")?;
     ensure!(output.err.contains("in the future") && history.points("100")?.len() < 5, "{output:?}");
     history.lab.finish()
 }

@@ -70,6 +70,30 @@ fn monthly_backups_outlast_a_prune_by_0_4() -> Result {
 }
 
 #[test]
+fn a_month_keeps_its_last_backup_and_what_the_previous_release_has_kept_for_it() -> Result {
+    let Some(previous) = previous_release() else { return Ok(()) };
+    let lab = Lab::new("long-term-upgrade", 1)?;
+    let host = Platform::new(&lab, "host")?;
+    lab.new_vm(100)?;
+    let back_up = |luna: &Path, day: &str| {
+        let time = format!("2021-{day} 12:00");
+        let clock = ["env", "TZ=UTC", "NO_FAKE_STAT=1", "DONT_FAKE_MONOTONIC=1", "faketime", "-m", &time, &luna.to_string_lossy()];
+        host.run_by(&clock, "protect VOLUME/images --backup SHARE --backup-keep 1 --backup-chain 1 --backup-keep-monthly 2 --now")?.ok(day)
+    };
+    for day in ["01-10", "01-20", "02-10"] {
+        back_up(&previous, day)?;
+    }
+    expect_backups(&lab, &[1, 3])?;
+    for (day, expected) in
+        [("02-20", &[1, 3, 4][..]), ("03-10", &[1, 3, 4, 5]), ("03-20", &[3, 4, 5, 6]), ("04-10", &[3, 4, 6, 7]), ("04-20", &[6, 7, 8])]
+    {
+        back_up(&luna_bin(), day)?;
+        expect_backups(&lab, expected).context(day)?;
+    }
+    lab.finish()
+}
+
+#[test]
 fn a_command_that_fails_or_hangs_is_reported_and_repeated_without_a_new_backup() -> Result {
     let lab = Lab::new("long-term-command", 1)?;
     lab.new_vm(100)?;

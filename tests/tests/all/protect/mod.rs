@@ -1,6 +1,7 @@
 //! `luna backup` and `luna protect` on real mounts. `qemu-img` judges what they restore, and `faketime` makes the days pass.
 
 mod backups;
+mod belongings;
 mod contents;
 mod definitions;
 mod deletions;
@@ -11,6 +12,7 @@ mod layouts;
 mod long_term;
 mod names;
 mod ninety_days;
+mod owners;
 pub(crate) mod platform;
 mod policies;
 mod recoveries;
@@ -21,4 +23,5 @@ mod restores;
 mod service;
 mod shared_repository;
 mod surroundings;
+mod whole_plans;
 mod whole_vms;
