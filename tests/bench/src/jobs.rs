@@ -97,8 +97,6 @@ fn restore(volume: &LargeVolume) -> Result<f64> {
     let content = fs::read(&disk)?;
     // With the original in place, the restore would clone it.
     fs::remove_dir_all(&directory)?;
-    // A restore samples each idle image for blocks to share. That cost does not grow with the size of the restored disk.
-    let _running = direct(&volume.image)?;
     let traffic = measure(volume, || luna(&["backup", "restore", "--into"], &[&volume.cluster.hosts[0].dir, &repository]))?;
     ensure!(fs::read(&disk)? == content, "the restored disk differs");
     Ok(traffic.round_trips as f64 / DISK_MIB as f64)

@@ -4,6 +4,7 @@
 //! data, so two sketches sample the same offsets up to the lower of their limits.
 
 use anyhow::Result;
+use luna_client::concurrent;
 use luna_client::snapshots::chunks::{Chunk, is_zero, open_direct};
 use luna_export::Reader;
 use luna_format::BLOCK_U64;
@@ -46,15 +47,16 @@ pub(super) struct Sketch {
 }
 
 impl Sketch {
-    fn read(positions: &[Position], size: u64, read_block: impl Fn(u64) -> Result<Vec<u8>>) -> Result<Self> {
-        let mut sketch = Self { max_rank: positions.get(MAX_SAMPLES - 1).map_or(u64::MAX, |last| last.rank), ..Self::default() };
-        for position in positions.iter().filter(|position| position.offset + BLOCK_U64 <= size) {
+    fn read(positions: &[Position], size: u64, read_block: impl Fn(u64) -> Result<Vec<u8>> + Sync) -> Result<Self> {
+        let sample = |position: &Position| -> Result<Option<Sample>> {
             let block = read_block(position.offset)?;
             let mut hasher = DefaultHasher::new();
             hasher.write(&block);
-            sketch.samples.extend((!is_zero(&block)).then(|| Sample { position: *position, content_hash: hasher.finish() }));
-        }
-        Ok(sketch)
+            Ok((!is_zero(&block)).then(|| Sample { position: *position, content_hash: hasher.finish() }))
+        };
+        let samples = concurrent::map(positions.iter().filter(|position| position.offset + BLOCK_U64 <= size), sample);
+        let samples = samples.into_iter().filter_map(Result::transpose).collect::<Result<_>>()?;
+        Ok(Self { samples, max_rank: positions.get(MAX_SAMPLES - 1).map_or(u64::MAX, |last| last.rank), ..Self::default() })
     }
 
     pub(super) fn of_export(top: &Path, size: u64) -> Result<Self> {
