@@ -30,7 +30,6 @@ INSTRUCTION_ROWS = {
     "thin-1m": "1 MiB write to a thin image",
     "snapshot-1m": "1 MiB write after a snapshot",
     "commit": "overwrite and flush",
-    "large-read": "100 GiB: 4 KiB read, depth 32",
     "large-write": "100 GiB: 4 KiB write after a snapshot, depth 32",
 }
 # The key is the row and the index of its stream.
@@ -65,7 +64,6 @@ LATENCY_ROWS = {
     ("large-commit", 0): "100 GiB: random write and flush",
     ("large-database", 0): "100 GiB, database: commit",
     ("large-database", 1): "100 GiB, database: write",
-    ("large-database", 2): "100 GiB, database: read",
 }
 
 
