@@ -3,10 +3,10 @@
 //! Invariants:
 //! - A backup displaces an older one only after it has left the daily retention. By then, the later backups have exposed a wrong date.
 //! - A period counts only if it has a backup that is intact.
-//! - Each guest that has had the path during a period keeps a backup of its own.
+//! - Each of the last guests that have had the path counts its own periods.
 //! - Release 0.5.0 has kept the first full backup of each period. Those that it has made stay for as long as they would have.
 
-use super::manifest::{DAY_MS, Manifest};
+use super::manifest::{DAY_MS, Manifest, SavedFile, last_guests};
 use jiff::{Timestamp, tz::Offset};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -52,9 +52,9 @@ impl Period {
     }
 
     /// The backups of each period, in the order in which the periods first appear.
-    fn group(self, backups: &[Manifest]) -> Vec<Vec<&Manifest>> {
+    fn group<'a>(self, backups: &[&'a Manifest]) -> Vec<Vec<&'a Manifest>> {
         let mut groups: Vec<Vec<&Manifest>> = Vec::new();
-        for backup in backups {
+        for &backup in backups {
             match groups.iter_mut().rfind(|group| self.number(group[0]) == self.number(backup)) {
                 Some(group) => group.push(backup),
                 None => groups.push(vec![backup]),
@@ -65,8 +65,19 @@ impl Period {
 
     /// The backups that stand for `count` periods before the last `days` days, and for the periods since. They are given oldest first.
     pub(crate) fn kept(self, count: u16, days: u32, backups: &[Manifest], is_intact: impl Fn(&Manifest) -> bool) -> Vec<&Manifest> {
+        let mut kept = self.kept_among(count, days, &Vec::from_iter(backups), &is_intact);
+        for guest in last_guests(backups) {
+            let own = Vec::from_iter(backups.iter().filter(|backup| backup.series.number == guest));
+            if own.len() < backups.len() {
+                kept.extend(self.kept_among(count, days, &own, &is_intact));
+            }
+        }
+        kept
+    }
+
+    fn kept_among<'a>(self, count: u16, days: u32, backups: &[&'a Manifest], is_intact: impl Fn(&Manifest) -> bool) -> Vec<&'a Manifest> {
         let mut seen_days = BTreeSet::new();
-        let is_within_days = |backup: &&Manifest| {
+        let is_within_days = |backup: &&&Manifest| {
             seen_days.insert(backup.time_ms.div_euclid(DAY_MS));
             seen_days.len() <= days as usize
         };
@@ -82,19 +93,23 @@ impl Period {
             {
                 let number = Some(self.number(group[0]));
                 let is_in_order = groups.last().map(|earlier| self.number(earlier[0])) < number && number <= current;
-                let mut has_past_backup = false;
-                for candidates in rule.rank(group, backups, is_recent) {
-                    let intact = candidates.iter().position(|backup| is_intact(backup));
-                    has_past_backup |= intact.is_some_and(|index| !is_recent(candidates[index]));
-                    // One that seems damaged stays too, because the share may only have failed to answer.
-                    let tried = candidates.into_iter().take(intact.map_or(usize::MAX, |index| index + 1));
-                    kept.extend(tried.filter(|backup| rule == Rule::LastFull || backup.guest.is_none()));
-                }
-                counted += u16::from(is_in_order && has_past_backup);
+                let candidates = rule.rank(group, backups, is_recent);
+                let intact = candidates.iter().position(|backup| is_intact(backup));
+                counted += u16::from(is_in_order && intact.is_some_and(|index| !is_recent(candidates[index])));
+                // One that seems damaged stays too, because the share may only have failed to answer.
+                let tried = candidates.into_iter().take(intact.map_or(usize::MAX, |index| index + 1));
+                kept.extend(tried.filter(|backup| rule == Rule::LastFull || backup.guest.is_none()));
             }
         }
         kept
     }
+}
+
+/// Whether a later backup has added over twice as much to one of the disks as the full backup has of it.
+fn outgrows(increment: &Manifest, full: &Manifest) -> bool {
+    let added_bytes = |disk: &SavedFile| disk.chain.last().map_or(0, |export| export.bytes);
+    let full_bytes = |path: &str| full.disks().find(|disk| disk.path == path).map_or(0, added_bytes);
+    increment.disks().any(|disk| added_bytes(disk) / 2 > full_bytes(&disk.path))
 }
 
 /// Which backup stands for a period. An incremental one is the last resort, because it keeps its chain too.
@@ -106,17 +121,17 @@ enum Rule {
 }
 
 impl Rule {
-    /// The backups of a period, the best first, in a list for each guest that keeps one. `all` are those of the set.
-    fn rank<'a>(self, mut period: Vec<&'a Manifest>, all: &[Manifest], is_recent: impl Fn(&Manifest) -> bool) -> Vec<Vec<&'a Manifest>> {
+    /// The backups of a period, the best first. `all` are those of all periods.
+    fn rank<'a>(self, mut period: Vec<&'a Manifest>, all: &[&Manifest], is_recent: impl Fn(&Manifest) -> bool) -> Vec<&'a Manifest> {
         if self == Self::FirstFull {
             period.sort_by_key(|backup| (!backup.missing.is_empty(), !backup.is_full()));
-            return vec![period];
+            return period;
         }
         // A VM that is created late in a period may have no other full backup in it than that of its blank disk.
         let is_outgrown = |full: &Manifest| {
             let later = period.iter().skip_while(|other| other.name != full.name);
             let mut increments = later.filter(|later| !later.is_full() && later.series.number == full.series.number);
-            increments.any(|increment| increment.added_bytes() > full.added_bytes())
+            increments.any(|increment| outgrows(increment, full))
         };
         let newest_ms = all.last().map_or(0, |newest| newest.time_ms);
         let is_backdated = |backup: &Manifest| {
@@ -128,9 +143,9 @@ impl Rule {
         ranked.sort_by_cached_key(|backup| {
             let stands_alone = backup.is_full() && !is_outgrown(backup);
             let is_doubtful = is_recent(backup) || is_backdated(backup);
-            (backup.series.number, !backup.missing.is_empty(), !stands_alone, is_doubtful)
+            (!backup.missing.is_empty(), !stands_alone, is_doubtful)
         });
-        ranked.chunk_by(|one, other| one.series.number == other.series.number).map(<[_]>::to_vec).collect()
+        ranked
     }
 }
 

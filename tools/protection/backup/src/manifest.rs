@@ -86,6 +86,13 @@ pub struct SavedFile {
     pub chain: Vec<Export>,
 }
 
+/// The series that have a retention of their own, the latest first. Without a limit, a VM that is created anew every night would fill the share.
+pub(crate) fn last_guests(backups: &[Manifest]) -> Vec<usize> {
+    const MAX_GUESTS: usize = 5;
+    let mut seen = BTreeSet::new();
+    backups.iter().rev().map(|backup| backup.series.number).filter(|number| seen.insert(*number)).take(MAX_GUESTS).collect()
+}
+
 /// The owner, the group and the permissions.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct Rights {

@@ -3,9 +3,9 @@
 //! Invariants:
 //! - Only days that have a backup that can be restored count. An outage deletes nothing, and a wrong clock costs one day for each run.
 //! - The newest good backup of each disk stays, even after the disk has left the VM. So does the newest backup that lacks no file.
-//! - The backups of a guest do not expire because a later one with its path gets backups.
+//! - The backups of a guest do not expire because a later one with its path gets backups, unless it has had many successors.
 
-use super::manifest::{DAY_MS, Manifest};
+use super::manifest::{DAY_MS, Manifest, last_guests};
 use luna_client::images::vm::Role;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,7 +17,7 @@ const MAX_DISKS_PER_PATH: usize = 4;
 pub(crate) struct Retention {
     pub days: u32,
     pub keeps_departed_disks: bool,
-    /// Each guest that has had the path counts its own days.
+    /// Each of the last guests that have had the path counts its own days.
     pub keeps_former_guests: bool,
 }
 
@@ -30,13 +30,14 @@ impl Retention {
         is_held: impl Fn(&Manifest) -> bool,
     ) -> BTreeSet<&str> {
         let mut kept = Vec::new();
+        let guests = if self.keeps_former_guests { last_guests(backups) } else { Vec::new() };
         let mut days_by_guest = BTreeMap::<usize, BTreeSet<i64>>::new();
         let mut disks = BTreeSet::new();
         let mut disks_per_path = BTreeMap::<&str, usize>::new();
         let mut has_complete = false;
         for backup in backups.iter().rev() {
             let day = backup.time_ms.div_euclid(DAY_MS);
-            let days = days_by_guest.entry(if self.keeps_former_guests { backup.series.number } else { 0 }).or_default();
+            let days = days_by_guest.entry(guests.iter().position(|guest| *guest == backup.series.number).unwrap_or(0)).or_default();
             let is_recent = days.len() < self.days as usize || days.contains(&day);
             let unseen: Vec<_> = backup.files.iter().filter(|file| file.role == Role::Disk && !disks.contains(&file.id)).collect();
             let has_last_copy =
@@ -144,6 +145,13 @@ mod tests {
     fn a_blank_disk_does_not_stand_for_the_month_of_its_installation() {
         let installed = daily(44, |day, backup| backup.files[0].chain[0].bytes = if day == 29 { 1000 } else { 1 });
         assert_eq!(long_term_of(Period::Monthly, 2, installed[28..].to_vec(), None), [28, 29, 30, 35, 42, 43, 44]);
+        let mut beside_data = installed[28..].to_vec();
+        for backup in &mut beside_data {
+            let mut data = SavedFile { path: "data".into(), ..backup.files[0].clone() };
+            data.chain[0].bytes = if backup.time_ms / DAY_MS % 7 == 0 { 5000 } else { 0 };
+            backup.files.push(data);
+        }
+        assert_eq!(long_term_of(Period::Monthly, 2, beside_data, None), [28, 29, 30, 35, 42, 43, 44]);
         let filled_later = daily(66, |day, backup| backup.files[0].chain[0].bytes = if day == 57 { 1000 } else { 1 });
         let with_two_full_backups = [&filled_later[49..50], &filled_later[56..]].concat();
         assert_eq!(long_term_of(Period::Monthly, 2, with_two_full_backups, None), [56, 57, 58, 63, 64, 65, 66]);
@@ -172,6 +180,17 @@ mod tests {
     fn a_guest_keeps_its_backups_when_another_one_takes_its_path() {
         let all = daily(100, |day, backup| backup.series.number = usize::from(day >= 42));
         assert_eq!(long_term_of(Period::Monthly, 9, all, None), [28, 35, 36, 37, 38, 39, 40, 41, 56, 84, 91, 98, 99, 100]);
+        let much_later = daily(400, |day, backup| backup.series.number = usize::from(day >= 42));
+        assert_eq!(long_term_of(Period::Monthly, 2, much_later, None)[..2], [28, 35]);
+    }
+
+    #[test]
+    fn a_guest_that_is_created_anew_every_night_does_not_fill_the_share() {
+        let mut all = daily(100, |day, backup| backup.series.number = day as usize);
+        assert_eq!(THREE_DAYS.kept(&all, |_| true, |_| false).len(), 7);
+        all.truncate(59);
+        let monthly = BTreeSet::from_iter(Period::Monthly.kept(9, 3, &all, |_| true).iter().map(|backup| backup.time_ms / DAY_MS));
+        assert_eq!(Vec::from_iter(monthly), [30, 54, 55, 56, 57, 58]);
     }
 
     #[test]
