@@ -146,7 +146,7 @@ subtest 'the files that luna protect has saved go with the last disk' => sub {
     my %disks = map { $_ => $plugin->alloc_image('vms', $host, $_, 'raw', undef, 1024) } 310 .. 312;
     protect_guest($_, $disks{$_}) for sort keys %disks;
     ok(-e "$images/$_/$_.conf.luna-vm", "the files of guest $_ are saved") for sort keys %disks;
-    run("touch $images/310/.restored-310.conf $images/312/notes");
+    run("touch $images/310/.restored-310.conf $images/310/310.conf.fw $images/312/notes");
 
     $plugin->free_image('vms', $host, $disks{$_}, undef, 'raw') for 310, 312;
     $plugin->rename_volume($host, 'vms', $disks{311}, 313);
@@ -154,7 +154,7 @@ subtest 'the files that luna protect has saved go with the last disk' => sub {
     ok(!-e "$images/311", 'after a move to another guest');
     ok(-e "$images/312/312.conf", 'they stay beside any other file');
     run("$luna undelete $images/310/310.conf.tar >$dir/log && tar -xf $images/310/310.conf.tar -C $images/310");
-    ok(-e "$images/310/$_", "$_ can be undeleted") for qw(310.conf 310.conf.luna-vm .restored-310.conf);
+    ok(-e "$images/310/$_", "$_ can be undeleted") for qw(310.conf 310.conf.luna-vm 310.conf.fw .restored-310.conf);
 };
 
 # Sends a command to QEMU, and returns its reply.

@@ -3,7 +3,7 @@
 The volume of an SR has the label `sr-UUID`. Before the SR is complete and after its deletion, the label is `unused-UUID`, and a new SR
 may take the volume over.
 
-Invariant: a LUN that holds anything is formatted only on request, and never if it holds a Luna volume that can be mounted.
+Invariant: a LUN that holds anything is formatted only on request, and never if `luna status` finds a volume on it.
 """
 
 # XCP-ng 8.3 has Python 3.6, which lacks the newer forms of annotations.

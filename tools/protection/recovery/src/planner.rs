@@ -17,7 +17,7 @@ pub(crate) enum Rule {
 }
 
 /// The position of the guest to which a definition belongs.
-pub fn find_subject(definition: &Definition, guests: &[Guest]) -> Option<usize> {
+pub fn find_subject(definition: &Definition, guests: &[Guest], kind: Kind) -> Option<usize> {
     let Definition { identity, owner, disks, .. } = definition;
     let has_uuid = |guest: &Guest| identity.uuid.is_some() && guest.identity.uuid == identity.uuid;
     let has_disk = |guest: &Guest| disks.iter().any(|disk| !disk.is_shareable && guest.uses(&disk.path));
@@ -27,8 +27,10 @@ pub fn find_subject(definition: &Definition, guests: &[Guest]) -> Option<usize> 
         // qmrestore gives a second guest the same SMBIOS UUID.
         Platform::Proxmox => guest.identity.has_name_of(identity) && has_uuid(guest),
     };
-    let is_namesake =
-        |guest: &Guest| guest.identity.has_name_of(identity) && lacks_uuid(guest) && has_disk(guest) && owner.is_same(&guest.owner);
+    // The two sites share no images, and a container may get new MAC addresses for the network of the other one.
+    let has_host_name = |guest: &Guest| owner.is_container == guest.owner.is_container && !owner.names.is_disjoint(&guest.owner.names);
+    let has_owner = |guest: &Guest| owner.is_same(&guest.owner) || kind == Kind::Failover && has_host_name(guest);
+    let is_namesake = |guest: &Guest| guest.identity.has_name_of(identity) && lacks_uuid(guest) && has_disk(guest) && has_owner(guest);
     guests.iter().position(is_same).or_else(|| guests.iter().position(is_namesake))
 }
 
@@ -40,7 +42,7 @@ pub fn plan(facts: &Facts) -> Result<Plan, Refusal> {
 pub(crate) fn plan_without(facts: &Facts, removed_rule: Option<Rule>) -> Result<Plan, Refusal> {
     let request = facts.request;
     let definitions = if matches!(request.kind, Kind::Copy | Kind::View) { &[] } else { &facts.definitions[..] };
-    let subjects = definitions.iter().map(|definition| find_subject(definition, &facts.guests)).collect();
+    let subjects = definitions.iter().map(|definition| find_subject(definition, &facts.guests, request.kind)).collect();
     let planner = Planner { facts, request, definitions, subjects, removed_rule, plan: Plan::default() };
     planner.run().map_err(|cause| Refusal { kind: request.kind, cause })
 }

@@ -53,7 +53,7 @@ pub(super) fn adapt(
         definition.identity.uuid.clone_from(&new_uuid);
         definition.owner = Owner::default();
     }
-    let subject = find_subject(&definition, guests);
+    let subject = find_subject(&definition, guests, site.request.kind);
     let present = subject.map(|index| &guests[index]);
     let is_lost = |disk: &planner::Disk| {
         let is_further = definition.disks.iter().all(|own| own.path != disk.path) && copy.files.iter().all(|file| file.path != disk.path);
@@ -83,6 +83,7 @@ pub(super) fn adapt(
         let path = firewall_file(&site.host, &guest.id);
         definition.firewall = match saved.firmware.get(FIREWALL_SUFFIX) {
             Some(rules) => Some(presence_of(&path, rules)?),
+            None if path.exists() => Some(Presence::Uncopied),
             None if local.is_none() && uses_firewall(&guest.configuration) => Some(Presence::Uncopied),
             None => None,
         };

@@ -1,6 +1,7 @@
 //! Each row changes the facts of a plain restore, and names what must follow.
 
 use crate::*;
+use luna_client::vms::Owner;
 
 type Change = fn(&mut Facts);
 
@@ -247,4 +248,16 @@ fn no_two_sources_become_one_file() {
     const GUESSED: Change = |facts| facts.definitions[0].guessed_sources.push(("os".into(), "/vms/os".into()));
     const OTHER_STORAGE: Change = |facts| facts.definitions[0].guessed_sources.push(("os".into(), "/nas/os".into()));
     check(&[(&[GUESSED, GUESSED], PLAIN), (&[GUESSED, OTHER_STORAGE], "MergedDisks"), (&[GUESSED, OTHER_STORAGE, NO_REGISTER], PLAIN)]);
+}
+
+#[test]
+fn a_container_fails_back_with_a_new_mac_address() {
+    const CONTAINER: Change = |facts| {
+        let identity = Identity { name: "100".into(), platform: Platform::Proxmox, uuid: None };
+        let owner = |address: &str| Owner { names: ["wiki".into()].into(), addresses: [address.into()].into(), ..Owner::default() };
+        facts.guests[0] = Guest { identity: identity.clone(), owner: owner("A"), ..facts.guests[0].clone() };
+        facts.definitions[0] = Definition { identity, owner: owner("B"), firmware: Vec::new(), ..facts.definitions[0].clone() };
+    };
+    const OTHER_NAME: Change = |facts| facts.guests[0].owner.names = ["mail".into()].into();
+    check(&[(&[CONTAINER, FAILOVER], "Replace Replace"), (&[CONTAINER], "NameTaken"), (&[CONTAINER, FAILOVER, OTHER_NAME], "NameTaken")]);
 }

@@ -108,8 +108,8 @@ sub delete_snapshots {
     return;
 }
 
-# Removes the directory of a guest if only Luna's own files are left in it: the copy of its configuration, the list of its files, and what
-# a restore has set aside.
+# Removes the directory of a guest if only Luna's own files are left in it: the copies of its configuration and its firewall
+# rules, the list of its files, and what a restore has set aside.
 sub remove_saved_configuration {
     my ($dir, $retains) = @_;
 
@@ -117,7 +117,7 @@ sub remove_saved_configuration {
     opendir(my $handle, $dir) or return;
     my @left = grep { !m/^\.\.?\z/ } readdir($handle);
     closedir($handle);
-    my @own = grep { -f } map { "$dir/$_" } $name, "$name.luna-vm", ".restored-$name";
+    my @own = grep { -f } map { "$dir/$_" } $name, "$name.luna-vm", "$name.fw", ".restored-$name";
     return if !@own || @own != @left;
     retain_as_archive("$dir/$name.tar", @own) if $retains;
     for my $path (@own) {
