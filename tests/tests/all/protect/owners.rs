@@ -48,6 +48,8 @@ fn no_recovery_replaces_the_container_that_has_got_the_id() -> Result {
             let output = host.run(&format!("backup restore SHARE {name} {options}"))?;
             ensure!(output.code == 1 && output.err.contains(refusal) && fs::read(lab.path(IMAGE))? == content, "{kind:?}: {output:?}");
         }
+        let output = host.run("backup restore SHARE vm-105-disk-0.raw --replace")?;
+        ensure!(output.err.contains("belongs to another VM") && fs::read(lab.path(IMAGE))? == content, "one disk, {kind:?}: {output:?}");
     }
     lab.finish()
 }
@@ -64,6 +66,9 @@ fn a_container_stays_the_same_through_a_restore_and_a_rename() -> Result {
     host.write("etc/pve/lxc/105.conf", "hostname: docs\nrootfs: vms:105/vm-105-disk-0.raw\n")?;
     scribble(&lab.path(IMAGE), 0, 4096, 1)?;
     host.run("backup restore SHARE 105 --at 1 --replace --register")?.ok("the second restore")?;
+    ensure!(fs::read(lab.path(IMAGE))? == content);
+    scribble(&lab.path(IMAGE), 0, 4096, 2)?;
+    host.run("backup restore SHARE vm-105-disk-0.raw --at 1 --replace")?.ok("the restore of one disk")?;
     ensure!(fs::read(lab.path(IMAGE))? == content);
     lab.finish()
 }
@@ -93,6 +98,7 @@ fn each_name_selects_the_copies_of_its_own_guest() -> Result {
         ensure!(lab.run(&format!("{} --at {at}", command.replace("NAME", "shop")))?.code == 1, "{command}");
         ensure!(lab.ok(&format!("{} --at {at}", command.replace("NAME", "105")))?.err.contains("earlier guest (payroll)"), "{command}");
     }
+    lab.fails("backup prune SHARE payroll", "is an earlier guest of images/105")?;
     lab.fails("replica prune REMOTE/replica payroll --before now", "there is no replica")?;
     host.run_by(&[&previous.to_string_lossy()], "backup verify SHARE")?.ok("the earlier release")?;
     lab.finish()

@@ -16,6 +16,7 @@ use luna_client::failure::one_line;
 use luna_client::images::vm::Role;
 use luna_client::jobs::JobStore;
 use luna_client::kubernetes::Location;
+use luna_client::manual::page;
 use luna_client::snapshots::attribute::volume_of;
 use luna_client::vms::Description;
 use luna_client::vms::selection::{Candidate, Reach, Reading, VmSelector};
@@ -214,7 +215,17 @@ impl Selector<'_> {
         match (selected.reading, chosen.first()) {
             (Reading::Directory | Reading::Path, _) => *sets = chosen,
             (Reading::Name, _) if word.is_absolute() => self.keep_absolute_path(sets, word, purpose)?,
-            (Reading::Name, None) if purpose == Purpose::Prune => sets.clear(),
+            (Reading::Name, None) if purpose == Purpose::Prune => {
+                if let Some(set) = sets.iter().find(|set| !set.series_called(&word.to_string_lossy()).is_empty()) {
+                    bail!(
+                        "{} is an earlier guest of {}, and cannot be pruned by itself; see 'Reused IDs and names' in {}",
+                        escaped(word),
+                        escaped(&set.source),
+                        page("reference/protection.md")
+                    );
+                }
+                sets.clear();
+            }
             (Reading::Name, None) => keep_named_file(sets, word, purpose)?,
             (Reading::Name, Some(set)) if purpose == Purpose::Prune => {
                 bail!("'luna backup prune' takes a VM only by its path; specify {}", paste::path(&Path::new(".").join(&set.source)))

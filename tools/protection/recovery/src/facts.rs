@@ -115,6 +115,8 @@ pub struct File {
     pub overlays: Vec<Overlay>,
     /// Its backing file, if the copy lacks that, and it has been modified since.
     pub modified_base: Option<PathBuf>,
+    /// What is there now is another image, and a disk of another guest than that of the copy.
+    pub is_of_successor: bool,
 }
 
 /// A name in the header of a restored image that would not lead to a restored file.
@@ -225,7 +227,8 @@ impl Guest {
         self.is_here || !self.other_hosts.is_empty() || self.running_on.is_some()
     }
 
-    pub(crate) fn writes(&self, path: &Path) -> bool {
+    /// Whether the image is the top layer of one of its disks.
+    pub fn writes(&self, path: &Path) -> bool {
         self.disks.iter().any(|disk| disk.path == path)
     }
 

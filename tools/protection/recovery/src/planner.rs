@@ -237,8 +237,8 @@ impl<'a> Planner<'a> {
     }
 
     fn require_no_other_writer(&mut self, file: &File, disk: Option<&Disk>, is_still_used: bool) -> Result<(), Cause> {
-        // Without a definition, the administrator has asked for these very files.
-        let is_named = self.facts.definitions.is_empty();
+        // Without a definition, the administrator has asked for these very files, unless a later guest has got their paths.
+        let is_named = self.facts.definitions.is_empty() && !file.is_of_successor;
         let comes_for_all = self.request.kind == Kind::Failover && disk.is_some_and(|disk| disk.is_shareable);
         let is_allowed = is_named || comes_for_all || self.request.overrides.overwrites_shared || !self.applies(Rule::DisksOfOthers);
         let writer = self.bystanders().find(|guest| guest.writes(&file.path)).filter(|_| !is_allowed);

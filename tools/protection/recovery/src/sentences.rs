@@ -168,7 +168,9 @@ impl Refusal {
             (Cause::DiskTaken { is_still_used: true, .. } | Cause::OnlySharedDisks { .. }, _) => {
                 "set it back for all of them with --overwrite-shared, or leave it as it is with --keep-shared".into()
             }
-            (Cause::DiskTaken { .. }, _) => format!("detach it from that guest first, or add --overwrite-shared{or_new_vm}"),
+            (Cause::DiskTaken { .. }, _) => {
+                format!("detach it from that guest first{or_new_vm}; --overwrite-shared would replace that guest's data")
+            }
             (Cause::Overlay { .. } | Cause::ReadByOther { .. }, Kind::ImageRollback) => {
                 "roll back the whole VM with 'luna vm rollback', or add --ignore-overlays".into()
             }

@@ -77,7 +77,7 @@ impl Choice {
         let set = earlier.unwrap_or_else(|| set.clone());
         let backup = choose(&set, at)?.clone();
         if set.is_of_former_guest(&backup) || !backup.series.owner.is_same(&owner) {
-            let guest = backup.guest_name().map(|name| format!(" ({name})")).unwrap_or_default();
+            let guest = backup.series.owner.names.last().map(|name| format!(" ({name})")).unwrap_or_default();
             progress::warn(format!("the backup {} is of an earlier guest{guest} than the last one at {}", backup.name, set.source));
         }
         Ok(Self { set, backup })

@@ -5,13 +5,13 @@ use super::copy::{CopiedFile, SavedGuest, VmCopy};
 use super::site::{KnownGuest, Site};
 use crate::host::{changed, modified, unix_ms};
 use anyhow::Result;
-use luna_client::images::vm::resolve_reference;
+use luna_client::images::vm::{FileId, resolve_reference};
 use luna_client::images::{Format, HEAD_BYTES, backing_file, references_in};
 use luna_client::jobs::JobStore;
 use luna_client::snapshots::names::dir_of;
 use luna_client::snapshots::users::{other_hosts, wait_until_unused};
 use luna_client::vms::Owner;
-use luna_recovery::{Action, Facts, File, Kind, Plan, Presence, Request, Role};
+use luna_recovery::{Action, Facts, File, Guest, Kind, Plan, Presence, Request, Role};
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
@@ -54,6 +54,13 @@ fn modified_base(site: &Site, copy: &VmCopy<'_>, index: usize, known: &[Rc<Known
     (!is_copied && modified(&base)? > time).then_some(base)
 }
 
+/// An image that has only moved to another guest is still the one of the copy.
+fn is_of_successor(image: &Path, owner: &Owner, guests: &[Guest]) -> bool {
+    let is_original = FileId::of(image).is_ok_and(|present| owner.images.iter().any(|(_, id)| *id == present));
+    let mut writers = guests.iter().filter(|guest| guest.writes(image)).peekable();
+    !is_original && writers.peek().is_some() && writers.all(|guest| !owner.is_same(&guest.owner))
+}
+
 impl Recovery {
     /// Fails with a [`luna_recovery::Refusal`] if the recovery would go wrong.
     pub fn plan(site: &Rc<Site>, copy: &VmCopy<'_>) -> Result<Self> {
@@ -62,6 +69,10 @@ impl Recovery {
         let is_only_copied = matches!(request.kind, Kind::Copy | Kind::View) && !request.replaces;
         let known = if is_only_copied { Vec::new() } else { site.guests()? };
         let paths: BTreeSet<&Path> = copy.files.iter().map(|file| file.path.as_path()).collect();
+        // A template that stays as it is can have thousands of clones.
+        let at_stake = copy.files.iter().filter(|file| file.role == Role::Own || file.presence == Presence::Different);
+        let at_stake = at_stake.map(|file| file.path.as_path()).collect();
+        let guests: Vec<Guest> = known.iter().map(|guest| site.facts_of(guest, &at_stake)).collect();
         let describe = |(index, file): (usize, &CopiedFile)| {
             let role = role_of(file, &saved);
             let is_registered = request.kind == Kind::Registration && role == Role::Own;
@@ -69,11 +80,9 @@ impl Recovery {
             let mut overlays = if may_change { site.overlays_of(&file.path, &known) } else { Vec::new() };
             overlays.retain(|overlay| !paths.contains(overlay.path.as_path()));
             let modified_base = modified_base(site, copy, index, &known);
-            File { path: file.path.clone(), role, presence: file.presence, overlays, modified_base }
+            let is_of_successor = file.presence == Presence::Different && is_of_successor(&file.path, copy.owner, &guests);
+            File { path: file.path.clone(), role, presence: file.presence, overlays, modified_base, is_of_successor }
         };
-        // A template that stays as it is can have thousands of clones.
-        let at_stake = copy.files.iter().filter(|file| file.role == Role::Own || file.presence == Presence::Different);
-        let at_stake = at_stake.map(|file| file.path.as_path()).collect();
         let mut facts = Facts {
             request,
             was_begun: copy.was_begun,
@@ -81,7 +90,7 @@ impl Recovery {
             files: copy.files.iter().enumerate().map(describe).collect(),
             references: copy.stray_references(site.volume.as_ref(), &saved)?,
             definitions: Vec::new(),
-            guests: known.iter().map(|guest| site.facts_of(guest, &at_stake)).collect(),
+            guests,
         };
         let mut definitions = Vec::new();
         for guest in saved {

@@ -277,7 +277,7 @@ impl Site {
                 role: *role,
                 presence: presence(present, image),
                 overlays: above.map(overlay).collect(),
-                modified_base: None,
+                ..File::default()
             }
         };
         let stray = |(path, (image, _)): (&PathBuf, &(Image, Role))| {
