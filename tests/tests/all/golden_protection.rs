@@ -267,16 +267,20 @@ impl Day<'_> {
 
     fn restore_long_term_backups(&self) -> Result {
         let expected = stored("vault.json")?;
-        let keys = ["backup", "time_ms", "full", "held", "retained_as", "error"];
-        let expect_unchanged = || {
+        let expect_unchanged = |keys: &[&str]| {
             let listed = self.json("backup list vault", 0)?;
-            ensure!(columns(&listed, &keys) == columns(&expected, &keys), "the vault has changed: {listed}");
-            Ok(())
+            ensure!(columns(&listed, keys) == columns(&expected, keys), "the vault has changed: {listed}");
+            Ok(listed)
         };
-        expect_unchanged()?;
+        expect_unchanged(&["backup", "time_ms", "full", "held", "retained_as", "error"])?;
         self.json("backup verify vault", 0)?;
         self.json("backup prune vault", 0)?;
-        expect_unchanged()?;
+        // The last full backup of a period now stands for it too, beside the first one that the earlier release has kept.
+        let pruned = expect_unchanged(&["backup", "time_ms", "full", "held", "error"])?;
+        for (before, after) in items(&expected).zip(items(&pruned)) {
+            let is_kept = |period| items(&after["retained_as"]).any(|kept| kept == period);
+            ensure!(items(&before["retained_as"]).all(is_kept), "{after} has lost a period of {}", before["retained_as"]);
+        }
         for backup in items(&expected).filter(|backup| backup["retained_as"][0].is_string()) {
             let date = date_of(backup)?;
             let name = backup["backup"].as_str().context("no name")?;
@@ -295,8 +299,9 @@ impl Day<'_> {
             "20260110 yearly",
             "20260410 monthly",
             "20260504 monthly",
-            "20260525 weekly",
+            "20260525 weekly monthly",
             "20260601 weekly monthly",
+            "20260603 weekly monthly yearly",
             "20270104 weekly monthly yearly",
             "20270105",
             "20270106",

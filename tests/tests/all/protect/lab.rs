@@ -85,6 +85,15 @@ impl Lab {
         self.cluster.command(self.command(line).env("PATH", format!("{}:{}", text(&self.cluster.dir), std::env::var("PATH")?)))
     }
 
+    /// Kills the command as soon as it has given a file this name. Unlike SIGKILL, the signal lets that call finish. Luna does not catch it.
+    pub(crate) fn run_until_renamed_to(&self, line: &str, path: &Path) -> Result<Output> {
+        let luna = self.command(line);
+        let mut strace = Command::new("strace");
+        strace.args(["-f", "-o", "/dev/null", "-e", "trace=/^rename", "-e", "inject=/^rename:signal=TRAP", "-P"]).arg(path);
+        strace.arg(luna.get_program()).args(luna.get_args()).envs(luna.get_envs().filter_map(|(name, value)| Some((name, value?))));
+        self.cluster.command(strace.current_dir(&self.cluster.dir))
+    }
+
     pub(crate) fn run(&self, line: &str) -> Result<Output> {
         let mut command = self.command(line);
         let mut output = self.cluster.command(&mut command)?;

@@ -144,7 +144,7 @@ impl History {
         fs::remove_file(lab.path(&disks[0]))?;
         scribble(&lab.path(&disks[1]), 0, DISK_BYTES, self.rng.u64(..))?;
         let restore = format!("backup restore SHARE VOLUME/images/{id} --replace");
-        let killed = lab.run_with_qemu_img_hook(&restore, r#"case "$*" in convert*second.raw*) kill -KILL $PPID; exit 1;; esac"#)?;
+        let killed = lab.run_until_renamed_to(&restore, &lab.path(&disks[0]))?;
         ensure!(killed.code != 0 && lab.path(&disks[0]).exists(), "the restore was not interrupted halfway: {killed:?}");
         lab.fails(&format!("protect VOLUME/images/{id} --now"), "its restore has not finished")?;
         lab.ok(&restore)?;
