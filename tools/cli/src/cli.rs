@@ -142,7 +142,7 @@ pub enum Command {
     /// Corrupt one structure of a volume, to test that fsck finds and repairs it
     #[command(hide = true)]
     Wreck(cmd::wreck::WreckArgs),
-    /// Print the type, label and UUID of a volume as udev properties
+    /// Print the type, label and UUID of a volume as udev properties, and switch a loop device on a Luna file to direct I/O
     #[command(hide = true)]
     Udev {
         /// The device
