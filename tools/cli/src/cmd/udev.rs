@@ -36,7 +36,7 @@ fn use_direct_io_on_luna(path: &Path) -> Result<()> {
     // Closing a writable handle would make udev run this again.
     let Ok(device) = File::options().read(true).custom_flags(libc::O_NONBLOCK).open(path) else { return Ok(()) };
     let Some(backing) = loop_device::buffered_backing(&device) else { return Ok(()) };
-    if mounts::table()?.iter().any(|mount| mounts::parse_number(&mount.device) == Some(backing) && mount.is_luna()) {
+    if mounts::all_luna()?.iter().any(|mount| mounts::parse_number(&mount.device) == Some(backing)) {
         loop_device::enable_direct_io(&device).context("cannot switch it to direct I/O")?;
     }
     Ok(())
