@@ -81,7 +81,10 @@ impl FileIo {
             return None;
         }
         inode.note_write(self.volume.now_ns());
-        let size_if_allowed = || loaded_size().filter(|_| self.unbuffered_reasons.load(Ordering::Acquire) == 0);
+        let size_if_allowed = || {
+            let size = loaded_size();
+            if self.unbuffered_reasons.load(Ordering::Acquire) == 0 { size } else { None }
+        };
         let put = self.put_and_record(inode, (pos, place), data, size_if_allowed)?;
         Some((access, put))
     }

@@ -2,7 +2,7 @@
 //!
 //! A database fills its log in ascending order, and flushes after each write. On a thin-provisioned image or after a snapshot, each commit would
 //! wait for its data and then for the journal. So such a write is padded with the present content of the blocks that follow it (`partial.rs`).
-//! There is no background job and no state: a log is a durable write at the end of a series of blocks that the image owns.
+//! There is no background job, and no log is tracked: a log is a durable write at the end of a series of blocks that the image owns.
 //!
 //! Invariants:
 //! - Preparing changes no byte that anybody can read. The padding is read and written under the exclusive lock of its blocks, so other writes
@@ -52,7 +52,8 @@ impl FileIo {
     /// If `write` continues a log, locks the next stretch and adds it to `runs`, which map the write. Never blocks.
     pub(super) fn add_stretch_of_log(&self, inode: &OpenInode, write: &mut AllocatingWrite, runs: &mut Vec<Run>) {
         let request = &write.request;
-        let is_commit = request.writes_through || request.sync && request.direct;
+        let is_direct_sync = request.sync && request.direct;
+        let is_commit = request.writes_through || is_direct_sync;
         let has_failed = inode.allocating_writes.has_failed_stretch.load(Ordering::Relaxed);
         if !is_commit || request.is_attached || has_failed || runs.last().is_none_or(is_written) {
             return;

@@ -76,11 +76,12 @@ pub(super) fn may_be_buffered(request: &WriteRequest) -> bool {
 /// Where in the append buffer such a write could go. `size` is that of the inode, and `buffer_end` is 0 if the buffer is closed.
 pub(super) fn place_in_buffer(request: &WriteRequest, size: u64, buffer_end: u64) -> Option<Place> {
     let has_open_tail = buffer_end > 0 && buffer_end >= size;
+    let is_in_open_tail = has_open_tail && request.offset < buffer_end;
     if request.append {
         Some(Place::End)
     } else if request.has_whole_blocks() && request.end() <= size {
         Some(Place::Holes)
-    } else if request.offset == size.max(buffer_end) || has_open_tail && request.offset < buffer_end {
+    } else if request.offset == size.max(buffer_end) || is_in_open_tail {
         Some(Place::Tail)
     } else {
         None

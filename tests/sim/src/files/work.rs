@@ -155,7 +155,11 @@ pub(crate) fn streams(rng: &mut Rng, file: Ino) -> Vec<Work> {
     if is_log {
         calls.extend((0..rng.usize(5..CELLS / 8)).flat_map(|n| [block(n), Call::Fsync]));
     } else {
-        calls.extend((0..CELLS / 8).filter(|_| rng.u8(0..4) > 0).map(block));
+        for n in 0..CELLS / 8 {
+            if rng.u8(0..4) > 0 {
+                calls.push(block(n));
+            }
+        }
         calls.push(if rng.bool() { Call::Fsync } else { Call::Pause(rng.u64(1..200)) });
     }
     let mut others = Vec::new();

@@ -29,7 +29,8 @@ pub fn find_subject(definition: &Definition, guests: &[Guest], kind: Kind) -> Op
     };
     // The two sites share no images, and a container may get new MAC addresses for the network of the other one.
     let has_host_name = |guest: &Guest| owner.is_container == guest.owner.is_container && !owner.names.is_disjoint(&guest.owner.names);
-    let has_owner = |guest: &Guest| owner.is_same(&guest.owner) || kind == Kind::Failover && has_host_name(guest);
+    let is_at_other_site = |guest: &Guest| kind == Kind::Failover && has_host_name(guest);
+    let has_owner = |guest: &Guest| owner.is_same(&guest.owner) || is_at_other_site(guest);
     let is_namesake = |guest: &Guest| guest.identity.has_name_of(identity) && lacks_uuid(guest) && has_disk(guest) && has_owner(guest);
     guests.iter().position(is_same).or_else(|| guests.iter().position(is_namesake))
 }
