@@ -90,6 +90,8 @@ pub enum Command {
     Label(String),
     /// Ends the note about the failed host with this name. Reply: [`Forgotten`](crate::reply::Forgotten).
     Forget(String),
+    /// Stops expecting the paths to the LUNs that this host no longer has. The reply is empty. Since release 0.7.0.
+    ForgetPaths,
     /// Records the [`HaEvent`](crate::ha::HaEvent) with this number, about this VM or host. The reply is empty. Since release 0.5.0.
     HaEvent(u64, String),
     /// Names the one thread whose requests do not count as waiting for a silent host. The reply is empty. Since release 0.5.0.
@@ -285,6 +287,7 @@ impl fmt::Display for Command {
             Self::Forget(host) => write!(f, "forget {host}"),
             Self::HaEvent(number, subject) => write!(f, "ha-event {number}:{}", hex(subject.as_bytes())),
             Self::Unattended(thread) => write!(f, "unattended {thread}"),
+            Self::ForgetPaths => f.write_str("forget-paths"),
             Self::ForbidDiscards => f.write_str("forbid-discards"),
             Self::Trim { group, segment } => write!(f, "trim {group} {segment}"),
             Self::Defrag { ino, offset } => write!(f, "defrag {ino} {offset}"),
@@ -393,6 +396,7 @@ impl FromStr for Command {
                 .and_then(|(number, hex)| Some(Self::HaEvent(number.parse().ok()?, String::from_utf8(parse_hex(hex)?).ok()?)))
                 .ok_or_else(|| ParseError::UnknownCommand(line.into()))?,
             ("unattended", Some(thread)) => Self::Unattended(thread.parse().map_err(|_| ParseError::UnknownCommand(line.into()))?),
+            ("forget-paths", None) => Self::ForgetPaths,
             ("forbid-discards", None) => Self::ForbidDiscards,
             ("trim", Some(place)) => {
                 let numbers: Vec<u64> = place.split(' ').filter_map(|word| word.parse().ok()).collect();
@@ -533,6 +537,7 @@ mod tests {
             (Command::Label("my vms".into()), "label my vms"),
             (Command::Label(String::new()), "label "),
             (Command::Forget("kvm2".into()), "forget kvm2"),
+            (Command::ForgetPaths, "forget-paths"),
             (Command::ForbidDiscards, "forbid-discards"),
             (Command::Trim { group: 4, segment: 9 }, "trim 4 9"),
             (Command::Defrag { ino: 7, offset: 1 << 20 }, "defrag 7 1048576"),

@@ -70,6 +70,9 @@ pub struct Status {
     pub lost: Vec<LostHost>,
     /// The LUNs that do not answer this host.
     pub silent_luns: Vec<SilentLun>,
+    /// The LUNs to which this host has fewer working paths than it should.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub lacking_paths: Vec<LackingPaths>,
     /// The LUNs without space for a write of some host.
     pub full_luns: Vec<String>,
     /// The membership records say that the storage below a LUN is full.
@@ -272,6 +275,29 @@ pub struct LunPath {
     pub name: String,
     /// Why it is not used. `None` if it is up.
     pub failure: Option<String>,
+}
+
+/// A LUN with paths that have failed, or that this host has had and no longer has.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[serde(default)]
+pub struct LackingPaths {
+    /// Its address on this host.
+    pub lun: String,
+    /// The number of paths that are up.
+    pub working: usize,
+    /// The number of paths that the kernel has, or the most that have ever been up together.
+    pub expected: usize,
+    /// The names of the paths that the kernel has, but cannot use.
+    pub failed: Vec<String>,
+    /// For how long paths have been lacking without a break.
+    pub ms: u64,
+}
+
+impl LackingPaths {
+    /// The number of paths that the kernel no longer has. It does not try to reconnect them.
+    pub fn missing(&self) -> usize {
+        self.expected.saturating_sub(self.working + self.failed.len())
+    }
 }
 
 /// The time for which a host may use the LUN.

@@ -44,7 +44,7 @@ tests:
           - exp_labels: {severity: critical, instance: a, volume: vms}
             exp_annotations:
               summary: a has stopped using the volume vms
-              description: "VMs on this host that use the volume get I/O errors. Run 'luna status' on the host for the recommended action."
+              description: "VMs on this host that use the volume get I/O errors, or the volume is not mounted. Run 'luna status' on the host for the recommended action."
       - eval_time: 20m
         alertname: LunaNoMetrics
         exp_alerts:

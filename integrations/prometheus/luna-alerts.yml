@@ -7,7 +7,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} has stopped using the volume {{ $labels.volume }}"
-          description: "VMs on this host that use the volume get I/O errors. Run 'luna status' on the host for the recommended action."
+          description: "VMs on this host that use the volume get I/O errors, or the volume is not mounted. Run 'luna status' on the host for the recommended action."
       - alert: LunaNoMetrics
         # Fires for one day. Silence it after a planned unmount.
         expr: last_over_time(luna_health[1d]) unless luna_health

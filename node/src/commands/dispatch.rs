@@ -66,6 +66,7 @@ fn execute(mount: &Arc<MountState>, line: &str, client: &UnixStream) -> String {
             mount.fs().inspect(|fs| fs.unattended_thread.store(thread.get(), Ordering::Relaxed));
             reply::success(json!({}))
         }
+        Command::ForgetPaths => reply::line(mount.activity.path_watch.forget().map(|()| json!({}))),
         Command::ForbidDiscards => reply::line(crate::commands::label::forbid_discards(mount).map(|()| json!({}))),
         Command::Trim { group, segment } => reply::line(trim(mount, group, segment)),
         Command::Defrag { ino, offset } => {

@@ -152,6 +152,7 @@ pub(super) fn status(mount: &MountState) -> Status {
         conflicts: mount.activity.conflicts(),
         lost,
         silent_luns: silent_luns(mount),
+        lacking_paths: mount.activity.path_watch.lacking(std::time::Instant::now()),
         full_luns: all_full_luns(mount),
         unwritten_bytes: mount.fs().map_or(0, |fs| fs.unwritten_bytes()),
         discard: Some(mount.volume().map_or_else(|| mount.options.discards(sb), |volume| volume.discards())),

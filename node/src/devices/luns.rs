@@ -308,7 +308,7 @@ impl HeldLuns {
     }
 
     /// Those that the volume uses.
-    fn in_use(&self) -> Vec<Arc<HeldLun>> {
+    pub(crate) fn in_use(&self) -> Vec<Arc<HeldLun>> {
         self.all().into_iter().filter(|lun| !lun.is_left.load(Ordering::Relaxed)).collect()
     }
 

@@ -9,6 +9,7 @@ use crate::reports::history::{Watch, tell};
 use crate::state::MountState;
 use crate::state::activity::{Conflict, Devices, PathReport, Report, Shortage, VERSION, unix_ms};
 use crate::state::health::{full_luns, has_waiting_data};
+use crate::state::path_watch::{self, Sample};
 use luna_cluster::Input;
 use luna_format::cluster::EVENT_TWO_WRITERS;
 use luna_format::{Incarnation, Slot};
@@ -86,15 +87,24 @@ pub(crate) fn run(mount: &MountState) {
     }
 }
 
+/// Also shows the paths to the watch.
 fn devices(mount: &MountState) -> Devices {
+    let in_use = mount.luns.in_use();
     let mut paths = Vec::new();
+    let mut samples = Vec::new();
     for lun in 0..luna_format::map::MAX_LUNS {
         if let Some(held) = mount.luns.get(lun)
             && let LunSpec::Path(device) = &held.spec
         {
-            paths.extend(path_state::of_device(device).into_iter().map(|path| PathReport { lun, name: path.name, failure: path.failure }));
+            let states = path_state::of_device(device);
+            paths.extend(states.iter().map(|path| PathReport { lun, name: path.name.clone(), failure: path.failure.clone() }));
+            if in_use.iter().any(|used| used.id == held.id) {
+                let file = path_watch::file_for(&mount.options.name, &mount.volume_id, &held.id);
+                samples.push(Sample { lun: held.spec.to_string(), file, paths: states });
+            }
         }
     }
+    mount.activity.path_watch.observe(&samples, Instant::now());
     Devices { attached: mount.disks.all().into_iter().map(|(ino, _)| ino).collect(), paths }
 }
 

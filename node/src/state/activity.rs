@@ -155,6 +155,7 @@ pub(crate) struct Activity {
     pub(crate) deleted_here: Mutex<Vec<DeletedDisk>>,
     pub(crate) conflicts: Mutex<Vec<Conflict>>,
     pub(crate) bypass_shares: super::bypass_shares::BypassShares,
+    pub(crate) path_watch: super::path_watch::PathWatch,
 }
 
 /// Milliseconds since 1970.

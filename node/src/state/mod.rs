@@ -12,6 +12,7 @@ pub(crate) mod health;
 pub(crate) mod inquiries;
 pub(crate) mod known_label;
 pub(crate) mod lun_migration;
+pub(crate) mod path_watch;
 pub(crate) mod restarts;
 pub(crate) mod resumption;
 

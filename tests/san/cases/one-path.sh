@@ -11,6 +11,9 @@ is "doctor names the path" "bad +paths: .*1 of 2 paths are up; failed: (sd|nvme)
 sleep 5
 is "the other host learns of the failed path" '"failure":"[a-zA-Z_-]+","lun":0,"name":"(sd|nvme)' luna status --json /mnt/h1
 is "and of the working ones" '("failure":null.*){3}' luna status --json /mnt/h1
+sleep 30
+is "a lasting failure is a problem" "^DEGRADED.*only 1 of 2 paths" luna status /mnt/h2
+is "  of that host alone" "^OK" luna status /mnt/h1
 is "the host is a member" "state +member" luna status /mnt/h2
 is "its files are there" "before" get /mnt/h2/f
 exit $failed

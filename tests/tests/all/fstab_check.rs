@@ -39,6 +39,35 @@ fn only_a_line_that_would_mount_the_volume_passes() -> Result {
 }
 
 #[test]
+fn a_volume_of_fstab_that_is_not_mounted_is_a_problem() -> Result {
+    let cluster = Cluster::with("not-mounted", Setup { hosts: 1, bytes: 1 << 30, slots: 4, ..Setup::default() })?;
+    let dir = cluster.dir.join("absent").display().to_string();
+    let table = cluster.dir.join("fstab");
+    let luna = |words: &[&str]| -> Result<(Option<i32>, String)> {
+        let output = Command::new(luna_bin()).args(words).env("LIBMOUNT_FSTAB", &table).output()?;
+        Ok((output.status.code(), String::from_utf8([output.stdout, output.stderr].concat())?))
+    };
+    let mounted = format!("{} {} luna _netdev", cluster.lun(), cluster.hosts[0].dir.display());
+    std::fs::write(&table, format!("{mounted}\nLABEL=away {dir} luna _netdev\nLABEL=spare /spare luna noauto\n"))?;
+    for (words, code, text) in [
+        (&["status", &dir][..], 1, format!("STOPPED: away, not mounted\nwhy       LABEL=away is not mounted on {dir};")),
+        (&["status", &dir, "--json"], 1, "\"not-mounted\"".into()),
+        (&["status", &dir, "--metrics"], 0, "luna_health{volume=\"away\"} 3".into()),
+        (&["status"], 0, format!("otherwise run: mount {dir}")),
+        (&["status", "--json"], 0, "\"not-mounted\"".into()),
+        (&["doctor", &dir], 1, format!("bad   not-mounted: {dir}: ")),
+        (&["doctor", &dir], 1, "Action: restore the connection to the LUN; if the line is wrong".into()),
+    ] {
+        let (found_code, said) = luna(words)?;
+        ensure!(found_code == Some(code) && said.contains(&text), "{words:?}: {found_code:?}, {said}");
+        ensure!(said.matches("is not mounted on").count() <= 1, "{words:?} reports a mounted volume, or one with noauto: {said}");
+    }
+    let (code, said) = luna(&["status", &cluster.hosts[0].dir.display().to_string()])?;
+    ensure!(code == Some(0) && said.starts_with("OK"), "{said}");
+    cluster.finish()
+}
+
+#[test]
 fn thousands_of_lines_are_checked_in_little_memory() -> Result {
     const LINES: usize = 3000;
     let dir = tempfile::tempdir()?;

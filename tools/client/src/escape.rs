@@ -38,6 +38,26 @@ pub fn lossy_optional_path<S: Serializer>(path: &Option<PathBuf>, serializer: S)
     path.as_deref().map(Path::to_string_lossy).serialize(serializer)
 }
 
+/// Decodes the octal escapes of the mount table and of fstab, such as `\040` for a space.
+pub fn unescape(field: &[u8]) -> Vec<u8> {
+    let mut out = Vec::with_capacity(field.len());
+    let mut i = 0;
+    while i < field.len() {
+        let octal = field.get(i + 1..i + 4).filter(|d| field[i] == b'\\' && d.iter().all(|c| (b'0'..=b'7').contains(c)));
+        match octal {
+            Some(d) => {
+                out.push(d.iter().fold(0u8, |n, c| n.wrapping_mul(8).wrapping_add(c - b'0')));
+                i += 4;
+            }
+            None => {
+                out.push(field[i]);
+                i += 1;
+            }
+        }
+    }
+    out
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -1,6 +1,6 @@
 //! The lines of `/etc/fstab` that mount Luna volumes.
 
-use crate::mounts;
+use crate::escape::unescape;
 use anyhow::{Context, Result, ensure};
 use std::{
     ffi::OsString,
@@ -19,7 +19,20 @@ pub struct FstabEntry {
     pub options: OsString,
 }
 
+/// The option that leaves a mount to `luna-wait@.service`.
+pub const WAIT_OPTION: &str = "x-luna.wait";
+
 impl FstabEntry {
+    /// Whether the line has this option, with or without a value.
+    pub fn has_option(&self, name: &str) -> bool {
+        self.options.to_string_lossy().split(',').any(|option| option.split('=').next() == Some(name))
+    }
+
+    /// Whether the boot mounts the volume. An automount waits for the first access instead.
+    pub fn mounts_at_boot(&self) -> bool {
+        self.has_option(WAIT_OPTION) || !(self.has_option("noauto") || self.has_option("x-systemd.automount"))
+    }
+
     /// Whether `source` is the source of this line, as it stands there or as mount(8) resolves it.
     pub fn has_source(&self, source: &str) -> bool {
         let Some(own) = self.source.to_str() else { return false };
@@ -42,7 +55,7 @@ pub fn mount_points() -> Result<Vec<PathBuf>> {
     let mount_point = |line: &[u8]| {
         let mut words = line.split(u8::is_ascii_whitespace).filter(|word| !word.is_empty());
         words.next().filter(|source| !source.starts_with(b"#"))?;
-        Some(PathBuf::from(OsString::from_vec(mounts::unescape(words.next()?))))
+        Some(PathBuf::from(OsString::from_vec(unescape(words.next()?))))
     };
     Ok(read_text()?.split(|byte| *byte == b'\n').filter_map(mount_point).collect())
 }
@@ -77,7 +90,7 @@ pub fn read_text() -> Result<Vec<u8>> {
 pub fn parse(text: &[u8]) -> Vec<FstabEntry> {
     let parse_line = |line: &[u8]| {
         let words = line.split(u8::is_ascii_whitespace).filter(|word| !word.is_empty());
-        let mut fields = words.map(mounts::unescape);
+        let mut fields = words.map(unescape);
         let mut source = fields.next().filter(|source| !source.starts_with(b"#"))?;
         // LABEL="vms" is the same as LABEL=vms.
         source.retain(|byte| *byte != b'"');

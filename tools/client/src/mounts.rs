@@ -3,6 +3,8 @@
 //! Invariant: no function here accesses a path on a mount, because a mount that hangs would block the command. The table comes from
 //! `/proc/self/mountinfo`, and paths are compared as text.
 
+pub use crate::escape::unescape;
+use crate::fstab::{self, FstabEntry};
 use anyhow::{Context, Result, bail};
 use luna_sys::procfs::{self, MountLine};
 use rustix::fs::{Mode, OFlags};
@@ -149,6 +151,9 @@ pub fn luna_at(dir: &Path) -> Result<Mount> {
     if let Some(mount) = at(dir)?.filter(Mount::is_luna) {
         return Ok(mount);
     }
+    if !absent_at(dir)?.is_empty() {
+        bail!("{} is not a Luna mount now, although /etc/fstab mounts it at boot; see 'luna status'", dir.display());
+    }
     let known: Vec<String> = all_luna()?.iter().map(|m| m.dir.display().to_string()).collect();
     let existing = if known.is_empty() { "there are none on this host".into() } else { format!("on this host: {}", known.join(", ")) };
     bail!("{} is not a Luna mount; {existing}", dir.display())
@@ -165,11 +170,32 @@ pub fn chosen(dir: Option<&Path>) -> Result<Mount> {
         let names: Vec<String> = all.iter().map(|m| m.dir.display().to_string()).collect();
         return match (all.pop(), names.len()) {
             (Some(mount), 1) => Ok(mount),
+            (None, _) if !absent()?.is_empty() => {
+                bail!("there is no Luna mount on this host, although /etc/fstab has one; see 'luna status'")
+            }
             (None, _) => bail!("there is no Luna mount on this host; mount a volume with 'luna mount LUN DIR'"),
             _ => bail!("there are several Luna mounts on this host; specify one of them: {}", names.join(", ")),
         };
     };
     luna_at(dir)
+}
+
+/// The lines of fstab that mount a volume at boot, and whose volume is not mounted now. No VM depends on a standalone mount.
+pub fn absent() -> Result<Vec<FstabEntry>> {
+    let mut absent: Vec<FstabEntry> = Vec::new();
+    for entry in fstab::read().unwrap_or_default().into_iter().filter(|entry| entry.mounts_at_boot() && !entry.has_option("standalone")) {
+        let is_repeated = absent.iter().any(|other| other.dir == entry.dir);
+        if entry.dir.is_absolute() && !is_repeated && !at(&entry.dir)?.is_some_and(|mount| mount.is_luna()) {
+            absent.push(entry);
+        }
+    }
+    Ok(absent)
+}
+
+/// The line among the [`absent`] ones that has this mount point, if any.
+pub fn absent_at(dir: &Path) -> Result<Vec<FstabEntry>> {
+    let dir = absolute(dir)?;
+    Ok(absent()?.into_iter().filter(|entry| entry.dir == dir).collect())
 }
 
 /// The main mount of each Luna file system of this host. Bind mounts do not count, unless nothing else is left.
@@ -268,26 +294,6 @@ pub fn parse(table: &[u8]) -> Vec<Mount> {
 pub fn parse_number(text: &str) -> Option<luna_sys::mapper::Number> {
     let (major, minor) = text.trim().split_once(':')?;
     major.parse().ok().zip(minor.parse().ok())
-}
-
-/// Decodes the octal escapes of the mount table and of fstab, such as `\040` for a space.
-pub fn unescape(field: &[u8]) -> Vec<u8> {
-    let mut out = Vec::with_capacity(field.len());
-    let mut i = 0;
-    while i < field.len() {
-        let octal = field.get(i + 1..i + 4).filter(|d| field[i] == b'\\' && d.iter().all(|c| (b'0'..=b'7').contains(c)));
-        match octal {
-            Some(d) => {
-                out.push(d.iter().fold(0u8, |n, c| n.wrapping_mul(8).wrapping_add(c - b'0')));
-                i += 4;
-            }
-            None => {
-                out.push(field[i]);
-                i += 1;
-            }
-        }
-    }
-    out
 }
 
 #[cfg(test)]

@@ -103,6 +103,17 @@ impl Gap {
     }
 }
 
+/// One LUN may be listed under two names, and two logins may share a portal.
+pub(crate) fn distinct(gaps: impl IntoIterator<Item = Gap>) -> Vec<Gap> {
+    let mut distinct = Vec::new();
+    for gap in gaps {
+        if !distinct.contains(&gap) {
+            distinct.push(gap);
+        }
+    }
+    distinct
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

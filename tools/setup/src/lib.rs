@@ -3,7 +3,8 @@
 //! Invariants:
 //! - Nothing is remembered. Each gap is found from the host's files and from what is in effect, so a second run changes nothing, and a run
 //!   that was killed between an edit and its reload continues there.
-//! - No remedy formats, unmounts, or replaces a value that somebody has set.
+//! - No remedy formats, unmounts, or replaces a value that somebody has set. The exception is `node.startup = manual` of
+//!   open-iscsi, which cannot be told from its default.
 #![forbid(unsafe_code)]
 
 mod action;
@@ -12,6 +13,7 @@ pub mod fstab;
 mod gap;
 mod host;
 mod libvirt;
+mod login;
 mod mounting;
 mod plan;
 pub mod proxmox;
@@ -24,5 +26,6 @@ pub use gap::{Gap, Goal, Mounted, Remedy};
 pub use host::Host;
 pub use libvirt::MIGRATION_PORTS;
 pub use mounting::restart_can_add;
-pub use plan::{Plan, drift};
+pub use plan::{Plan, drift, lacking_logins};
 pub use storage::{label_link, lacks_map, missing_map};
+pub use systemd::{Mounting, unit_instance};

@@ -7,7 +7,7 @@ use crate::gap::{Gap, Goal};
 use crate::host::Host;
 use crate::proxmox::{self, Need};
 use crate::systemd::{self, Needed};
-use crate::{libvirt, mounting, storage};
+use crate::{libvirt, login, mounting, storage};
 use anyhow::{Result, ensure};
 use luna_client::address;
 use luna_client::luns::find;
@@ -15,6 +15,7 @@ use luna_client::manual::page;
 use luna_control::names::PORTS;
 use std::net::Ipv4Addr;
 use std::ops::RangeInclusive;
+use std::path::Path;
 
 /// The default of `net.ipv4.ip_local_port_range`.
 const RANDOM_PORTS: RangeInclusive<u16> = 32768..=60999;
@@ -46,9 +47,14 @@ fn firewall_gaps(host: &Host, options: &[String]) -> Vec<Gap> {
     gaps
 }
 
-/// The gaps that would keep a mounted volume from working after a reboot, or its VMs from migrating. `goal` describes its line in fstab.
+/// The logins to these LUNs that would not return after a reboot.
+pub fn lacking_logins(host: &Host, luns: &[String]) -> Vec<Gap> {
+    login::gaps(host, &login::paths_of(&Vec::from_iter(luns.iter().map(Path::new))))
+}
+
+/// The gaps of a mounted volume that neither [`lacking_logins`] nor another check of the doctor finds. `goal` describes its line in fstab.
 pub fn drift(host: &Host, goal: &Goal) -> Vec<Gap> {
-    let mut gaps = storage::iscsi_logins(host, goal);
+    let mut gaps = Vec::from_iter(login::discovery_default(host, &login::paths_of(&goal.luns())).ok().flatten());
     if goal.mounted.as_ref().is_some_and(|mounted| mounted.members.len() > 1) && host.has_libvirt() {
         gaps.extend(libvirt::shared_filesystems(host, goal).ok().flatten());
     }
@@ -67,7 +73,10 @@ impl Plan {
         }
         let mut plan = Self::default();
         plan.gaps.extend(storage::multipath(host, goal)?);
-        plan.gaps.extend(storage::iscsi_logins(host, goal));
+        let paths = login::paths_of(&goal.luns());
+        plan.gaps.extend(login::gaps(host, &paths));
+        plan.gaps.extend(login::discovery_default(host, &paths)?);
+        plan.todo.extend(login::nvme_doubt(host, &paths));
         match host.mounting_unit(&goal.dir) {
             Some((unit, _)) => plan.mount_by_unit(host, goal, &unit)?,
             None => plan.mount_by_fstab(host, goal, lacking)?,

@@ -1,18 +1,15 @@
-//! The way to the LUN: its multipath map, its iSCSI logins, and the links by which mount(8) finds its volume.
+//! The way to the LUN: its multipath map, and the links by which mount(8) finds its volume.
 
 use crate::action::{self, Action};
-use crate::gap::{Gap, Goal};
+use crate::gap::{Gap, Goal, distinct};
 use crate::host::Host;
-use crate::systemd::{self, Needed};
 use anyhow::Result;
-use luna_lun::path_state::{Transport, transport};
 use luna_lun::{device, multipathd};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 const DROP_INS: &str = "etc/multipath/conf.d";
 const WITHOUT_QUEUEING: &str = "while all paths are down, attached images would get I/O errors instead of waiting";
-const WITHOUT_LOGIN: &str = "the LUN would be missing after a reboot";
 
 /// Whether these devices are several paths to one LUN, which multipath has not combined.
 pub fn lacks_map(host: &Host, devices: &[PathBuf]) -> bool {
@@ -65,17 +62,6 @@ fn queueing(host: &Host, wwid: &str) -> Result<Gap> {
     })
 }
 
-/// One LUN may be listed under two names, and two logins may share a portal.
-fn distinct(gaps: impl IntoIterator<Item = Gap>) -> Vec<Gap> {
-    let mut distinct = Vec::new();
-    for gap in gaps {
-        if !distinct.contains(&gap) {
-            distinct.push(gap);
-        }
-    }
-    distinct
-}
-
 pub(crate) fn multipath(host: &Host, goal: &Goal) -> Result<Vec<Gap>> {
     let gaps: Result<Vec<Option<Gap>>> = goal.luns().into_iter().map(|lun| multipath_of(host, lun)).collect();
     Ok(distinct(gaps?.into_iter().flatten()))
@@ -88,34 +74,6 @@ fn multipath_of(host: &Host, lun: &Path) -> Result<Option<Gap>> {
     let rdev = lun.metadata()?.rdev();
     let gives_up = luna_lun::path_state::fails_without_paths((rustix::fs::major(rdev), rustix::fs::minor(rdev)));
     (gives_up || multipathd::gives_up_at(lun)).then(|| queueing(host, wwid)).transpose()
-}
-
-/// Changes only the portals that are in use, because a login to an unreachable one would delay each boot.
-fn session_login(host: &Host, session: &str) -> Option<Gap> {
-    let target = host.text(format!("sys/class/iscsi_session/{session}/targetname"));
-    let connection = format!("sys/class/iscsi_connection/{}:0", session.replace("session", "connection"));
-    let address = host.text(format!("{connection}/persistent_address"));
-    let address = if address.contains(':') { format!("[{address}]") } else { address };
-    let portal = format!("{address}:{}", host.text(format!("{connection}/persistent_port")));
-    let node = ["iscsiadm", "--mode", "node", "--targetname", &target, "--portal", &portal];
-    let is_manual = host.ask(&node)?.lines().any(|line| line == "node.startup = manual");
-    let update = [&node[..], &["--op", "update", "--name", "node.startup", "--value", "automatic"]].concat();
-    let found = format!("this host does not log in to {portal} at boot");
-    is_manual.then(|| Gap::new("iscsi-login", found, WITHOUT_LOGIN, vec![Action::run(&update)]))
-}
-
-pub(crate) fn iscsi_logins(host: &Host, goal: &Goal) -> Vec<Gap> {
-    let paths = Vec::from_iter(goal.luns().into_iter().filter_map(|lun| device::sysfs_dirs(lun).ok()).flat_map(|(_, paths)| paths));
-    let sessions = Vec::from_iter(paths.iter().filter_map(|path| match transport(path)? {
-        Transport::Iscsi(session) => Some(session),
-        Transport::FibreChannel(_) => None,
-    }));
-    let mut gaps = distinct(sessions.iter().filter_map(|session| session_login(host, session)));
-    if !sessions.is_empty() {
-        let unit = if host.has("lib/systemd/system/open-iscsi.service") { "open-iscsi.service" } else { "iscsi.service" };
-        gaps.extend(systemd::service(host, unit, Needed::AtBoot, WITHOUT_LOGIN).map(|gap| Gap { check: "iscsi-login", ..gap }));
-    }
-    gaps
 }
 
 /// mount(8) resolves a tag through the links of udev, which never learns that another host has written to the LUN.

@@ -8,21 +8,59 @@ use std::time::SystemTime;
 
 const UNITS: &str = "etc/systemd/system";
 
+/// Who is trying to mount a volume.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Mounting {
+    /// `luna-wait@.service`, for which the VMs of the host wait.
+    Boot,
+    /// `luna-remount@.service`, which delays nothing.
+    Background,
+    /// It stays unmounted.
+    Nobody,
+}
+
 impl Host {
     /// Whether systemd has booted this host.
     pub fn has_systemd(&self) -> bool {
         self.has("run/systemd/system")
     }
 
+    /// The links by which units are enabled.
+    fn unit_links(&self) -> impl Iterator<Item = PathBuf> {
+        let is_target = |path: &PathBuf| path.extension().is_some_and(|end| end == "wants" || end == "requires");
+        self.files_in(UNITS).into_iter().filter(is_target).flat_map(|target| self.files_in(target))
+    }
+
+    /// Answers without asking systemd, which knows further ways to enable a unit.
+    pub(crate) fn is_enabled(&self, unit: &str) -> bool {
+        let is_masked = self.path(UNITS).join(unit).read_link().is_ok_and(|target| target == Path::new("/dev/null"));
+        !is_masked && self.unit_links().any(|link| link.ends_with(unit))
+    }
+
+    /// Who is trying to mount the line of fstab with this mount point and the option `x-luna.wait`.
+    pub fn mounting(&self, dir: &Path) -> Mounting {
+        let properties = |template: &str| {
+            let unit = format!("{template}@{}.service", unit_instance(dir));
+            self.ask(&["systemctl", "show", "--property=ActiveState,Job", "--", &unit]).unwrap_or_default()
+        };
+        // The job exists from the start of the boot, and ends with the wait.
+        let is_job = |line: &str| line.strip_prefix("Job=").is_some_and(|job| !["", "0"].contains(&job));
+        if properties("luna-wait").lines().any(is_job) {
+            Mounting::Boot
+        } else if properties("luna-remount").lines().any(|line| line == "ActiveState=active") {
+            Mounting::Background
+        } else {
+            Mounting::Nobody
+        }
+    }
+
     /// The name of an enabled `luna@` service or mount unit for this directory, and the text of the files that can set its options.
     pub fn mounting_unit(&self, dir: &Path) -> Option<(String, String)> {
-        let is_target = |path: &PathBuf| path.extension().is_some_and(|end| end == "wants" || end == "requires");
-        let links = self.files_in(UNITS).into_iter().filter(is_target).flat_map(|target| self.files_in(target));
         let mounts_dir = |name: &String| match name.strip_prefix("luna@").and_then(|rest| rest.strip_suffix(".service")) {
             Some(instance) => Path::new("/srv").join(unit_path(instance)) == dir,
             None => name.strip_suffix(".mount").is_some_and(|path| Path::new("/").join(unit_path(path)) == dir),
         };
-        let name = links.filter_map(|link| Some(link.file_name()?.to_str()?.to_owned())).find(mounts_dir)?;
+        let name = self.unit_links().filter_map(|link| Some(link.file_name()?.to_str()?.to_owned())).find(mounts_dir)?;
         let mut files = Vec::new();
         for unit in [Some(name.as_str()), name.starts_with("luna@").then_some("luna@.service")].into_iter().flatten() {
             files.push(self.path(UNITS).join(unit));
@@ -31,6 +69,18 @@ impl Host {
         let settings = files.iter().map(|file| self.text(file) + "\n").collect();
         Some((name, settings))
     }
+}
+
+/// A mount point that is not mounted, as the names of its units have it. Like systemd, this resolves symbolic links.
+pub fn unit_instance(dir: &Path) -> String {
+    let real = dir.canonicalize().unwrap_or_else(|_| dir.components().collect());
+    let escape = |(index, byte): (usize, &u8)| match byte {
+        b'/' => "-".to_owned(),
+        b'.' if index > 0 => ".".to_owned(),
+        b'0'..=b'9' | b'a'..=b'z' | b'A'..=b'Z' | b':' | b'_' => char::from(*byte).to_string(),
+        _ => format!("\\x{byte:02x}"),
+    };
+    real.strip_prefix("/").unwrap_or(&real).as_os_str().as_encoded_bytes().iter().enumerate().map(escape).collect()
 }
 
 /// The path that systemd has escaped as this part of a unit name. See systemd.unit(5).
@@ -85,4 +135,14 @@ pub(crate) fn service(host: &Host, unit: &str, needed: Needed, why: &'static str
         _ => return None,
     };
     Some(Gap::new("services", format!("{unit} is {found}"), why, vec![Action::run(command)]))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_mount_point_is_escaped_as_systemd_does() {
+        assert_eq!(unit_instance(Path::new("/.no/such-dir/ü 1.b/")), r"\x2eno-such\x2ddir-\xc3\xbc\x201.b");
+    }
 }

@@ -6,7 +6,9 @@
 use luna_control::Status;
 use luna_control::counters::{Latency, Times};
 use luna_control::resume::{Interruption, LostFile, Resume};
-use luna_control::status::{AttachedDisk, Conflict, Fencing, Freeze, Journal, Lease, LockCounts, LostHost, Member, SilentLun, Space};
+use luna_control::status::{
+    AttachedDisk, Conflict, Fencing, Freeze, Journal, LackingPaths, Lease, LockCounts, LostHost, Member, SilentLun, Space,
+};
 use luna_control::volume::{Lun, Luns, MapState, Progress, Role};
 use serde_json::{Value, json};
 
@@ -84,6 +86,12 @@ pub(super) fn status() -> Value {
         ..Status::default()
     };
     status.json_of_daemon()
+}
+
+/// The part of the status that only a host with a failed path has.
+pub(super) fn lacking_paths() -> Value {
+    let lacking_paths = vec![LackingPaths { failed: vec![String::new()], ..LackingPaths::default() }];
+    json!({ "lacking_paths": json!(Status { lacking_paths, ..Status::default() })["lacking_paths"] })
 }
 
 /// The part of the status that only a mount with the option `resume` has.

@@ -61,7 +61,10 @@ fn observe_status(observer: &mut Observer) -> Result {
         json!({ "reason": sample["reason"], "members": sample["members"], "discard_is_unsafe": sample["discard_is_unsafe"] });
     let standalone = Standalone { replayed_hosts: vec![String::new()], replayed_blocks: 0 };
     let standalone = json!(Status { standalone: Some(standalone), ..Status::default() });
-    observer.record_keys("status DIR", &[status, after_failures, json!({ "standalone": standalone["standalone"] }), samples::resume()]);
+    observer.record_keys(
+        "status DIR",
+        &[status, after_failures, json!({ "standalone": standalone["standalone"] }), samples::resume(), samples::lacking_paths()],
+    );
 
     let mut status = observer.json("luna status LUN")?;
     status["problems"].as_array_mut().into_iter().for_each(Vec::clear);

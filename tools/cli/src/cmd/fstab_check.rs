@@ -28,6 +28,16 @@ const MAX_THREADS: usize = 32;
 /// glibc maps 128 MiB to align the arena of a new thread. The rest is left for the allocations of all threads, whose failure would abort.
 const ADDRESS_SPACE_PER_THREAD_BYTES: u64 = 256 << 20;
 
+/// The source of a line that is not mounted leads to no volume. The line may be right, and the LUN down.
+#[derive(Debug)]
+struct Unreachable;
+
+impl std::fmt::Display for Unreachable {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.write_str("its LUN cannot be used now")
+    }
+}
+
 /// A line that awaits its check.
 struct Task {
     entry: FstabEntry,
@@ -106,6 +116,10 @@ pub(super) fn failing_lines() -> Vec<Finding> {
     for (state, dir, number, outcome) in running {
         match outcome.recv_timeout(deadline.saturating_duration_since(Instant::now())) {
             Ok(Ok(())) => {}
+            Ok(Err(error)) if error.is::<Unreachable>() => findings.push(Finding {
+                advice: "restore the connection to the LUN; if the line is wrong, correct it, then run: systemctl daemon-reload".into(),
+                ..finding(state, &dir, number, &failure::one_line(&error))
+            }),
             Ok(Err(error)) => findings.push(finding(state, &dir, number, &failure::one_line(&error))),
             Err(_) => findings.push(Finding {
                 found: format!("line {number} of /etc/fstab could not be checked"),
@@ -203,7 +217,7 @@ fn check(entry: &FstabEntry, claims: &Claims) -> Result<()> {
             luna_label::luns::open(&spec).with_context(|| format!("cannot open {lun}"))?;
         }
     }
-    check_source(source, status.as_ref())?;
+    check_source(source, status.as_ref()).map_err(|error| if mount.is_none() { error.context(Unreachable) } else { error })?;
     // The check `setup` does this for a mounted volume.
     if status.is_none() { check_label(source) } else { Ok(()) }
 }

@@ -1,5 +1,6 @@
 //! Judges a volume as a whole: from the reply of its daemon and its replication sets, or from its LUN alone.
 
+use super::boot;
 use super::ha::Ha;
 use super::protection::Protection;
 use super::replication::{self, query::Readings, sets::Replication};
@@ -7,6 +8,7 @@ use super::verdict::{self, Health, Problem};
 use anyhow::{Error, Result};
 use luna_client::absence::Absence;
 use luna_client::daemon;
+use luna_client::fstab::FstabEntry;
 use luna_client::luns::open;
 use luna_client::luns::slots;
 use luna_client::mounts::Mount;
@@ -67,6 +69,23 @@ impl Assessment {
         Self::without_daemon(report, health, problems)
     }
 
+    /// Reports a line of fstab whose volume is not mounted.
+    pub fn of_absent(entry: &FstabEntry) -> Self {
+        let lun = entry.source.to_string_lossy().into_owned();
+        let label = lun.strip_prefix("LABEL=").unwrap_or_default().to_owned();
+        let volume = Volume { label, luns: vec![lun.clone()], lun, ..Volume::default() };
+        let report = Status { volume, state: HostState::Other("not mounted".into()), ..Status::default() };
+        Self::without_daemon(report, Health::Stopped, vec![boot::not_mounted(entry)])
+    }
+
+    /// Adds other volumes of this host that are not mounted. They do not stop this one.
+    pub fn add_absent(&mut self, entries: &[FstabEntry]) {
+        self.problems.extend(entries.iter().map(|entry| Problem { health: Health::Degraded, ..boot::not_mounted(entry) }));
+        let (worst, problems) = verdict::worst_first(std::mem::take(&mut self.problems));
+        self.health = self.health.max(worst);
+        self.problems = problems;
+    }
+
     /// Judges a volume by its heartbeats and its membership log. This blocks while the LUN is unreachable.
     pub fn of_lun(lun: &str) -> Result<Self> {
         let status = from_lun(lun)?;
@@ -116,7 +135,9 @@ impl Serialize for Assessment {
 /// The metrics of the mount on `dir`, whose daemon has replied `status`.
 pub fn metrics(dir: &Path, status: Reply<Status>) -> Result<String> {
     let disks = daemon::disks(dir)?;
-    let health = judged(&status, &dir.display().to_string()).0 as u8;
+    // High availability, protection and replication have metrics of their own.
+    let (health_at_boot, _) = verdict::worst_first(boot::lacking_logins(dir, &status));
+    let health = judged(&status, &dir.display().to_string()).0.max(health_at_boot) as u8;
     let readings = replication::query::of(dir, &status);
     Ok(crate::metrics::text(status.fields, disks, readings, health))
 }
@@ -130,17 +151,18 @@ pub fn judged(status: &Reply<Status>, dir: &str) -> (Health, Vec<Problem>) {
     }
 }
 
-/// Like [`judged`], with the problems of high availability, protection and replication. This is the verdict of `luna status`.
+/// Like [`judged`], with the problems of the next boot, high availability, protection and replication. This is the verdict of `luna status`.
 pub fn judged_with(dir: &Path, status: &Reply<Status>, readings: &Readings) -> (Health, Vec<Problem>) {
     let (health, mut problems) = judged(status, &dir.display().to_string());
-    problems.extend(problems_in(readings, dir));
+    problems.extend(problems_in(readings, dir, status));
     let (worst_problem, problems) = verdict::worst_first(problems);
     (health.max(worst_problem), problems)
 }
 
 /// The problems that the daemon knows nothing of.
-pub(crate) fn problems_in(readings: &Readings, dir: &Path) -> Vec<Problem> {
-    let mut problems = Vec::from_iter(readings.ha.problems(dir));
+pub(crate) fn problems_in(readings: &Readings, dir: &Path, status: &Status) -> Vec<Problem> {
+    let mut problems = boot::lacking_logins(dir, status);
+    problems.extend(readings.ha.problems(dir));
     problems.extend(readings.protection.problems(dir));
     problems.extend(replication::problems::find(&readings.replication));
     problems

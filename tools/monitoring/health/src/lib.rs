@@ -7,6 +7,7 @@
 #![forbid(unsafe_code)]
 
 pub mod assessment;
+pub mod boot;
 pub mod doctor;
 pub mod ha;
 pub mod kinds;

@@ -10,7 +10,7 @@ use luna_client::local_time;
 use luna_client::paste::word;
 use luna_client::size::human;
 use luna_control::state::{FenceState, HostState, Link, MemberState};
-use luna_control::status::{Conflict, LostHost, Member, SilentLun, Status};
+use luna_control::status::{Conflict, LackingPaths, LostHost, Member, SilentLun, Status};
 use luna_format::attribute::SHARED;
 use luna_format::pressure::MIN_FREE_PERCENT_FOR_METADATA;
 use serde::Serialize;
@@ -64,6 +64,8 @@ pub struct Problem {
 const LINK_DOWN_MS: u64 = 5000;
 /// A host without a connection counts as silent after this time without a heartbeat, and at least four of them. Shorter than [`LINK_DOWN_MS`].
 const GONE_MS: u64 = 4000;
+/// A path that returns sooner is not reported. multipathd may need 20 s just to notice that it is back.
+const PATH_DOWN_MS: u64 = 30_000;
 /// Ending FUSE bypass for an image normally takes milliseconds.
 const STUCK_BYPASS_MS: u64 = 3000;
 /// Below this share, the detour of the other requests through a loop device costs more than FUSE bypass saves.
@@ -90,6 +92,7 @@ fn without_links(r: &Status, target: &str) -> Vec<Problem> {
     let checks = [
         stopped,
         lun_outage,
+        lacking_paths,
         full,
         damaged_register,
         damage,
@@ -215,8 +218,38 @@ fn lun_outage(status: &Status, _: &str) -> Vec<Problem> {
     problem(Kind::WriteProtected, Health::Degraded, why, action.into())
 }
 
+fn lacking_paths(status: &Status, target: &str) -> Vec<Problem> {
+    let one = |paths: &LackingPaths| {
+        let LackingPaths { lun, working, expected, failed, ms } = paths;
+        let mut why = format!("only {working} of {expected} paths to {lun} have been up for {}", outage(*ms));
+        let mut action = "check the cables, switches and array ports: multipath -ll, or nvme list-subsys".to_owned();
+        if !failed.is_empty() {
+            let _ = write!(why, " (failed: {})", failed.join(", "));
+        }
+        if paths.missing() > 0 {
+            let _ = write!(
+                action,
+                ". Connect the missing paths with 'iscsiadm -m node --loginall=automatic' or 'nvme connect-all'. If they were removed on \
+                 purpose, run: luna status {} --forget-paths",
+                word(target)
+            );
+        }
+        why += "; the next failure may stall the VMs of this host";
+        Problem { kind: Kind::PathDown, health: Health::Degraded, why, action }
+    };
+    let is_outage = |paths: &LackingPaths| paths.working == 0 && status.is_lun_unreachable();
+    status.lacking_paths.iter().filter(|paths| paths.ms >= PATH_DOWN_MS && !is_outage(paths)).map(one).collect()
+}
+
+/// Some storage refuses even overwrites when it is full, and so the heartbeats.
+fn is_paused_for_space(status: &Status) -> bool {
+    let is_full = |silent: &SilentLun| status.full_luns.iter().any(|full| silent.lun.as_ref().is_none_or(|lun| lun == full));
+    let has_paths = status.lacking_paths.iter().all(|paths| paths.working > 0);
+    status.state == HostState::Paused && !status.full_luns.is_empty() && has_paths && status.silent_luns.iter().all(is_full)
+}
+
 fn paused(r: &Status) -> Vec<Problem> {
-    if r.state != HostState::Paused {
+    if r.state != HostState::Paused || is_paused_for_space(r) {
         return Vec::new();
     }
     let (lun, address) = silent_lun(r);
@@ -257,7 +290,8 @@ fn late_heartbeats(r: &Status) -> Vec<Problem> {
 fn full(r: &Status, target: &str) -> Vec<Problem> {
     let Some(address) = r.full_luns.first().map(String::as_str) else { return Vec::new() };
     let lun = if r.volume.luns.len() > 1 { address } else { "the LUN" };
-    let mut why = format!("the backing storage is out of space for {lun}; allocating writes are paused until space is available");
+    let paused = if is_paused_for_space(r) { "the LUN accepts no heartbeats, so all I/O is" } else { "allocating writes are" };
+    let mut why = format!("the backing storage is out of space for {lun}; {paused} paused until space is available");
     let waiting: Vec<&str> = r.members.iter().filter(|m| m.data_waits == Some(true)).map(|m| m.name.as_str()).collect();
     if !waiting.is_empty() {
         let _ =
@@ -269,6 +303,7 @@ fn full(r: &Status, target: &str) -> Vec<Problem> {
         _ => "free up space on the file system that holds the LUN file, or extend it",
     };
     let deleting = match r.discard {
+        _ if r.state == HostState::Paused => String::new(),
         Some(true) => ". Deleting images that have no snapshots also frees space, if the storage supports discard".to_owned(),
         Some(false) if r.discard_is_unsafe => String::new(),
         // The volume is mounted without the `discard` option.

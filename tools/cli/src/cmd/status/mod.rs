@@ -13,6 +13,7 @@ use anyhow::{Error, Result, anyhow, bail, ensure};
 use luna_client::absence::Absence;
 use luna_client::daemon;
 use luna_client::escape::escaped;
+use luna_client::fstab::FstabEntry;
 use luna_client::mounts::{self, Mount};
 use luna_client::size::human;
 use luna_control::state::{DiskState, MemberState};
@@ -32,7 +33,10 @@ use std::{
     collections::BTreeSet,
     fmt::Write,
     path::{Path, PathBuf},
+    time::Duration,
 };
+
+const FORGET_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Arguments of `luna status`.
 #[derive(Debug, clap::Args)]
@@ -44,9 +48,11 @@ use std::{
 The following lines give the cause of each problem and the recommended action. Each replication set is listed with its role, lag, \
 interval and last error; one that is late makes the volume DEGRADED.
 
-The exit status is 0 in all four states, and 1 if the daemon of the mount does not respond. There are two exceptions, both with \
-exit status 0: without DIR on a host with several mounts, such a mount is listed as STOPPED, and --metrics reports a daemon that has \
-exited as luna_health 3.
+A volume that /etc/fstab mounts at boot, and that is not mounted, is STOPPED. Without DIR, it makes the host's only mount DEGRADED.
+
+The exit status is 0 in all four states, and 1 if the volume is not mounted or its daemon does not respond. There are two exceptions, \
+both with exit status 0: without DIR on a host with another mount, such a volume is only reported, and --metrics reports luna_health 3 \
+for a volume that is not mounted or whose daemon has exited.
 
 Scripts should use --json, whose keys are stable.
 
@@ -66,6 +72,9 @@ pub struct StatusArgs {
     /// Clear the note that HOST failed and has not returned, on all hosts
     #[arg(long, value_name = "HOST", conflicts_with_all = ["json", "metrics"])]
     pub forget: Option<String>,
+    /// Stop expecting the paths to the LUNs that were removed from this host on purpose
+    #[arg(long, conflicts_with_all = ["json", "metrics", "forget"])]
+    pub forget_paths: bool,
 }
 
 /// Runs the command.
@@ -74,36 +83,68 @@ pub fn run(args: &StatusArgs) -> Result<()> {
         let mount = mounts::chosen(args.target.as_deref())?;
         return daemon::ask::<Forgotten>(&mount.dir, &Command::Forget(host.clone())).map(drop);
     }
-    if let Some(target) = &args.target {
-        return show(args, target);
+    if args.forget_paths {
+        let mount = mounts::chosen(args.target.as_deref())?;
+        return daemon::ask_recent::<serde_json::Value>(&mount.dir, &Command::ForgetPaths, FORGET_TIMEOUT).map(drop);
     }
-    let all = mounts::all_luna()?;
-    if args.json && all.len() > 1 {
-        return all_as_json(&all);
+    let absent = args.target.as_deref().map_or_else(mounts::absent, mounts::absent_at)?;
+    let all = match &args.target {
+        Some(target) if absent.is_empty() => return show(args, target, &[]),
+        Some(_) => Vec::new(),
+        None => mounts::all_luna()?,
+    };
+    match (&all[..], &absent[..]) {
+        ([], []) => mounts::chosen(None).map(drop),
+        _ if args.metrics => all_as_metrics(if all.is_empty() { Vec::new() } else { mounts::all_members()? }, &absent),
+        ([only], _) => show(args, &only.dir, &absent),
+        ([], [only]) if args.json => {
+            print_json(&Assessment::of_absent(only));
+            bail!("{} is not a Luna mount now", escaped(&only.dir))
+        }
+        _ => {
+            if args.json {
+                all_as_json(&all, &absent)?
+            } else {
+                all_as_text(args, &all, &absent)?
+            }
+            ensure!(!all.is_empty(), "{} is not a Luna mount now", escaped(&absent[0].dir));
+            Ok(())
+        }
     }
-    if args.metrics && !all.is_empty() {
-        let all = mounts::all_members()?;
-        let mut replies: Vec<_> = all.iter().map(|mount| daemon::status(&mount.dir)).collect();
-        luna_health::metrics::drop_shared_labels(replies.iter_mut().flatten().map(|reply| &mut reply.fields).collect());
-        // Concurrently, so that the time limits of several volumes do not add up.
-        let (texts, errors): (Vec<_>, Vec<_>) = std::thread::scope(|scope| {
-            let threads: Vec<_> = all.iter().zip(replies).map(|(mount, reply)| scope.spawn(|| metrics_of(&mount.dir, reply))).collect();
-            threads.into_iter().flat_map(|thread| thread.join()).partition(Result::is_ok)
-        });
-        print!("{}", luna_health::metrics::merge(&texts.into_iter().flatten().collect::<Vec<_>>()));
-        return errors.into_iter().find_map(Result::err).map_or(Ok(()), Err);
-    }
-    if all.len() < 2 {
-        return show(args, &mounts::chosen(None)?.dir);
-    }
+}
+
+fn all_as_metrics(all: Vec<Mount>, absent: &[FstabEntry]) -> Result<()> {
+    let mut replies: Vec<_> = all.iter().map(|mount| daemon::status(&mount.dir)).collect();
+    luna_health::metrics::drop_shared_labels(replies.iter_mut().flatten().map(|reply| &mut reply.fields).collect());
+    // Concurrently, so that the time limits of several volumes do not add up.
+    let (texts, errors): (Vec<_>, Vec<_>) = std::thread::scope(|scope| {
+        let threads: Vec<_> = all.iter().zip(replies).map(|(mount, reply)| scope.spawn(|| metrics_of(&mount.dir, reply))).collect();
+        threads.into_iter().flat_map(|thread| thread.join()).partition(Result::is_ok)
+    });
+    let of_absent = |entry: &FstabEntry| {
+        let source = entry.source.to_string_lossy();
+        health_metric(source.strip_prefix("LABEL=").unwrap_or(&source), Health::Stopped)
+    };
+    print!("{}", luna_health::metrics::merge(&Vec::from_iter(texts.into_iter().flatten().chain(absent.iter().map(of_absent)))));
+    errors.into_iter().find_map(Result::err).map_or(Ok(()), Err)
+}
+
+fn all_as_text(args: &StatusArgs, all: &[Mount], absent: &[FstabEntry]) -> Result<()> {
     for (n, mount) in all.iter().enumerate() {
         println!("{}{}", if n == 0 { "" } else { "\n" }, escaped(&mount.dir));
         // Keep going, because the other mounts may be healthy.
-        if let Err(e) = show(args, &mount.dir) {
+        if let Err(e) = show(args, &mount.dir, &[]) {
             ensure_root(&e)?;
             let health = Assessment::without_reply(mount, &e).health;
             println!("{health}: {}", luna_client::failure::one_line(&e));
         }
+    }
+    for (n, entry) in (all.len()..).zip(absent) {
+        if all.len() + absent.len() > 1 {
+            println!("{}{}", if n == 0 { "" } else { "\n" }, escaped(&entry.dir));
+        }
+        let Assessment { status, health, problems, .. } = Assessment::of_absent(entry);
+        print!("{}", heading(&status, health, &problems));
     }
     Ok(())
 }
@@ -134,7 +175,7 @@ fn outage_text(outage: &Outage) -> String {
     text
 }
 
-fn all_as_json(all: &[Mount]) -> Result<()> {
+fn all_as_json(all: &[Mount], absent: &[FstabEntry]) -> Result<()> {
     let mut mounts = Vec::new();
     for mount in all {
         let assessment = match daemon::prompt_status(&mount.dir) {
@@ -146,15 +187,17 @@ fn all_as_json(all: &[Mount]) -> Result<()> {
         };
         mounts.push(MountJson { assessment, dir: mount.dir.display().to_string() });
     }
+    mounts.extend(absent.iter().map(|entry| MountJson { assessment: Assessment::of_absent(entry), dir: entry.dir.display().to_string() }));
     let health = mounts.iter().map(|mount| mount.assessment.health).max().unwrap_or_default();
     print_json(&HostJson { format: 1, health, mounts });
     Ok(())
 }
 
-fn show(args: &StatusArgs, target: &Path) -> Result<()> {
+/// `absent` are other volumes to report along with this one.
+fn show(args: &StatusArgs, target: &Path, absent: &[FstabEntry]) -> Result<()> {
     let mut name = target.display().to_string();
     // read the mount table first: `is_dir` blocks on a mount that hangs
-    let assessment = if mounts::at(target)?.is_some_and(|m| m.is_luna()) || target.is_dir() {
+    let mut assessment = if mounts::at(target)?.is_some_and(|m| m.is_luna()) || target.is_dir() {
         let mount = mounts::luna_at(target).map_err(|e| anyhow!("{e}; or specify the LUN"))?;
         name = mount.dir.display().to_string();
         // They would have the same labels as those of the original volume.
@@ -181,6 +224,7 @@ fn show(args: &StatusArgs, target: &Path) -> Result<()> {
         report?
     };
     ensure!(!args.metrics, "{name} is a LUN, and metrics exist only for mounts; specify a mount point");
+    assessment.add_absent(absent);
     let Assessment { status, replication, protection, ha, health, problems } = &assessment;
     if let Some(why) = &status.unreadable {
         bail!("cannot parse the daemon's reply: {why}");
@@ -210,9 +254,12 @@ fn metrics_of(dir: &Path, reply: Result<Reply<Status>>) -> Result<String> {
     }
     // unmounted meanwhile
     let Some(mount) = mounts::at(dir)? else { return text };
-    let health = Assessment::without_reply(&mount, e).health;
-    let status = Status { volume: Volume { label: mount.source, ..Volume::default() }, ..Status::default() };
-    Ok(luna_health::metrics::text(status, Disks::default(), Default::default(), health as u8))
+    Ok(health_metric(&mount.source, Assessment::without_reply(&mount, e).health))
+}
+
+fn health_metric(volume: &str, health: Health) -> String {
+    let status = Status { volume: Volume { label: volume.into(), ..Volume::default() }, ..Status::default() };
+    luna_health::metrics::text(status, Disks::default(), Default::default(), health as u8)
 }
 
 /// The first line, and two lines for each problem.

@@ -25,9 +25,6 @@ const MAX_RETRY_DELAY: Duration = Duration::from_secs(60);
 const TIME_LIMIT: Duration = Duration::from_secs(3600);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The fstab option that asks for attempts without a time limit.
-const WAIT_OPTION: &str = "x-luna.wait";
-
 /// The times of the earlier remounts, in milliseconds since boot. The new daemon inherits this variable, and passes it to its `on_evict` program.
 const REMOUNTED_AT: &str = "LUNA_REMOUNTED_AT";
 /// A volume that is lost again after each mount would otherwise restart its VMs forever.
@@ -90,7 +87,7 @@ pub(super) fn remount(dir: &Path, lost: Number, lost_owner: Number, entry: &Fsta
         delay = (delay * 2).min(MAX_RETRY_DELAY);
     }
     let failure = || format!("cannot mount {shown} again; fix the cause, then run 'mount {}'", luna_client::paste::path(dir));
-    if !entry.options.to_string_lossy().split(',').any(|option| option == WAIT_OPTION) {
+    if !entry.has_option(fstab::WAIT_OPTION) {
         bail!(failure());
     }
     let unit = start_remount_unit(dir).with_context(failure)?;

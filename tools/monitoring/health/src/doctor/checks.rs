@@ -93,6 +93,14 @@ pub const CHECKS: &[Check] = &[
         run: host::dead_mounts,
     },
     Check {
+        name: "not-mounted",
+        group: Group::Host,
+        finding: "a volume that fstab mounts at boot is not mounted",
+        impact: "its VMs cannot run here, and libvirt may be waiting for it",
+        details: "",
+        run: mount_points::absent_volumes,
+    },
+    Check {
         name: "held-volumes",
         group: Group::Host,
         finding: "a bind mount, a container or a process still holds an unmounted volume",
@@ -357,7 +365,7 @@ pub const CHECKS: &[Check] = &[
     Check {
         name: "setup",
         group: Group::Mount,
-        finding: "no iSCSI login at boot, udev has not seen the label, or libvirt's `shared_filesystems` lacks the volume",
+        finding: "a discovery would turn off the iSCSI login, udev has not seen the label, or libvirt's `shared_filesystems` lacks the volume",
         impact: "the next mount or migration fails; `luna setup` repairs that",
         details: "",
         run: boot::drift,

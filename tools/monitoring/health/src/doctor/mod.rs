@@ -78,17 +78,20 @@ impl Scene {
 pub fn examine(target: Option<&Path>, held_volumes: Vec<HeldVolume>, failing_lines: Vec<Finding>) -> Result<Vec<Finding>> {
     let mut dirs = Vec::new();
     let mut lun = None;
+    let absent = target.map_or_else(mounts::absent, mounts::absent_at)?;
     match target {
         None => dirs.extend(mounts::all_luna()?.into_iter().map(|m| m.dir)),
         Some(target) => match mounts::at(target)?.filter(mounts::Mount::is_luna) {
             // The checks are about the volume, so a bind mount stands for the main mount.
             Some(mount) => dirs.extend(mounts::all_luna()?.into_iter().filter(|main| main.device == mount.device).map(|main| main.dir)),
+            None if !absent.is_empty() => {}
             None if held_volumes.iter().any(|held| mounts::absolute(target).is_ok_and(|dir| dir == held.dir)) => {}
             None if target.is_dir() => dirs.push(mounts::luna_at(target)?.dir),
             None => lun = Some(find::lun(target.to_str().with_context(|| format!("{target:?} is neither a Luna mount nor a LUN"))?)?),
         },
     }
-    let mut all = Scene { is_lun_given: lun.is_some(), held_volumes, failing_lines, ..this_host()? }.run(&[Group::Host]);
+    let absent_volumes = absent.iter().map(|entry| (entry.dir.clone(), crate::boot::not_mounted(entry))).collect();
+    let mut all = Scene { is_lun_given: lun.is_some(), absent_volumes, held_volumes, failing_lines, ..this_host()? }.run(&[Group::Host]);
     for dir in dirs {
         let mount = Mount::look_at(&dir);
         if mounts::at(&dir)?.is_some_and(|mount| mount.is_standalone()) {
@@ -189,7 +192,8 @@ impl Mount {
         let status = daemon::status(dir).map(|reply| reply.fields);
         let pid = daemon::daemon(dir).map_or(0, |daemon| daemon.pid());
         let hidden_file = mounts::at(dir).ok().flatten().and_then(|mount| hidden_files::below(&mount));
-        let other_problems = status.as_ref().map(|status| problems_in(&replication::query::of(dir, status), dir)).unwrap_or_default();
+        let other_problems =
+            status.as_ref().map(|status| problems_in(&replication::query::of(dir, status), dir, status)).unwrap_or_default();
         Self { dir: dir.into(), status, pid, hidden_file, other_problems }
     }
 }

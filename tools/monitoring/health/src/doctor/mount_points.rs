@@ -1,8 +1,13 @@
-//! Checks of mount points: files that a mount hides, and volumes that are still held after their unmount.
+//! Checks of mount points: volumes that are not mounted, files that a mount hides, and volumes that are still held after their unmount.
 
 use super::scene::{Finding, Scene, State, finding};
 use luna_client::hidden_files;
 use luna_client::paste::path;
+
+pub(super) fn absent_volumes(scene: &Scene) -> Vec<Finding> {
+    let volumes = scene.absent_volumes.iter();
+    volumes.map(|(dir, problem)| finding(State::Bad, &dir.display().to_string(), &problem.why, "", &problem.action)).collect()
+}
 
 pub(super) fn hidden_files(scene: &Scene) -> Vec<Finding> {
     let Some(mount) = &scene.mount else { return Vec::new() };

@@ -61,6 +61,8 @@ pub(super) struct Scene {
     pub(super) missing_calls: MissingCalls,
     /// Mount points whose daemon has ended.
     pub(super) dead_mounts: Vec<PathBuf>,
+    /// The mount points in fstab that lack their volume.
+    pub(super) absent_volumes: Vec<(PathBuf, Problem)>,
     pub(super) held_volumes: Vec<HeldVolume>,
     /// The lines of fstab that a mount would refuse, or that differ from their running mounts.
     pub(super) failing_lines: Vec<Finding>,
@@ -111,7 +113,7 @@ pub(super) struct Mount {
     pub(super) pid: i32,
     /// One of the files that the mount hides.
     pub(super) hidden_file: Option<PathBuf>,
-    /// Those of high availability, protection and replication.
+    /// Those of the next boot, high availability, protection and replication.
     pub(super) other_problems: Vec<Problem>,
 }
 

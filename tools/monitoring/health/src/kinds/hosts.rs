@@ -21,6 +21,24 @@ pub(super) const STOPPED: Explanation = Explanation {
     pages: &["troubleshooting.md", "failures.md"],
 };
 
+pub(super) const NOT_MOUNTED: Explanation = Explanation {
+    title: "A volume is not mounted",
+    cause: "`/etc/fstab` mounts the volume at boot, but it is not mounted now. Either the host is still waiting for the LUN, or the mount \
+        has failed, or somebody has unmounted it.",
+    impact: "This host can neither run the VMs of the volume nor take them over. While it waits at boot, libvirt and the guests of Proxmox \
+        VE wait too, even those on local disks, and `virsh` hangs.",
+    response: "With the option `x-luna.wait`, the boot repeats the logins and the mount until they succeed. The directory that `luna setup` \
+        has prepared is immutable, so no image ends up on the local disk.",
+    steps: &[
+        "Restore the connection to the LUN. `luna doctor` says why the mount would fail now.",
+        "To start libvirt without the volume, run the two `systemctl` commands in the `do` line. The first ends the wait, and the second \
+         keeps trying in the background.",
+        "If nothing is waiting, run `mount DIR`.",
+        "If this host no longer needs the volume, remove its line from `/etc/fstab`.",
+    ],
+    pages: &["reference/boot.md"],
+};
+
 pub(super) const SOCKET_LOST: Explanation = Explanation {
     title: "The control socket is missing",
     cause: "Commands reach the daemon through a socket in `/run/luna/mounts`, and that socket was deleted or is not visible here.",

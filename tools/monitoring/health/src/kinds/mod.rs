@@ -41,6 +41,8 @@ macro_rules! kinds {
 kinds! {
     LunAway "lun-away" storage::LUN_AWAY;
     LunSlow "lun-slow" storage::LUN_SLOW;
+    PathDown "path-down" storage::PATH_DOWN;
+    NoLogin "no-login" storage::NO_LOGIN;
     WriteProtected "write-protected" storage::WRITE_PROTECTED;
     BypassStuck "bypass-stuck" storage::BYPASS_STUCK;
     StorageFull "storage-full" storage::STORAGE_FULL;
@@ -49,6 +51,7 @@ kinds! {
     Damage "damage" storage::DAMAGE;
     DamagedSlot "damaged-slot" storage::DAMAGED_SLOT;
     Stopped "stopped" hosts::STOPPED;
+    NotMounted "not-mounted" hosts::NOT_MOUNTED;
     SocketLost "socket-lost" hosts::SOCKET_LOST;
     Silent "silent" hosts::SILENT;
     BeingFenced "being-fenced" hosts::BEING_FENCED;

@@ -32,6 +32,33 @@ pub(super) const LUN_SLOW: Explanation = Explanation {
     pages: &[],
 };
 
+pub(super) const PATH_DOWN: Explanation = Explanation {
+    title: "A path to the LUN is down",
+    cause: "For at least 30 s, a path of this host has been failing, or the host has had fewer paths than it once had. It remembers that \
+        number in `/var/lib/luna/paths`, so it also notices a controller or a switch that was down when it booted.",
+    impact: "The VMs keep running. If the remaining paths fail, as they do in a controller failover, the VMs pause, and the host may be \
+        evicted.",
+    response: "The kernel reconnects a path that has failed. After a boot, `luna-login@.service` repeats the iSCSI logins and NVMe \
+        connections until no path is missing. Luna does not undo a later logout.",
+    steps: &[
+        "Find the path with `multipath -ll` or `nvme list-subsys`, and repair its cable, switch or array port.",
+        "If it is not listed, run `iscsiadm -m node --loginall=automatic` or `nvme connect-all`.",
+        "If you have removed it on purpose, run `luna status DIR --forget-paths`.",
+    ],
+    pages: &["san.md"],
+};
+
+pub(super) const NO_LOGIN: Explanation = Explanation {
+    title: "The LUN would be missing after a reboot",
+    cause: "This host mounts the volume at boot, but would not connect to its array. An iSCSI portal that is in use has `node.startup = \
+        manual` or no record, or `/etc/nvme/discovery.conf` names no port, or the service that connects is disabled. Each iSCSI discovery \
+        resets the records to the setting in `/etc/iscsi/iscsid.conf`.",
+    impact: "None until the next boot. Then the host lacks a path, or waits for the volume without end, and so do its VMs.",
+    response: "Nothing.",
+    steps: &["Run the command in the `do` line. `luna setup` repairs the iSCSI settings, and names the lines that NVMe needs."],
+    pages: &["san.md"],
+};
+
 pub(super) const WRITE_PROTECTED: Explanation = Explanation {
     title: "The LUN is write-protected",
     cause: "The LUN responds, but refuses the writes of this host. Arrays do that while they switch replication roles, and some do it \

@@ -8,6 +8,9 @@ impl Kind {
         match self {
             Self::Stopped => "this host has stopped using the volume",
             Self::LunAway => "has been unreachable from this host for",
+            Self::PathDown => "the next failure may stall the VMs of this host",
+            Self::NoLogin => "would be missing after a reboot",
+            Self::NotMounted => "is not mounted on",
             Self::WriteProtected => "has been write-protected for",
             Self::LunSlow => "I/O on this host will be paused",
             Self::StorageFull => "the backing storage is out of space for",

@@ -23,6 +23,23 @@ fn lasting_cache_misses_get_advice_but_leave_the_volume_healthy() {
 }
 
 #[test]
+fn a_pause_is_blamed_on_one_cause() {
+    let paused = |silent: &str, lacking_paths: serde_json::Value| {
+        let silent_luns = json!([{ "lun": silent, "ms": 40_000 }]);
+        judged(
+            json!({ "state": "paused", "discard": true, "full_luns": ["a"], "silent_luns": silent_luns, "lacking_paths": lacking_paths }),
+        )
+        .1
+    };
+    let kinds = |problems: Vec<Problem>| Vec::from_iter(problems.iter().map(|problem| problem.kind));
+    let full = paused("a", json!([]));
+    assert!(full[0].why.contains("all I/O is paused") && !full[0].action.contains("Deleting"), "{full:?}");
+    assert_eq!(kinds(full), [Kind::StorageFull]);
+    assert_eq!(kinds(paused("b", json!([]))), [Kind::LunAway, Kind::StorageFull]);
+    assert_eq!(kinds(paused("a", json!([{ "working": 0, "expected": 2, "ms": 40_000 }]))), [Kind::LunAway, Kind::StorageFull]);
+}
+
+#[test]
 fn each_problem_has_a_state_and_an_action() {
     let member = |state: &str, link: &str| json!({ "members": [{ "slot": 1, "name": "b", "state": state, "link": link }] });
     for (report, health, action) in [
@@ -37,6 +54,13 @@ fn each_problem_has_a_state_and_an_action() {
         ),
         (json!({ "lease": { "margin_ms": 3000, "length_ms": 12000 } }), Health::Degraded, "the array"),
         (json!({ "state": "paused", "silent_luns": [{ "ms": 9000, "write_protected": true }] }), Health::Degraded, "make the LUN writable"),
+        (json!({ "lacking_paths": [{ "working": 1, "expected": 2, "failed": ["sdb"], "ms": 29_000 }] }), Health::Ok, ""),
+        (json!({ "lacking_paths": [{ "working": 1, "expected": 2, "failed": ["sdb"], "ms": 30_000 }] }), Health::Degraded, "multipath -ll"),
+        (
+            json!({ "lacking_paths": [{ "working": 2, "expected": 4, "ms": 30_000 }] }),
+            Health::Degraded,
+            "luna status /srv/vms --forget-paths",
+        ),
         (json!({ "full_luns": ["/dev/mapper/a"] }), Health::Degraded, "thin pool"),
         (json!({ "full_luns": ["nbd://b/lun"] }), Health::Degraded, "backing file system of the NBD server"),
         (json!({ "disks": [{ "file": "a.raw", "revoking_ms": 20 }] }), Health::Ok, ""),

@@ -45,6 +45,9 @@ pub(super) fn follow(shared: &Mutex<Observations>) {
 }
 
 fn not_mounted(dir: &Path) -> Problem {
+    if let Some(entry) = mounts::absent_at(dir).unwrap_or_default().pop() {
+        return luna_health::boot::not_mounted(&entry);
+    }
     let why = format!("no Luna volume is mounted on {}", paste::path(dir));
     Problem { kind: Kind::Stopped, health: Health::Stopped, why, action: "mount it again; if that fails, run: luna doctor".into() }
 }

@@ -23,7 +23,7 @@ pub(crate) struct Summary<'a> {
     /// Why the health is unknown.
     pub unknown: Option<String>,
     pub problems: &'a [Problem],
-    /// Hosts that have failed and not returned. Like failed paths, they do not affect the health of the volume.
+    /// Hosts that have failed and not returned. Like the failed paths of other hosts, they do not affect the health of the volume.
     pub hosts_down: usize,
     pub paths_down: usize,
 }
