@@ -544,7 +544,7 @@ impl Search<'_> {
         }
         match found.as_slice() {
             [] => Ok(None),
-            [one] => Ok(Some(LunSpec::Path((*one).clone()))),
+            [one] => Ok(Some(LunSpec::Path(luna_lun::multipathd::lasting_name(one)))),
             many => Err(LunsError::Twice(many.iter().map(|p| p.display().to_string()).collect::<Vec<_>>().join(" and "))),
         }
     }

@@ -24,14 +24,14 @@ done
 } >>/etc/fstab
 # In a container, systemd has no device units, and generates no mount unit for a device.
 printf '[Mount]\nWhat=/dev/disk/by-label/late-block\nWhere=/srv/vms\nType=luna\nOptions=%s\n' "$(awk '{ print $4 }' /shared/fstab)" >$units/srv-vms.mount
-printf '#!/bin/sh\necho "$*" >>/run/iscsiadm-calls\nexit 8\n' >/usr/local/sbin/iscsiadm
+printf '#!/bin/sh\necho "$*" >>/run/logins\nexit 8\n' | tee /usr/local/sbin/{iscsiadm,nvme} >/dev/null
 # The delays between the attempts add up to a quarter of an hour. strace cuts each to 0.2 s, which leaves systemd time to see the unmount.
 cat >/usr/local/sbin/hasty-stop-vms <<'END'
 #!/bin/sh
 strace -o /dev/null -e trace=clock_nanosleep -e inject=clock_nanosleep:retval=0:delay_enter=200000 /usr/libexec/luna/stop-vms "$@"
 echo $? >/run/stop-vms-status
 END
-chmod +x /usr/local/sbin/{iscsiadm,hasty-stop-vms}
+chmod +x /usr/local/sbin/{iscsiadm,nvme,hasty-stop-vms}
 
 # These stand-ins fail if they start before the mounts.
 guests='libvirtd.service virtqemud.service libvirt-guests.service pve-guests.service pve-ha-lrm.service'
@@ -58,12 +58,15 @@ eventually systemctl is-active systemd-user-sessions.service
 mountpoint /srv/plain
 eventually systemctl is-failed srv-vms.mount
 eventually systemctl is-failed 'srv-vm\x20disks.mount'
-eventually grep -e --loginall=automatic /run/iscsiadm-calls
+eventually grep -e --loginall=automatic /run/logins
+eventually grep connect-all /run/logins
+luna status /srv/gone-lun | grep -F "systemctl stop 'luna-wait@srv-gone\x2dlun'"
 # A manual mount does not wait.
 status=0
 timeout 60 mount '/srv/vm disks' || status=$?
 [ $status = 32 ]
 systemctl stop 'luna-wait@srv-gone\x2dlun.service'
+luna status /srv/gone-lun | grep 'nothing is trying to mount it'
 for unit; do [ "$(systemctl is-active "$unit")" = inactive ]; done
 
 systemd-run luna serve /shared/nbd.lun --listen 127.0.0.1:10809 --export vms
@@ -82,6 +85,8 @@ mkdir -p /dev/disk/by-label
 ln -s "$loop" /dev/disk/by-label/late-block
 
 for unit; do eventually systemctl is-active "$unit"; done
+has_exited() { [ "$(systemctl is-active "$1")" = inactive ]; }
+eventually has_exited luna-login@srv-vms.service
 systemctl stop luna-wait@srv-vms.service
 mountpoint /srv/vms
 
@@ -92,6 +97,7 @@ kill -KILL "$daemon"
 eventually test -s /run/stop-vms-status
 [ "$(cat /run/stop-vms-status)" = 0 ]
 [ -z "$(findmnt /srv/lost)" ]
+luna status /srv/lost | grep 'this host keeps trying'
 # The services for the other volumes must not wait for this one.
 timeout 60 systemctl restart libvirtd.service
 mv /shared/away.lun /shared/lost.lun

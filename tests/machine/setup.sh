@@ -28,13 +28,14 @@ refused "unknown mount option" "/shared/a 1.lun" "$dir" --yes -o dicsard
 refused "the LUN comes first" "$dir" "/shared/a 1.lun" --yes
 
 # The mount was made by hand, and a process keeps writing to it.
+mkdir "$dir/images"
 luna mount "/shared/a 1.lun" "$dir" -o cache=128M,name=first
 exec 5>"$dir/log"
 echo before >&5
 refused "--yes" "/shared/a 1.lun" "$dir"
 refused "another volume" "/shared/b 1.lun" "$dir" --yes
 luna setup "/shared/a 1.lun" "$dir" --dry-run --json >/shared/out
-json "not r['changed'] and [change['check'] for change in r['changes']] == ['fstab', 'mount']"
+json "not r['changed'] and [change['check'] for change in r['changes']] == ['fstab', 'mount', 'mount-point']"
 cmp /etc/fstab /shared/original
 luna setup "/shared/a 1.lun" "$dir/" --yes --json >/shared/out
 json "r['changed'] and not r['conflicts'] and not [f for f in r['findings'] if f['check'] in ('fstab', 'late-lun', 'boot-mount', 'on-evict')]"
@@ -73,4 +74,7 @@ json "[change['check'] for change in r['changes']] == ['mount']"
 refused "already mounts this volume" "/shared/a 1.lun" /srv/other --yes
 luna setup "/shared/b 1.lun" /srv/new/b --yes >/shared/out
 umount "$dir" /srv/new/b
+for below in "$dir" "$dir/images" /srv/new/b; do
+    if touch "$below/image.raw" 2>/dev/null; then false; fi
+done
 echo passed

@@ -9,7 +9,7 @@ use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
 use std::io::{self, Read, Write};
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::net::UnixStream;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 /// What to do about a map that does not queue I/O indefinitely.
@@ -111,6 +111,19 @@ fn limited_maps(reply: &str) -> Option<Vec<String>> {
         Some(wwid.to_owned())
     };
     Some(reply.lines().map(str::trim_end).filter_map(limited_wwid).collect())
+}
+
+/// The link by which udev names a multipath map after its WWID, if `device` is in `/dev/mapper`; otherwise `device` itself. A map is renamed
+/// when it gets an alias. Its old name then leads nowhere or to another LUN, and systemd unmounts what was mounted from it.
+pub fn lasting_name(device: &Path) -> PathBuf {
+    let link = || {
+        let number = device.metadata().ok().filter(|_| device.starts_with("/dev/mapper"))?.rdev();
+        let (major, minor) = split_number(number);
+        let uuid = std::fs::read_to_string(format!("/sys/dev/block/{major}:{minor}/dm/uuid")).ok()?;
+        let link = PathBuf::from(format!("/dev/disk/by-id/dm-uuid-{}", uuid.trim_end()));
+        (uuid.starts_with("mpath-") && link.metadata().ok()?.rdev() == number).then_some(link)
+    };
+    link().unwrap_or_else(|| device.to_owned())
 }
 
 #[cfg(test)]

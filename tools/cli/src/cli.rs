@@ -183,6 +183,12 @@ pub enum Command {
         /// The change, as JSON
         change: String,
     },
+    /// Repeat the iSCSI logins and NVMe connections until a volume is mounted with all its paths
+    #[command(hide = true)]
+    LogIn {
+        /// The mount point
+        dir: PathBuf,
+    },
     /// Serve the metrics of a mount on the listening socket passed as standard input
     #[command(hide = true)]
     ServeMetrics {

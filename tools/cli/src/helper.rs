@@ -13,12 +13,12 @@ use crate::cmd::{self, fsck::FsckArgs, mkfs::MkfsArgs, mount_args::MountArgs};
 use crate::mount_options::{self, Settings, UnknownOption};
 use anyhow::{Context, Result, anyhow, bail};
 use clap::Parser;
-use luna_client::{fstab, mounts};
+use luna_client::{daemon, fstab, mounts};
 use rustix::mount::UnmountFlags;
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use std::ffi::{OsStr, OsString};
 use std::os::{fd::AsFd, unix::ffi::OsStrExt};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 /// mount(8): wrong invocation or permissions.
 const MOUNT_USAGE: u8 = 1;
@@ -123,7 +123,18 @@ fn run_mount(MountCall { mut args, fake, sloppy, namespace }: MountCall) -> Resu
         return args.settings().map(drop);
     }
     namespace.as_deref().map(enter_namespace).transpose()?;
+    if is_mounted_by_lasting_name(&args) && !args.settings()?.remount {
+        return Ok(());
+    }
     cmd::mount::run(args)
+}
+
+/// `mount -a` skips a line only if the mount table has its device under the name in `/dev/mapper`, and must not fail for the others.
+fn is_mounted_by_lasting_name(args: &MountArgs) -> bool {
+    let device = Path::new(&args.lun);
+    let lasting = luna_lun::multipathd::lasting_name(device);
+    let is_same = |mount: mounts::Mount| mount.is_luna() && Path::new(&mount.source) == lasting && !daemon::has_exited(&mount.dir);
+    lasting != device && mounts::at(&args.dir).ok().flatten().is_some_and(is_same)
 }
 
 /// mount(8) does not pass on `suid`, `dev`, `exec` and `symfollow`, because they are the kernel's defaults. This restores them.

@@ -39,6 +39,7 @@ fn leaves_files_to_children(command: &Command) -> bool {
             | Command::Web(_)
             | Command::Doctor(_)
             | Command::Setup(_)
+            | Command::LogIn { .. }
             | Command::ServeMetrics { .. }
     )
 }
@@ -70,7 +71,7 @@ fn only_looks(command: &Command, matches: &ArgMatches) -> bool {
         Command::ProtectJob(_) | Command::ProtectRepository(_) | Command::HaHook(_) | Command::GuestWatchdog { .. } => false,
         Command::Guard { .. } | Command::Supervise(_) | Command::RestartCheck { .. } | Command::OnEvict(_) => false,
         Command::LoopDevice(_) | Command::ChangeDevice { .. } | Command::Udev { .. } | Command::Man { .. } => false,
-        Command::Completions { .. } | Command::Serve(_) | Command::Demo(_) | Command::DemoWriter(_) => false,
+        Command::LogIn { .. } | Command::Completions { .. } | Command::Serve(_) | Command::Demo(_) | Command::DemoWriter(_) => false,
     };
     is_report || has_flag(matches, "dry_run")
 }

@@ -176,6 +176,7 @@ fn run(command: Command) -> anyhow::Result<()> {
             cmd::attach::make_loop_device(&a);
             Ok(())
         }
+        Command::LogIn { dir } => cmd::log_in::run(&dir),
         Command::ServeMetrics { dir } => cmd::serve_metrics::run(&dir),
         Command::FindFragmented { dir } => luna_health::doctor::fragmentation::search(&dir, std::io::stdout()),
         Command::ReadReplication { dir, device } => reader::run(&dir, &device, reader::Coverage::Policies, std::io::stdout()),

@@ -1,10 +1,11 @@
-//! Finds files that a mount hides. They are typically images that were created on the root disk while the volume was not mounted.
+//! Finds files that a mount hides, and prevents new ones. They are typically images that were created on the root disk while the volume was
+//! not mounted.
 //!
 //! Invariant: the search runs in a detached copy of one mount, which has no submounts, so it never enters a mount that hangs.
 
 use crate::mounts::{self, Mount};
 use crate::paste::path;
-use rustix::fs::{IFlags, Mode, OFlags, ioctl_getflags, openat};
+use rustix::fs::{IFlags, Mode, OFlags, ioctl_getflags, ioctl_setflags, openat};
 use rustix::mount::{OpenTreeFlags, open_tree};
 use std::collections::VecDeque;
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -26,13 +27,35 @@ pub fn below(mount: &Mount) -> Option<PathBuf> {
 /// How to get at the files below a mount on `dir`.
 pub fn advice(dir: &Path) -> String {
     let parent = dir.parent().unwrap_or(dir);
-    format!("to see them, run 'mount --bind {} DIR' with an empty directory, and move them to the volume or delete them", path(parent))
+    format!(
+        "to see them, run 'mount --bind {} DIR' with an empty directory, and move them to the volume or delete them; an immutable \
+         directory needs 'chattr -i' first",
+        path(parent)
+    )
 }
 
 /// The flags of chattr(1) on the directory that a mount on `dir` covers. `None` if its file system has none.
 pub fn flags_below(dir: &Path) -> Option<IFlags> {
     let tree = without_submounts(dir.parent()?)?;
     ioctl_getflags(openat(tree, dir.file_name()?, OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty()).ok()?).ok()
+}
+
+/// Makes the directory that a mount on `dir` covers immutable, and all directories in it. Files stay writable, because a VM may be using one.
+pub fn seal_below(dir: &Path) -> std::io::Result<()> {
+    let tree = dir.parent().and_then(without_submounts).ok_or(std::io::ErrorKind::Unsupported)?;
+    let mut directories = vec![Path::new(&format!("/proc/self/fd/{}", tree.as_raw_fd())).join(dir.file_name().unwrap_or_default())];
+    let mut next = 0;
+    while next < directories.len().min(MAX_DIRECTORIES) {
+        let entries = std::fs::read_dir(&directories[next])?.flatten();
+        directories.extend(entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir())).map(|entry| entry.path()));
+        next += 1;
+    }
+    // The mount point comes last, because its flag says that the work is done.
+    for directory in directories.iter().rev() {
+        let opened = rustix::fs::open(directory, OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty())?;
+        ioctl_setflags(&opened, ioctl_getflags(&opened)? | IFlags::IMMUTABLE)?;
+    }
+    Ok(())
 }
 
 fn without_submounts(top: &Path) -> Option<OwnedFd> {

@@ -4,6 +4,7 @@
 
 use anyhow::{Context, Result, ensure};
 use luna_client::escape::escaped;
+use luna_client::hidden_files;
 use luna_client::paste::word;
 use rustix::fs::{FlockOperation, XattrFlags, flock, fsetxattr, getxattr};
 use serde::ser::{Serialize, SerializeMap, Serializer};
@@ -32,6 +33,8 @@ pub enum Action {
     },
     /// Runs a program with its arguments.
     Run(Vec<String>),
+    /// Makes the directory below this mount point immutable.
+    Seal(PathBuf),
 }
 
 /// A missing file counts as empty.
@@ -51,6 +54,7 @@ impl Action {
     pub fn lines(&self) -> Vec<String> {
         match self {
             Self::Run(words) => vec![words.iter().map(|text| word(text).to_string()).collect::<Vec<_>>().join(" ")],
+            Self::Seal(dir) => vec![format!("chattr +i {}  # below the mount", luna_client::paste::path(dir))],
             Self::Write { path, before, after } => [vec![format!("{}:", escaped(path))], changed_lines(before, after)].concat(),
         }
     }
@@ -59,6 +63,9 @@ impl Action {
     pub fn apply(&self) -> Result<()> {
         match self {
             Self::Write { path, before, after } => replace(path, before, after).with_context(|| format!("cannot change {}", escaped(path))),
+            Self::Seal(dir) => {
+                hidden_files::seal_below(dir).with_context(|| format!("cannot make the directory below {} immutable", escaped(dir)))
+            }
             Self::Run(words) => {
                 let shown = self.lines().concat();
                 let (program, arguments) = words.split_first().context("the command is empty")?;
@@ -77,6 +84,7 @@ impl Serialize for Action {
         let mut map = serializer.serialize_map(None)?;
         match self {
             Self::Run(words) => map.serialize_entry("run", words)?,
+            Self::Seal(dir) => map.serialize_entry("immutable", &dir.to_string_lossy())?,
             Self::Write { path, before, after } => {
                 map.serialize_entry("write", &path.to_string_lossy())?;
                 map.serialize_entry("diff", &changed_lines(before, after))?;

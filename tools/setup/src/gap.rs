@@ -103,6 +103,14 @@ impl Gap {
     }
 }
 
+/// What one part of the host needs.
+pub(crate) enum Need {
+    Nothing,
+    Now(Gap),
+    /// This is left to do, because setup cannot do it now.
+    Later(String),
+}
+
 /// One LUN may be listed under two names, and two logins may share a portal.
 pub(crate) fn distinct(gaps: impl IntoIterator<Item = Gap>) -> Vec<Gap> {
     let mut distinct = Vec::new();

@@ -27,5 +27,5 @@ pub use host::Host;
 pub use libvirt::MIGRATION_PORTS;
 pub use mounting::restart_can_add;
 pub use plan::{Plan, drift, lacking_logins};
-pub use storage::{label_link, lacks_map, missing_map};
+pub use storage::{label_link, missing_map, unmapped};
 pub use systemd::{Mounting, unit_instance};

@@ -2,10 +2,12 @@
 
 use crate::action::Action;
 use crate::fstab::subject;
-use crate::gap::{Gap, Goal};
+use crate::gap::{Gap, Goal, Need};
 use anyhow::{Result, bail, ensure};
 use luna_client::escape::escaped;
-use luna_client::mounts;
+use luna_client::{hidden_files, mounts, paste};
+use rustix::fs::IFlags;
+use rustix::thread::{CapabilitySet, capabilities};
 
 /// Whether `luna restart -o` can give a running mount this option.
 pub fn restart_can_add(option: &str) -> bool {
@@ -37,4 +39,27 @@ pub(crate) fn added_options(goal: &Goal, lacking: &[String]) -> Option<Gap> {
     let restart = Action::run(&["luna", "restart", &goal.dir.to_string_lossy(), "-o", &options]);
     let why = "a restart of its daemon adds that; VMs keep running, and their I/O pauses briefly";
     (!options.is_empty()).then(|| Gap::new("mount", format!("the running mount lacks {options}"), why, vec![restart]))
+}
+
+/// Neither a pool of libvirt nor `pvesm import` checks that the volume is mounted.
+pub(crate) fn writable_mount_point(goal: &Goal) -> Need {
+    let why = "while the volume is not mounted, new images would go to the local disk";
+    // A new directory will be on the file system of its nearest ancestor, and may be the first one there.
+    let flags = if goal.mounted.is_some() || goal.dir.exists() {
+        hidden_files::flags_below(&goal.dir)
+    } else {
+        let ancestor = goal.dir.ancestors().find_map(|ancestor| std::fs::File::open(ancestor).ok());
+        ancestor.and_then(|ancestor| rustix::fs::ioctl_getflags(ancestor).ok()).map(|_| IFlags::empty())
+    };
+    let may_seal = capabilities(None).is_ok_and(|own| own.effective.contains(CapabilitySet::LINUX_IMMUTABLE));
+    match flags {
+        Some(flags) if flags.contains(IFlags::IMMUTABLE) => Need::Nothing,
+        Some(_) if may_seal => {
+            Need::Now(Gap::new("mount-point", "the directory below the mount is writable", why, vec![Action::Seal(goal.dir.clone())]))
+        }
+        _ => Need::Later(format!(
+            "Setup cannot check or set 'chattr +i' on the directory below {}. Without that, {why}.",
+            paste::path(&goal.dir)
+        )),
+    }
 }

@@ -3,11 +3,10 @@
 use crate::action::Action;
 use crate::firewall::{self, Ports};
 use crate::fstab::{self, BOOT_OPTIONS, Edit};
-use crate::gap::{Gap, Goal};
+use crate::gap::{Gap, Goal, Need};
 use crate::host::Host;
-use crate::proxmox::{self, Need};
 use crate::systemd::{self, Needed};
-use crate::{libvirt, login, mounting, storage};
+use crate::{libvirt, login, mounting, proxmox, storage};
 use anyhow::{Result, ensure};
 use luna_client::address;
 use luna_client::luns::find;
@@ -59,6 +58,12 @@ pub fn drift(host: &Host, goal: &Goal) -> Vec<Gap> {
         gaps.extend(libvirt::shared_filesystems(host, goal).ok().flatten());
     }
     gaps.extend(storage::label_link(host, &goal.source, &goal.lun));
+    // Only a host with a hypervisor creates images by itself.
+    if (host.has_libvirt() || host.has_proxmox())
+        && let Need::Now(gap) = mounting::writable_mount_point(goal)
+    {
+        gaps.push(gap);
+    }
     gaps
 }
 
@@ -85,19 +90,24 @@ impl Plan {
             plan.use_libvirt(host, goal)?;
         }
         if host.has_proxmox() {
-            plan.gaps.extend(proxmox::writable_mount_point(goal));
-            match proxmox::storage(host, goal) {
-                Need::Nothing => {}
-                Need::Now(gap) => plan.gaps.push(gap),
-                Need::Later(text) => plan.todo.push(text),
-            }
+            plan.add(proxmox::storage(host, goal));
         }
         if host.has_systemd() {
             plan.gaps.extend(systemd::service(host, "luna-protect.service", Needed::Always, "this host's VMs would get no backups"));
         } else {
             plan.todo.push("This host has no systemd. Have its init system mount the volume and run 'luna protect --serve'.".into());
         }
+        // This comes last, because a file system may refuse the flag.
+        plan.add(mounting::writable_mount_point(goal));
         Ok(plan)
+    }
+
+    fn add(&mut self, need: Need) {
+        match need {
+            Need::Nothing => {}
+            Need::Now(gap) => self.gaps.push(gap),
+            Need::Later(text) => self.todo.push(text),
+        }
     }
 
     fn mount_by_unit(&mut self, host: &Host, goal: &Goal, unit: &str) -> Result<()> {
@@ -126,7 +136,7 @@ impl Plan {
         } else {
             let write = Action::Write { path: luna_client::fstab::path(), before, after };
             let actions = [write].into_iter().chain(host.has_systemd().then(systemd::reload)).collect();
-            let why = "the volume must be mounted at boot, and its VMs must stop if this host loses it";
+            let why = "with it, each boot waits for the volume before it starts any VM, and the VMs stop if this host loses the volume";
             self.gaps.push(Gap::new("fstab", "/etc/fstab lacks the volume's line or some of its options", why, actions));
         }
         self.gaps.extend(storage::label_link(host, &source, &goal.lun));

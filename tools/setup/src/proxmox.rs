@@ -6,12 +6,10 @@
 //! - A directory storage is added by the first node, so that no later one chooses the plugin. It is offline wherever nothing is mounted.
 
 use crate::action::Action;
-use crate::gap::{Gap, Goal};
+use crate::gap::{Gap, Goal, Need};
 use crate::host::Host;
 use anyhow::{Result, bail, ensure};
-use luna_client::hidden_files;
 use luna_client::manual::page;
-use rustix::fs::IFlags;
 use std::path::Path;
 
 /// Where the package `luna-proxmox` puts the plugin.
@@ -112,14 +110,6 @@ fn absent_nodes(host: &Host, goal: &Goal) -> Vec<String> {
     nodes.filter(|node| cluster["nodename"] != **node && !members.contains(&node.as_str())).cloned().collect()
 }
 
-/// What the cluster needs from this node.
-pub(crate) enum Need {
-    Nothing,
-    Now(Gap),
-    /// This is left to do, because other nodes come first.
-    Later(String),
-}
-
 fn existing_storage(host: &Host, goal: &Goal, storage: &Storage) -> Need {
     let id = &storage.id;
     let is_directory = storage.kind == "dir";
@@ -136,17 +126,6 @@ fn existing_storage(host: &Host, goal: &Goal, storage: &Storage) -> Need {
         return Need::Nothing;
     };
     Need::Now(Gap::conflict("proxmox-storage", found, why, format!("pvesm set {id} {option}")))
-}
-
-/// `pvesm import`, which receives the disks of an offline migration, does not check that the storage is online.
-pub(crate) fn writable_mount_point(goal: &Goal) -> Option<Gap> {
-    if goal.mounted.is_none() || hidden_files::flags_below(&goal.dir)?.contains(IFlags::IMMUTABLE) {
-        return None;
-    }
-    // The volume disappears only from the new mount namespace.
-    let seal = Action::run(&["unshare", "--mount", "sh", "-c", r#"umount -il "$0" && chattr +i "$0""#, &goal.dir.to_string_lossy()]);
-    let why = "while the volume is not mounted, Proxmox VE could put a migrated disk on the local disk";
-    Some(Gap::new("mount-point", "the directory below the mount is writable", why, vec![seal]))
 }
 
 fn add_command(goal: &Goal, id: &str) -> Action {

@@ -5,17 +5,24 @@ use crate::gap::{Gap, Goal, distinct};
 use crate::host::Host;
 use anyhow::Result;
 use luna_lun::{device, multipathd};
+use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 const DROP_INS: &str = "etc/multipath/conf.d";
 const WITHOUT_QUEUEING: &str = "while all paths are down, attached images would get I/O errors instead of waiting";
 
-/// Whether these devices are several paths to one LUN, which multipath has not combined.
-pub fn lacks_map(host: &Host, devices: &[PathBuf]) -> bool {
-    let wwid = |device: &PathBuf| host.text(Path::new("sys/block").join(device.file_name().unwrap_or_default()).join("device/wwid"));
-    let is_scsi = |device: &PathBuf| device.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"sd"));
-    devices.len() > 1 && devices.iter().all(|device| is_scsi(device) && !wwid(device).is_empty() && wwid(device) == wwid(&devices[0]))
+/// One of these devices for each LUN that has several paths among them, which multipath has not combined.
+pub fn unmapped(host: &Host, devices: &[PathBuf]) -> Vec<PathBuf> {
+    let mut by_wwid = BTreeMap::<String, Vec<&PathBuf>>::new();
+    for device in devices {
+        let name = device.file_name().unwrap_or_default();
+        let wwid = host.text(Path::new("sys/block").join(name).join("device/wwid"));
+        if name.as_encoded_bytes().starts_with(b"sd") && !wwid.is_empty() {
+            by_wwid.entry(wwid).or_default().push(device);
+        }
+    }
+    by_wwid.into_values().filter(|paths| paths.len() > 1).map(|paths| paths[0].clone()).collect()
 }
 
 /// By default, multipath-tools combines only the LUNs that it has been told about.
@@ -92,6 +99,18 @@ mod tests {
     use super::*;
     use crate::gap::Remedy;
     use luna_client::temporary::Scratch;
+
+    #[test]
+    fn each_lun_with_several_paths_needs_a_map() {
+        let scratch = Scratch::create().unwrap();
+        let host = Host { root: scratch.path().into() };
+        for (disk, wwid) in [("sda", "1"), ("sdb", "2"), ("sdc", "1"), ("sdd", "3"), ("sde", "3"), ("sdf", ""), ("sdg", "")] {
+            std::fs::create_dir_all(host.path(format!("sys/block/{disk}/device"))).unwrap();
+            std::fs::write(host.path(format!("sys/block/{disk}/device/wwid")), wwid).unwrap();
+        }
+        let devices = ["mapper/36001", "sda", "sdb", "sdc", "sdd", "sde", "sdf", "sdg"].map(|name| Path::new("/dev").join(name));
+        assert_eq!(unmapped(&host, &devices), [Path::new("/dev/sda"), Path::new("/dev/sdd")]);
+    }
 
     #[test]
     fn only_a_setting_for_this_lun_is_a_conflict() {

@@ -26,6 +26,7 @@ pub mod grow;
 pub mod ha;
 pub mod import;
 pub mod limit;
+pub mod log_in;
 pub mod man;
 pub mod mkfs;
 pub mod mount;

@@ -15,6 +15,7 @@ use luna_client::paste::path;
 use luna_client::{earlier_sockets, hidden_files, mount_copies, mounts, runtime_dir, signals};
 use luna_control::resume::{ResumeMode, has_resend_fixes};
 use luna_lun::LunSpec;
+use luna_lun::multipathd::lasting_name;
 use luna_node::mount::{standalone, writable::require_writable};
 use luna_node::{FuseMount, MountOptions, MountedHost, NodeError};
 use luna_supervisor::guard::Guard;
@@ -50,7 +51,7 @@ pub fn run(mut args: MountArgs) -> Result<()> {
     args.lun = luna_client::luns::find::lun(&args.lun)?;
     // absolute, because the daemon changes its working directory
     if !args.lun.contains("://") {
-        args.lun = mounts::absolute(Path::new(&args.lun))?.display().to_string();
+        args.lun = lasting_name(&mounts::absolute(Path::new(&args.lun))?).display().to_string();
     } else if let Ok(LunSpec::NbdUnix { socket, export }) = args.lun.parse()
         && socket.is_relative()
         && !args.foreground

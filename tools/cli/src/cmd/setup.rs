@@ -120,10 +120,11 @@ fn running_mount(dir: &Path, id: &[u8; 16]) -> Result<Option<(Mounted, Settings)
 
 fn plan(args: &SetupArgs, dir: &Path) -> Result<Plan> {
     let host = Host::this();
-    let devices = find::candidates(&args.lun)?;
-    if luna_setup::lacks_map(&host, &devices) {
-        let todo = vec!["The rest of the host can be examined only when that map exists.".to_owned()];
-        return Ok(Plan { gaps: vec![luna_setup::missing_map(&host, &devices[0])], todo });
+    // multipath cannot take the paths of a LUN that is in use.
+    let devices = if mounts::at(dir)?.is_some() { Vec::new() } else { find::candidates(&args.lun)? };
+    let gaps = Vec::from_iter(luna_setup::unmapped(&host, &devices).iter().map(|path| luna_setup::missing_map(&host, path)));
+    if !gaps.is_empty() {
+        return Ok(Plan { gaps, todo: vec!["The rest of the host can be examined only when each LUN has its map.".to_owned()] });
     }
     let lun = find::lun(&args.lun)?;
     let lun = if lun.contains("://") { lun } else { mounts::absolute(Path::new(&lun))?.display().to_string() };

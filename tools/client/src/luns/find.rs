@@ -46,9 +46,12 @@ fn matching(text: &str) -> Result<Option<Vec<(PathBuf, Volume)>>> {
     Ok(Some(found))
 }
 
-/// The devices among which [`lun`] would choose.
+/// The devices with the volume that this tag or shared disk leads to, except those that are known to be copies.
 pub fn candidates(text: &str) -> Result<Vec<PathBuf>> {
-    Ok(matching(text)?.into_iter().flatten().map(|(path, _)| path).collect())
+    let id = device::is_shared_disk(Path::new(text)).then(|| volume_on(text.into())).flatten();
+    let tag = id.map_or_else(|| text.to_owned(), |(id, _)| format!("UUID={}", uuid(&id)));
+    let is_copy = |path: &PathBuf| luna_label::devices::origin(&LunSpec::Path(path.clone())).is_copy();
+    Ok(matching(&tag)?.into_iter().flatten().map(|(path, _)| path).filter(|path| !is_copy(path)).collect())
 }
 
 /// The id and the label of the volume on a LUN. This blocks while the LUN is unreachable.

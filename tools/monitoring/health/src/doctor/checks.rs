@@ -365,8 +365,9 @@ pub const CHECKS: &[Check] = &[
     Check {
         name: "setup",
         group: Group::Mount,
-        finding: "a discovery would turn off the iSCSI login, udev has not seen the label, or libvirt's `shared_filesystems` lacks the volume",
-        impact: "the next mount or migration fails; `luna setup` repairs that",
+        finding: "a discovery would turn off the iSCSI login, udev has not seen the label, libvirt's `shared_filesystems` lacks the volume, \
+            or the directory below the mount is writable",
+        impact: "the next mount or migration fails, or images end up on the local disk; `luna setup` repairs that",
         details: "",
         run: boot::drift,
     },
