@@ -25,9 +25,10 @@ for unit in $(cd integrations/systemd && find . -type f); do
 done
 install -D integrations/systemd-generator.sh "$lib/systemd/system-generators/luna-generator"
 
-# The profiles open the default ports. ufw looks for them only in /etc.
+# The profiles open the default ports. ufw looks for them only in /etc. A file in firewalld's own directory would make dpkg reload it, which
+# drops its runtime rules.
 if [ -d integrations/firewall ]; then
-    install -D -m 644 integrations/firewall/luna.xml "$lib/firewalld/services/luna.xml"
+    install -D -m 644 integrations/firewall/luna.xml "$root/etc/firewalld/services/luna.xml"
     install -D -m 644 integrations/firewall/luna.ufw "$root/etc/ufw/applications.d/luna"
 fi
 

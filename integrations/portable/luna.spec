@@ -79,10 +79,10 @@ if [ -d /run/systemd/system ]; then systemctl daemon-reload || :; fi
 %files
 %dir /etc/luna
 /etc/libvirt/hooks/qemu.d/luna
+%config(noreplace) /etc/firewalld/services/luna.xml
 %config(noreplace) /etc/ufw/applications.d/luna
 /usr/sbin/*luna
 /usr/libexec/luna
-/usr/lib/firewalld/services/luna.xml
 /usr/lib/systemd/system/*
 %exclude /usr/lib/systemd/system/luna-sr-gc@.service
 /usr/lib/systemd/system-generators/luna-generator

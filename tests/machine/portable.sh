@@ -72,7 +72,7 @@ install_in_usr_local() {
     touch /usr/local/share/doc/luna/obsolete
     {
         find /usr/local -path '*luna*' ! -type d ! -name installed-files
-        printf '%s\n' /sbin/*.luna /usr/libexec/luna/stop-vms /etc/libvirt/hooks/qemu.d/luna /etc/ufw/applications.d/luna
+        printf '%s\n' /sbin/*.luna /usr/libexec/luna/stop-vms /etc/libvirt/hooks/qemu.d/luna /etc/ufw/applications.d/luna /etc/firewalld/services/luna.xml
     } >$list
 }
 

@@ -1,12 +1,20 @@
 //! Opens ports in an active firewalld or ufw.
 //!
-//! Invariant: firewalld is never reloaded, which would drop the rules that others have added only for now.
+//! Invariants:
+//! - A firewall is changed only if it treats all networks alike. Otherwise the ports, some of which have no authentication, might be opened
+//!   on an uplink, so the administrator gets the commands.
+//! - firewalld is never reloaded, which would drop the rules that others have added only for now.
 
 use crate::action::Action;
 use crate::gap::Gap;
 use crate::host::Host;
 use luna_control::names::PORTS;
+use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::ops::RangeInclusive;
+
+/// The zones that libvirt, Docker and NetworkManager create for the bridges of local guests.
+const GUEST_ZONES: [&str; 4] = ["libvirt", "libvirt-routed", "docker", "nm-shared"];
 
 /// TCP ports on which other hosts must reach this one.
 pub(crate) struct Ports {
@@ -35,63 +43,177 @@ fn ranges(rule: &str) -> Vec<RangeInclusive<u16>> {
     if rule.ends_with("/udp") { Vec::new() } else { rule.trim_end_matches("/tcp").split(',').filter_map(range).collect() }
 }
 
-/// `zone` is the output of `firewall-cmd --list-all`.
-fn zone_allows(zone: &str, ports: &Ports) -> bool {
-    let values = |key: &str| zone.lines().find_map(|line| line.trim().strip_prefix(key)).unwrap_or_default().split_whitespace();
-    let mut open = Vec::from_iter(values("ports:").flat_map(ranges));
-    open.extend(values("services:").any(|service| service == "luna").then_some(PORTS));
-    values("target:").any(|target| target == "ACCEPT") || ports.are_within(&open)
+/// What a firewall needs.
+#[derive(Debug, Default)]
+pub(crate) struct Needs {
+    pub(crate) gaps: Vec<Gap>,
+    pub(crate) todo: Vec<String>,
 }
 
-fn firewalld(host: &Host, wanted: &[Ports]) -> Option<Vec<Gap>> {
-    let runtime = host.ask(&["firewall-cmd", "--list-all"]).filter(|zone| zone.contains("target:"))?;
-    let permanent = host.ask(&["firewall-cmd", "--permanent", "--list-all"])?;
-    let name = runtime.split_whitespace().next()?;
-    let gap = |ports: &Ports| {
-        let add = format!("--add-port={}", ports.written('-'));
-        let commands =
-            [(&permanent, &["firewall-cmd", "--quiet", "--permanent", &add][..]), (&runtime, &["firewall-cmd", "--quiet", &add])];
-        let actions = Vec::from_iter(commands.iter().filter(|(zone, _)| !zone_allows(zone, ports)).map(|(_, words)| Action::run(words)));
-        let found = format!("firewalld blocks {} in its default zone, {name}", ports.written('-'));
-        (!actions.is_empty()).then(|| Gap::new("firewall", found, ports.why, actions))
-    };
-    Some(wanted.iter().filter_map(gap).collect())
+impl Needs {
+    /// No rule can be the one for the other hosts. Its commands must be in `todo`.
+    fn add_blocked(&mut self, found: String, ports: &Ports) {
+        let advice = "setup cannot tell which network the other hosts are on, so use the commands under 'Left to do'";
+        self.gaps.push(Gap::conflict("firewall", found, ports.why, advice));
+    }
 }
 
-/// The first rule for a port decides, in `status`, the output of `ufw status verbose`. A rule for only some sources counts, because somebody
-/// has chosen those. Only IPv4 is examined.
-fn ufw_gap(status: &str, ports: &Ports) -> Option<Gap> {
-    let rules = Vec::from_iter(status.lines().filter(|line| line.contains(" IN ") && !line.contains("(v6)") && !line.contains(" on lo ")));
-    // The ports may follow an address.
-    let names_port = |rule: &str, port: u16| rule.split_whitespace().take(2).flat_map(ranges).any(|range| range.contains(&port));
-    let allows = |rule: &&str| rule.contains("ALLOW IN");
-    // A ban of single sources, as by fail2ban, says nothing about the network of the hosts.
-    let is_for_whole_network = |rule: &&str| if allows(rule) { rule.starts_with("Anywhere") } else { rule.starts_with("Anywhere on ") };
-    let verdicts = Vec::from_iter(ports.range.clone().map(|port| rules.iter().find(|rule| names_port(rule, port)).map(allows)));
-    let rule = ports.written(':');
-    let found = format!("ufw has no rule that allows {rule}");
-    let is_open_by_default = status.contains("allow (incoming)");
+/// One zone, as `firewall-cmd --list-all` prints it.
+#[derive(Clone, Copy)]
+struct Zone<'a>(&'a str);
+
+impl<'a> Zone<'a> {
+    /// The zones that traffic from other hosts can reach. `listing` is the output of `--list-all-zones`.
+    fn in_use(listing: &'a str, default: &str) -> Vec<Self> {
+        let is_bound = |zone: &Self| zone.values("interfaces:").chain(zone.values("sources:")).next().is_some();
+        let zones = listing.split("\n\n").map(Self).filter(|zone| !GUEST_ZONES.contains(&zone.name()));
+        zones.filter(|zone| zone.name() == default || is_bound(zone)).collect()
+    }
+
+    fn name(self) -> &'a str {
+        self.0.split_whitespace().next().unwrap_or_default()
+    }
+
+    fn values(self, key: &str) -> impl Iterator<Item = &'a str> + use<'a> {
+        self.0.lines().find_map(|line| line.trim().strip_prefix(key)).unwrap_or_default().split_whitespace()
+    }
+
+    fn allows(self, ports: &Ports) -> bool {
+        let mut open = Vec::from_iter(self.values("ports:").flat_map(ranges));
+        open.extend(self.values("services:").any(|service| service == "luna").then_some(PORTS));
+        self.values("target:").any(|target| target == "ACCEPT") || ports.are_within(&open)
+    }
+
+    /// The rich rules that admit only some addresses. A ban, as by fail2ban, says nothing about the network of the hosts.
+    fn selective_rules(self) -> impl Iterator<Item = &'a str> {
+        let rules = self.0.lines().map(str::trim).filter(|line| line.starts_with("rule "));
+        rules.filter(|rule| rule.contains(" accept") && (rule.contains(" source ") || rule.contains(" destination ")))
+    }
+
+    fn allows_somebody(self, ports: &Ports) -> bool {
+        let covers = |rule: &str| match (quoted(rule, " port port="), quoted(rule, " service name=")) {
+            (Some(range), _) => ports.are_within(&ranges(range)),
+            (None, Some(service)) => service == "luna" && ports.are_within(&[PORTS]),
+            (None, None) => true,
+        };
+        self.allows(ports) || self.selective_rules().any(covers)
+    }
+}
+
+fn quoted<'a>(rule: &'a str, key: &str) -> Option<&'a str> {
+    rule.split_once(key)?.1.split('"').nth(1)
+}
+
+fn firewalld(runtime: &[Zone<'_>], permanent: &[Zone<'_>], ports: &Ports, needs: &mut Needs) {
+    let range = ports.written('-');
+    let add = format!("--add-port={range}");
+    if let ([now], [saved]) = (runtime, permanent)
+        && now.selective_rules().chain(saved.selective_rules()).next().is_none()
+    {
+        let mut actions = Vec::from_iter((!saved.allows(ports)).then(|| Action::run(&["firewall-cmd", "--quiet", "--permanent", &add])));
+        actions.extend((!now.allows(ports)).then(|| Action::run(&["firewall-cmd", "--quiet", &add])));
+        let found = format!("firewalld blocks {range} in its only zone, {}", now.name());
+        needs.gaps.extend((!actions.is_empty()).then(|| Gap::new("firewall", found, ports.why, actions)));
+        return;
+    }
+    let closed = BTreeSet::from_iter(runtime.iter().chain(permanent).filter(|zone| !zone.allows_somebody(ports)).map(|zone| zone.name()));
+    if closed.is_empty() {
+        return;
+    }
+    needs.todo.push(format!(
+        "firewalld closes {range} in these zones: {}. If the other hosts are in one of them, run: firewall-cmd --zone=ZONE {add}; \
+         firewall-cmd --permanent --zone=ZONE {add}",
+        Vec::from_iter(closed).join(", ")
+    ));
+    if !runtime.iter().any(|zone| zone.allows_somebody(ports)) {
+        needs.add_blocked(format!("firewalld blocks {range} in every zone"), ports);
+    }
+}
+
+fn ask_firewalld(host: &Host, wanted: &[Ports], needs: &mut Needs) -> Option<()> {
+    let list = |words: &[&str]| host.ask(&[&["firewall-cmd"], words].concat()).filter(|listing| listing.contains("target:"));
+    let runtime = list(&["--list-all-zones"])?;
+    let permanent = list(&["--permanent", "--list-all-zones"])?;
+    let default = host.ask(&["firewall-cmd", "--get-default-zone"])?;
+    for ports in wanted {
+        firewalld(&Zone::in_use(&runtime, &default), &Zone::in_use(&permanent, &default), ports, needs);
+    }
+    Some(())
+}
+
+/// An incoming rule in the output of `ufw status verbose`.
+struct Rule<'a> {
+    to: &'a str,
+    allows: bool,
+    from: &'a str,
+}
+
+impl<'a> Rule<'a> {
+    fn parse(line: &'a str) -> Option<Self> {
+        let (head, from) = line.split_once(" IN ")?;
+        let (to, action) = head.rsplit_once(' ')?;
+        Some(Self { to: to.trim(), allows: ["ALLOW", "LIMIT"].contains(&action), from: from.split('#').next()?.trim() })
+    }
+
+    fn is_for_ipv4(&self) -> bool {
+        !self.to.contains("(v6)") && !self.from.contains(':')
+    }
+
+    /// The ports may follow an address.
+    fn names(&self, port: u16) -> bool {
+        self.to.split_whitespace().take(2).flat_map(ranges).any(|range| range.contains(&port))
+    }
+
+    fn has_address(&self) -> bool {
+        self.to.split([' ', '/']).next().is_some_and(|first| first.parse::<IpAddr>().is_ok())
+    }
+
+    /// A ban of single sources, as by fail2ban, says nothing about the network of the hosts.
+    fn is_selective(&self) -> bool {
+        let has_source = self.allows && !self.from.starts_with("Anywhere");
+        has_source || self.has_address() || self.to.contains(" on ")
+    }
+
+    fn allows_every_port(&self) -> bool {
+        let has_only_address = self.has_address() && self.to.split_whitespace().nth(1).is_none_or(|next| next == "on");
+        self.allows && (self.to.starts_with("Anywhere") || has_only_address)
+    }
+}
+
+/// The first rule for a port decides. A rule for only some sources counts, because somebody has chosen those. Only IPv4 is examined.
+fn ufw(status: &str, ports: &Ports, needs: &mut Needs) {
+    let rules = Vec::from_iter(status.lines().filter(|line| !line.contains(" on lo ")).filter_map(Rule::parse));
+    let verdict = |port| rules.iter().find(|rule| rule.is_for_ipv4() && rule.names(port)).map(|rule| rule.allows);
+    let verdicts = Vec::from_iter(ports.range.clone().map(verdict));
+    let range = ports.written(':');
+    let found = format!("ufw has no rule that allows {range}");
     if verdicts.contains(&Some(false)) {
-        Some(Gap::conflict("firewall", found, ports.why, "delete the rule that denies these ports; see 'ufw status numbered'"))
-    } else if is_open_by_default || !verdicts.contains(&None) {
-        None
-    } else if rules.iter().any(is_for_whole_network) {
-        let advice = format!(
-            "it treats networks differently, so name that of the hosts: ufw insert 1 allow from NETWORK to any port {} proto tcp",
-            rule.trim_end_matches("/tcp")
-        );
-        Some(Gap::conflict("firewall", found, ports.why, advice))
+        needs.gaps.push(Gap::conflict("firewall", found, ports.why, "delete the rule that denies these ports; see 'ufw status numbered'"));
+    } else if status.contains("allow (incoming)") || !verdicts.contains(&None) {
+        // They are open.
+    } else if rules.iter().any(Rule::is_selective) {
+        needs.todo.push(format!(
+            "ufw treats networks differently. Unless it admits the other hosts to all ports, run: ufw insert 1 allow from NETWORK to any \
+             port {} proto tcp",
+            range.trim_end_matches("/tcp")
+        ));
+        if !rules.iter().any(Rule::allows_every_port) {
+            needs.add_blocked(found, ports);
+        }
     } else {
-        Some(Gap::new("firewall", found, ports.why, vec![Action::run(&["ufw", "allow", &rule])]))
+        needs.gaps.push(Gap::new("firewall", found, ports.why, vec![Action::run(&["ufw", "allow", &range])]));
     }
 }
 
-pub(crate) fn gaps(host: &Host, wanted: &[Ports]) -> Vec<Gap> {
-    let mut gaps = firewalld(host, wanted).unwrap_or_default();
+pub(crate) fn needs(host: &Host, wanted: &[Ports]) -> Needs {
+    let mut needs = Needs::default();
+    ask_firewalld(host, wanted, &mut needs);
     if let Some(status) = host.ask(&["ufw", "status", "verbose"]).filter(|status| status.starts_with("Status: active")) {
-        gaps.extend(wanted.iter().filter_map(|ports| ufw_gap(&status, ports)));
+        for ports in wanted {
+            ufw(&status, ports, &mut needs);
+        }
     }
-    gaps
+    needs
 }
 
 #[cfg(test)]
@@ -100,29 +222,69 @@ mod tests {
 
     const LUNA: Ports = Ports { range: PORTS, why: "" };
 
-    #[test]
-    fn a_zone_must_allow_every_port() {
-        for (lines, is_open) in [
-            ("services: ssh luna", true),
-            ("services: lunatic\n  source-ports: 1-9999/tcp", false),
-            ("ports: 22/tcp 7000-7455/tcp 7456-8000/tcp", true),
-            ("ports: 7450-7469/udp 7450/tcp", false),
-            ("target: ACCEPT", true),
-        ] {
-            assert_eq!(zone_allows(&format!("public (active)\n  {lines}\n"), &LUNA), is_open, "{lines}");
+    #[derive(Debug, PartialEq, Eq)]
+    enum Outcome {
+        Open,
+        Changed,
+        /// The ports may be open for the right hosts.
+        Listed,
+        ListedAndBlocked,
+        Denied,
+    }
+
+    fn outcome(needs: &Needs) -> Outcome {
+        match (needs.gaps.first().map(|gap| gap.actions().is_empty()), needs.todo.is_empty()) {
+            (None, true) => Outcome::Open,
+            (None, false) => Outcome::Listed,
+            (Some(false), _) => Outcome::Changed,
+            (Some(true), false) => Outcome::ListedAndBlocked,
+            (Some(true), true) => Outcome::Denied,
         }
     }
 
     #[test]
-    fn a_rule_of_ufw_is_respected() {
-        let actions =
-            |rule: &str| ufw_gap(&format!("Default: deny (incoming), allow (outgoing)\n{rule}"), &LUNA).map(|gap| gap.actions().len());
-        assert_eq!(actions("22/tcp   ALLOW IN   Anywhere\n7450:7469/tcp   ALLOW OUT   Anywhere"), Some(1));
-        assert_eq!(actions("7450:7469/tcp (Luna)   ALLOW IN   10.0.0.0/24"), None);
-        assert_eq!(actions("7455   DENY IN   Anywhere"), Some(0));
-        assert_eq!(actions("7450:7469/tcp   ALLOW IN   10.0.0.0/24\n7450:7469/tcp   DENY IN   Anywhere"), None);
-        assert_eq!(actions("Anywhere   ALLOW IN   10.0.0.0/24"), Some(0), "the ports must not be opened to everybody");
-        assert_eq!(actions("7450:7469/tcp (v6)   ALLOW IN   Anywhere (v6)\nAnywhere   REJECT IN   10.0.0.9"), Some(1));
+    fn firewalld_is_changed_only_if_it_has_one_zone() {
+        let rich = |rest: &str| format!("rich rules: \n\trule family=\"ipv4\" source address=\"192.0.2.0/24\" {rest}");
+        for (lines, expected) in [
+            ("services: ssh luna", Outcome::Open),
+            ("services: lunatic\n  source-ports: 1-9999/tcp", Outcome::Changed),
+            ("ports: 22/tcp 7000-7455/tcp 7456-8000/tcp", Outcome::Open),
+            ("ports: 7450-7469/udp 7450/tcp", Outcome::Changed),
+            ("target: ACCEPT", Outcome::Open),
+            ("\n\nlibvirt (active)\n  target: ACCEPT\n  interfaces: virbr0\n\nwork\n  interfaces: \n  sources: ", Outcome::Changed),
+            ("interfaces: uplink\n\ninternal (active)\n  interfaces: eth0", Outcome::ListedAndBlocked),
+            ("\n\ntrusted (active)\n  target: ACCEPT\n  sources: 192.0.2.0/24", Outcome::Listed),
+            (&rich("reject"), Outcome::Changed),
+            (&rich("service name=\"ssh\" accept"), Outcome::ListedAndBlocked),
+            (&rich("port port=\"7450-7469\" protocol=\"tcp\" accept"), Outcome::Open),
+        ] {
+            let listing = format!("public (default, active)\n  {lines}\n");
+            let zones = Zone::in_use(&listing, "public");
+            let mut needs = Needs::default();
+            firewalld(&zones, &zones, &LUNA, &mut needs);
+            assert_eq!(outcome(&needs), expected, "{lines}");
+        }
+    }
+
+    #[test]
+    fn ufw_is_changed_only_if_it_treats_all_networks_alike() {
+        for (rules, expected) in [
+            ("22/tcp   LIMIT IN   Anywhere   # a: b\n7450:7469/tcp   ALLOW OUT   Anywhere", Outcome::Changed),
+            ("7450:7469/tcp (Luna)   ALLOW IN   10.0.0.0/24", Outcome::Open),
+            ("7455   DENY IN   Anywhere", Outcome::Denied),
+            ("7450:7469/tcp   ALLOW IN   10.0.0.0/24\n7450:7469/tcp   DENY IN   Anywhere", Outcome::Open),
+            ("Anywhere   ALLOW IN   10.0.0.0/24", Outcome::Listed),
+            ("Anywhere on eth1   ALLOW IN   Anywhere", Outcome::Listed),
+            ("22/tcp   ALLOW IN   10.0.0.0/24", Outcome::ListedAndBlocked),
+            ("22/tcp   ALLOW IN   2001:db8::/32", Outcome::ListedAndBlocked),
+            ("22/tcp on eth1   ALLOW IN   Anywhere", Outcome::ListedAndBlocked),
+            ("10.0.0.1 22/tcp   ALLOW IN   Anywhere", Outcome::ListedAndBlocked),
+            ("7450:7469/tcp (v6)   ALLOW IN   Anywhere (v6)\nAnywhere   REJECT IN   10.0.0.9", Outcome::Changed),
+        ] {
+            let mut needs = Needs::default();
+            ufw(&format!("Default: deny (incoming), allow (outgoing)\n{rules}"), &LUNA, &mut needs);
+            assert_eq!(outcome(&needs), expected, "{rules}");
+        }
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! Collects the gaps of a host, in the order in which they must be closed.
 
 use crate::action::Action;
-use crate::firewall::{self, Ports};
+use crate::firewall::{self, Needs, Ports};
 use crate::fstab::{self, BOOT_OPTIONS, Edit};
 use crate::gap::{Gap, Goal, Need};
 use crate::host::Host;
@@ -28,7 +28,7 @@ pub struct Plan {
     pub todo: Vec<String>,
 }
 
-fn firewall_gaps(host: &Host, options: &[String]) -> Vec<Gap> {
+fn firewall_needs(host: &Host, options: &[String]) -> Needs {
     let why = "the hosts send their messages through the LUN, which is much slower";
     let address = options.iter().rev().find_map(|option| option.strip_prefix("listen="));
     let port = address.and_then(|text| address::parse_without_dns(text, (Ipv4Addr::UNSPECIFIED, 0)).ok()).map(|address| address.port());
@@ -36,14 +36,14 @@ fn firewall_gaps(host: &Host, options: &[String]) -> Vec<Gap> {
         Vec::from_iter(host.has_libvirt().then_some(Ports { range: libvirt::MIGRATION_PORTS, why: "no VM can migrate to this host" }));
     if port != Some(0) {
         ports.insert(0, Ports { range: port.map_or(PORTS, |port| port..=port), why });
-        return firewall::gaps(host, &ports);
+        return firewall::needs(host, &ports);
     }
-    let mut gaps = firewall::gaps(host, &ports);
-    if !firewall::gaps(host, &[Ports { range: RANDOM_PORTS, why }]).is_empty() {
+    let mut needs = firewall::needs(host, &ports);
+    if !firewall::needs(host, &[Ports { range: RANDOM_PORTS, why }]).gaps.is_empty() {
         let advice = format!("give the mount option listen= a port, such as {}", PORTS.start());
-        gaps.push(Gap::conflict("firewall", "the mount takes a random port, which the firewall blocks", why, advice));
+        needs.gaps.push(Gap::conflict("firewall", "the mount takes a random port, which the firewall blocks", why, advice));
     }
-    gaps
+    needs
 }
 
 /// The logins to these LUNs that would not return after a reboot.
@@ -110,9 +110,15 @@ impl Plan {
         }
     }
 
+    fn open_firewall(&mut self, host: &Host, options: &[String]) {
+        let Needs { gaps, todo } = firewall_needs(host, options);
+        self.gaps.extend(gaps);
+        self.todo.extend(todo);
+    }
+
     fn mount_by_unit(&mut self, host: &Host, goal: &Goal, unit: &str) -> Result<()> {
         ensure!(goal.options.is_empty(), "the unit {unit} mounts the volume, so set its options with 'systemctl edit'");
-        self.gaps.extend(firewall_gaps(host, goal.running_options()));
+        self.open_firewall(host, goal.running_options());
         if goal.mounted.is_none() {
             self.gaps.push(mounting::first_mount(goal, Action::run(&["systemctl", "start", unit]))?);
         }
@@ -130,7 +136,7 @@ impl Plan {
         let is_volume = |source: &str| source == goal.source || find::lun(source).is_ok_and(|lun| find::is_same_volume(&lun, &goal.lun));
         let Edit { text: after, source, options } = fstab::edit(&before, goal, &needed, &is_volume)?;
         let lacking = lacking(&options)?;
-        self.gaps.extend(firewall_gaps(host, &options));
+        self.open_firewall(host, &options);
         if after == before {
             self.gaps.extend(systemd::outdated_units(host));
         } else {
