@@ -236,6 +236,9 @@ pub struct Member {
     pub version: Option<String>,
     /// The commit that its binary was built from. `None` before release 0.2.0, or if there was no connection.
     pub commit: Option<String>,
+    /// Its mount point. `None` before release 0.7.0, or if there was no connection.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub dir: Option<String>,
     /// Data that its programs have written waits for space on a full LUN. `None`: unknown.
     pub data_waits: Option<bool>,
     /// The network loses messages to this host, so they go through the LUN although a connection is possible.

@@ -68,7 +68,7 @@ if [ "$1" = 1 ] && [ -S /run/udev/control ]; then udevadm trigger --subsystem-ma
 %preun
 if [ "$1" = 0 ]; then
     if [ -d /run/systemd/system ]; then systemctl stop luna-ha.service luna-protect.service luna-web.service || :; fi
-    systemctl --quiet disable luna-ha.service || :
+    systemctl --quiet disable luna-ha.service luna-protect.service luna-web.service || :
     mounts=$(awk '$3 == "fuse.luna" || $3 == "fuse.luna.standalone" { print "  " $2 }' /proc/self/mounts)
     [ -z "$mounts" ] || printf 'luna: these volumes are still mounted. Stop the processes that use them, and run umount:\n%%s\n' "$mounts" >&2
 fi

@@ -98,6 +98,7 @@ fn members(mount: &MountState) -> Vec<Member> {
                 level: said.iter().find(|s| s.0 == m.name).map(|s| s.2),
                 version,
                 commit,
+                dir: if own { Some(mount.options.dir.to_string_lossy().into_owned()) } else { mount.activity.dir(m.slot, m.incarnation) },
                 link_down_ms: Some(if own { 0 } else { mount.peers.down_ms(m.slot) }),
                 paths: if link == Link::Lun { Vec::new() } else { mount.activity.lun_paths(m.slot, m.incarnation) },
                 link_loses: mount.peers.is_barred(m.slot),

@@ -57,7 +57,8 @@ pub(crate) fn run(mount: &MountState) {
             let has_news = !report.files.is_empty() || !shortage.full_luns.is_empty() || !deleted.is_empty();
             if has_news || sent || others != known || devices != known_devices || rounds.is_multiple_of(REPORT_EVERY) {
                 sent = has_news;
-                send(mount, &(&report, VERSION, &shortage, mount.options.commit, &devices, &deleted), &others);
+                let dir = mount.options.dir.to_string_lossy();
+                send(mount, &(&report, VERSION, &shortage, mount.options.commit, &devices, &deleted, &dir), &others);
             }
             known = others;
             mount.activity.hosts.lock().entry(me.0).or_default().add(me.1, report, Some(shortage));
@@ -130,7 +131,7 @@ fn connected(mount: &MountState) -> Vec<(Slot, Incarnation)> {
     all
 }
 
-fn send(mount: &MountState, news: &(&Report, &str, &Shortage, &str, &Devices, &[DeletedDisk]), others: &[(Slot, Incarnation)]) {
+fn send(mount: &MountState, news: &(&Report, &str, &Shortage, &str, &Devices, &[DeletedDisk], &str), others: &[(Slot, Incarnation)]) {
     let Ok(bytes) = postcard::to_stdvec(news) else { return };
     let packet = encode_packet(&Packet::Activity(bytes));
     others.iter().for_each(|(slot, _)| mount.peers.send(*slot, packet.clone()));

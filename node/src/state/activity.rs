@@ -33,6 +33,8 @@ const NEW_PATHS_EVERY: Duration = Duration::from_secs(10);
 pub(crate) const VERSION: &str = env!("CARGO_PKG_VERSION");
 /// Maximum length of the version and of the commit that another host sends.
 const VERSION_BYTES: usize = 32;
+/// `PATH_MAX`.
+const MAX_DIR_BYTES: usize = 4096;
 
 /// The counters of one open file.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -100,6 +102,8 @@ pub(crate) struct HostReports {
     pub(crate) devices: Option<Devices>,
     /// `None` for an earlier release.
     pub(crate) deleted: Option<Vec<DeletedDisk>>,
+    /// Its mount point. `None` for an earlier release.
+    dir: Option<String>,
     received: Option<Instant>,
     reports: VecDeque<Report>,
 }
@@ -194,7 +198,9 @@ impl Activity {
             host.commit = printable(commit);
             let (devices, rest) = postcard::take_from_bytes::<Devices>(rest).ok().unzip();
             host.devices = devices;
-            host.deleted = rest.and_then(|rest| postcard::from_bytes(rest).ok());
+            let (deleted, rest) = rest.and_then(|rest| postcard::take_from_bytes(rest).ok()).unzip();
+            host.deleted = deleted;
+            host.dir = rest.and_then(|rest| postcard::from_bytes::<String>(rest).ok()).filter(|dir| dir.len() <= MAX_DIR_BYTES);
         }
     }
 
@@ -228,6 +234,11 @@ impl Activity {
     pub(crate) fn commit(&self, slot: Slot, incarnation: Incarnation) -> Option<String> {
         let hosts = self.hosts.lock();
         hosts.get(&slot).filter(|h| h.incarnation == incarnation && !h.commit.is_empty()).map(|h| h.commit.clone())
+    }
+
+    /// The mount point of another host; `None` if the host has not sent it.
+    pub(crate) fn dir(&self, slot: Slot, incarnation: Incarnation) -> Option<String> {
+        self.hosts.lock().get(&slot).filter(|host| host.incarnation == incarnation)?.dir.clone()
     }
 
     /// The paths that a host has last reported. It reports each change, as long as it is connected.

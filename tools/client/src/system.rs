@@ -12,6 +12,11 @@ pub fn is_shutting_down() -> bool {
     limited::output(Command::new("systemctl").arg("is-system-running"), TIMEOUT).is_some_and(|state| state.starts_with(b"stopping"))
 }
 
+/// False without systemd.
+pub fn is_active(unit: &str) -> bool {
+    limited::output(Command::new("systemctl").args(["is-active", unit]), TIMEOUT).is_some_and(|state| state == b"active\n")
+}
+
 /// The program that `on_evict` runs by default. The usual path comes first, because it outlasts a change of installation.
 pub fn stop_vms() -> PathBuf {
     let beside = std::env::current_exe().ok().and_then(|program| Some(program.parent()?.parent()?.join("libexec/luna/stop-vms")));

@@ -11,12 +11,15 @@ use serde::ser::{Serialize, SerializeMap, Serializer};
 use std::fs::{self, File, Permissions};
 use std::io::{self, ErrorKind, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
+use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::time::Duration;
 
 const KEPT_ATTRIBUTES: [&str; 2] = ["security.selinux", "system.posix_acl_access"];
 /// su and cron may leave out the directories for root.
 const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
+const LOG_TIMEOUT: Duration = Duration::from_secs(2);
 const MAX_ATTRIBUTE_BYTES: usize = 65536;
 
 /// One step of a remedy.
@@ -59,8 +62,16 @@ impl Action {
         }
     }
 
-    /// Makes the change. The output of a program goes to stderr.
-    pub fn apply(&self) -> Result<()> {
+    /// Makes the change, and records it in the system log. The output of a program goes to stderr.
+    pub fn apply_and_log(&self) -> Result<()> {
+        let result = self.apply();
+        let verdict = if result.is_ok() { "done" } else { "failed" };
+        // The change does not depend on a log, which a container may lack.
+        let _ = log(&format!("{verdict}: {}", self.lines().join(" ")));
+        result
+    }
+
+    pub(crate) fn apply(&self) -> Result<()> {
         match self {
             Self::Write { path, before, after } => replace(path, before, after).with_context(|| format!("cannot change {}", escaped(path))),
             Self::Seal(dir) => {
@@ -92,6 +103,13 @@ impl Serialize for Action {
         }
         map.end()
     }
+}
+
+/// Both journald and the syslog daemons listen on this socket. 13 stands for the facility `user` with the level `notice`.
+fn log(message: &str) -> io::Result<usize> {
+    let socket = UnixDatagram::unbound()?;
+    socket.set_write_timeout(Some(LOG_TIMEOUT))?;
+    socket.send_to(format!("<13>luna-setup[{}]: {message}", std::process::id()).as_bytes(), "/dev/log")
 }
 
 /// Each edit changes only adjacent lines.

@@ -25,7 +25,7 @@ pub use action::Action;
 pub use gap::{Gap, Goal, Mounted, Remedy};
 pub use host::Host;
 pub use libvirt::MIGRATION_PORTS;
-pub use mounting::restart_can_add;
+pub use mounting::{different_mount_point, restart_can_add};
 pub use plan::{Plan, drift, lacking_logins};
 pub use storage::{label_link, missing_map, unmapped};
 pub use systemd::{Mounting, unit_instance};

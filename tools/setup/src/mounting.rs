@@ -3,11 +3,14 @@
 use crate::action::Action;
 use crate::fstab::subject;
 use crate::gap::{Gap, Goal, Need};
+use crate::host::Host;
 use anyhow::{Result, bail, ensure};
 use luna_client::escape::escaped;
+use luna_client::manual::page;
 use luna_client::{hidden_files, mounts, paste};
 use rustix::fs::IFlags;
 use rustix::thread::{CapabilitySet, capabilities};
+use std::path::Path;
 
 /// Whether `luna restart -o` can give a running mount this option.
 pub fn restart_can_add(option: &str) -> bool {
@@ -62,4 +65,16 @@ pub(crate) fn writable_mount_point(goal: &Goal) -> Need {
             paste::path(&goal.dir)
         )),
     }
+}
+
+/// `others` are the names and the mount points of the other hosts. One that agrees is enough, because another may only make backups.
+pub fn different_mount_point(host: &Host, dir: &Path, others: &[(String, String)]) -> Option<Gap> {
+    let runs_vms = host.has_libvirt() || host.has_proxmox();
+    if !runs_vms || others.iter().any(|(_, theirs)| Path::new(theirs) == dir) {
+        return None;
+    }
+    let (name, theirs) = others.first()?;
+    let found = format!("{} mounts the volume on {}, but this host on {}", escaped(name), escaped(theirs), escaped(dir));
+    let advice = format!("undo the setup of the host with the wrong directory as {} says, and repeat it", page("first-cluster.md"));
+    Some(Gap::conflict("mount-point", found, "no VM can migrate or restart between them, because its definition contains the path", advice))
 }

@@ -46,27 +46,56 @@ fn own_retry_setting<'a>(config: &'a str, wwid: &str) -> Option<&'a str> {
     entries.filter(|entry| value(entry, "wwid") == Some(wwid)).filter_map(|entry| value(entry, "no_path_retry")).next_back()
 }
 
-/// The drop-in names only this LUN, so the host's other LUNs keep their settings.
+/// Adds the setting to the entry for this WWID, if `config` has one. multipath would warn of a second entry with each command.
+fn with_queueing(config: &[u8], wwid: &str) -> Option<Vec<u8>> {
+    let mut section = String::new();
+    let mut end = 0;
+    for line in config.split_inclusive(|byte| *byte == b'\n') {
+        end += line.len();
+        let text = String::from_utf8_lossy(line);
+        let words = Vec::from_iter(text.split(['#', '!']).next().unwrap_or_default().split_whitespace());
+        match words[..] {
+            [name, "{"] => name.clone_into(&mut section),
+            ["}"] => section.clear(),
+            ["wwid", own] if section == "multipath" && own.trim_matches('"') == wwid && line.ends_with(b"\n") => {
+                let indentation = &line[..line.len() - line.trim_ascii_start().len()];
+                return Some([&config[..end], indentation, b"no_path_retry queue\n", &config[end..]].concat());
+            }
+            _ => {}
+        }
+    }
+    None
+}
+
+/// The setting is only for this LUN, so the host's other LUNs keep their settings.
 fn queueing(host: &Host, wwid: &str) -> Result<Gap> {
     let found = "multipath does not queue I/O for this LUN";
     let reconfigure = Action::run(&["multipathd", "reconfigure"]);
     let drop_ins = host.files_in(DROP_INS).into_iter().filter(|file| file.extension().is_some_and(|end| end == "conf"));
-    let files = [host.path("etc/multipath.conf")].into_iter().chain(drop_ins);
-    let setting = files.filter_map(|file| Some((own_retry_setting(&host.text(&file), wwid)?.to_owned(), file))).next_back();
+    let files = Vec::from_iter([host.path("etc/multipath.conf")].into_iter().chain(drop_ins));
+    let setting = files.iter().filter_map(|file| Some((own_retry_setting(&host.text(file), wwid)?.to_owned(), file))).next_back();
     Ok(match setting {
         Some((value, _)) if value == "queue" => Gap::new("multipath", found, WITHOUT_QUEUEING, vec![reconfigure]),
         Some((value, file)) => {
             let found = format!("{} sets no_path_retry {value} for this LUN", file.display());
             Gap::conflict("multipath", found, WITHOUT_QUEUEING, "change it to 'queue', then run: multipathd reconfigure")
         }
-        None => {
-            let path = host.path(DROP_INS).join(format!("luna-{}.conf", wwid.replace('/', "_")));
-            let before = action::read(&path)?;
-            let entry = format!("multipaths {{\n    multipath {{\n        wwid \"{wwid}\"\n        no_path_retry queue\n    }}\n}}\n");
-            let after = [&before[..], b"# Added by luna setup.\n", entry.as_bytes()].concat();
-            Gap::new("multipath", found, WITHOUT_QUEUEING, vec![Action::Write { path, before, after }, reconfigure])
-        }
+        None => Gap::new("multipath", found, WITHOUT_QUEUEING, vec![new_retry_setting(host, &files, wwid)?, reconfigure]),
     })
+}
+
+fn new_retry_setting(host: &Host, files: &[PathBuf], wwid: &str) -> Result<Action> {
+    for path in files {
+        let before = action::read(path)?;
+        if let Some(after) = with_queueing(&before, wwid) {
+            return Ok(Action::Write { path: path.clone(), before, after });
+        }
+    }
+    let path = host.path(DROP_INS).join(format!("luna-{}.conf", wwid.replace('/', "_")));
+    let before = action::read(&path)?;
+    let entry = format!("multipaths {{\n    multipath {{\n        wwid \"{wwid}\"\n        no_path_retry queue\n    }}\n}}\n");
+    let after = [&before[..], b"# Added by luna setup.\n", entry.as_bytes()].concat();
+    Ok(Action::Write { path, before, after })
 }
 
 pub(crate) fn multipath(host: &Host, goal: &Goal) -> Result<Vec<Gap>> {
@@ -126,6 +155,10 @@ mod tests {
         for config in ["", "overrides {\n no_path_retry fail\n}", &own.replace("36001", "360012"), &own.replace("\tno_", "#no_")] {
             assert!(matches!(gap_with(config).actions(), [Action::Write { .. }, Action::Run(_)]), "{config}");
         }
+        let alias = "blacklist_exceptions {\n wwid 36001\n}\nmultipaths {\n multipath {\n  wwid 36001 # ours\n  alias vms\n }\n}";
+        gap_with(alias).actions()[0].apply().unwrap();
+        assert_eq!(host.text("etc/multipath.conf"), alias.replace("  alias", "  no_path_retry queue\n  alias"));
+        assert!(!host.has(DROP_INS));
         gap_with("").actions()[0].apply().unwrap();
         assert!(matches!(gap_with("").actions(), [Action::Run(_)]), "a run that was killed after the edit only reloads");
     }

@@ -50,6 +50,7 @@ pub(super) fn status() -> Value {
         level: Some(0),
         version: Some(String::new()),
         commit: Some(String::new()),
+        dir: Some(String::new()),
         data_waits: Some(false),
         restarting: true,
         ..Member::default()

@@ -8,7 +8,7 @@ use luna_client::escape::escaped;
 use luna_client::luns::find;
 use luna_client::manual::page;
 use luna_client::{daemon, mounts, paste};
-use luna_control::state::{HostState, MemberState};
+use luna_control::state::{HostState, Link, MemberState};
 use luna_health::doctor::{Finding, State, examine_san_lun, line};
 use luna_setup::{Action, Gap, Goal, Host, Mounted, Plan, Remedy};
 use serde::Serialize;
@@ -26,7 +26,8 @@ const HELP: &str = "Run this on every host. It shows each change, asks, makes th
 covers multipath and the iSCSI login for the volume's LUNs, firewalld or ufw, /etc/fstab, the mount, Luna's services, and libvirt or Proxmox VE.
 
 It is safe while VMs run, and can be repeated. It never formats or unmounts, and reports a conflict instead of replacing a value that \
-somebody has set. The former content of each edited FILE stays in FILE.before-luna.N. docs/first-cluster.md says how to undo a setup.
+somebody has set. The former content of each edited FILE stays in FILE.before-luna.N, and 'journalctl -t luna-setup' lists the changes. \
+docs/first-cluster.md says how to undo a setup.
 
 The exit status is 1 if a change has failed or was declined, if there is a conflict, or if the check finds the host's configuration 'bad'.
 
@@ -200,7 +201,7 @@ fn close_gaps(args: &SetupArgs, dir: &Path) -> Result<Outcome> {
             return Ok(outcome);
         }
         confirm(args)?;
-        let applied = changes.iter().flat_map(Gap::actions).try_for_each(Action::apply);
+        let applied = changes.iter().flat_map(Gap::actions).try_for_each(Action::apply_and_log);
         applied.map_err(|error| anyhow::anyhow!("{error:#}; correct that, and run luna setup again to continue"))?;
         outcome.changed = true;
     }
@@ -214,6 +215,19 @@ fn remaining_findings(dir: &Path, patience: Duration) -> Result<Vec<Finding>> {
         findings.retain(|finding| finding.state != State::Ok);
         if Instant::now() >= deadline || !findings.iter().any(|finding| ["network", "state"].contains(&finding.check)) {
             return Ok(findings);
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+}
+
+/// The other hosts and their mount points. Each tells its own within seconds of connecting, unless it runs an earlier release.
+fn other_mount_points(dir: &Path) -> Result<Vec<(String, String)>> {
+    let deadline = Instant::now() + SETTLING_TIME;
+    loop {
+        let status = daemon::status(dir)?.fields;
+        let others = Vec::from_iter(status.members.into_iter().filter(|host| host.link == Link::Tcp));
+        if Instant::now() >= deadline || others.iter().all(|host| host.version.is_some()) {
+            return Ok(others.into_iter().filter_map(|host| Some((host.name, host.dir?))).collect());
         }
         std::thread::sleep(POLL_INTERVAL);
     }
@@ -259,6 +273,7 @@ pub fn run(args: &SetupArgs) -> Result<()> {
         // Only now, because the daemon of the mount must not inherit this.
         luna_client::looking::begin();
         outcome.findings = remaining_findings(&dir, if outcome.changed { SETTLING_TIME } else { Duration::ZERO })?;
+        outcome.conflicts.extend(luna_setup::different_mount_point(&Host::this(), &dir, &other_mount_points(&dir)?));
         outcome.todo.extend(next_steps(&dir)?);
     }
     if args.json {
