@@ -65,7 +65,7 @@ fn power_loss(layout: Layout) -> Result {
 
 #[test]
 fn a_vm_comes_back_after_a_power_loss() -> Result {
-    power_loss(Layout { hosts: 3, failover: "default", ..Layout::default() })
+    power_loss(Layout { hosts: 3, failover: "default", mount_options: "resume=auto", ..Layout::default() })
 }
 
 #[test]

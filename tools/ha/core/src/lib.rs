@@ -29,4 +29,4 @@ pub use isolation::{Contact, Treatment, treatment};
 pub use placement::{Capacity, Cluster, Condition, Hindrance, Placement};
 pub use record::{Actor, Cause, Doubt, Membership, Obstacle, Outage, Priority, Profile, Record, Settings};
 pub use rules::Rule;
-pub use scheduler::{Peer, QUICK_RESTART_MS, RENEWAL_MS, Scheduler};
+pub use scheduler::{Limits, Peer, QUICK_RESTART_MS, RENEWAL_MS, Scheduler};

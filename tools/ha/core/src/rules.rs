@@ -87,7 +87,9 @@ rules! {
     EvictOnlyForGain,
     /// A host that may resume gets the time for that.
     ResumeGrace,
-    /// So does a host that may still be booting.
+    /// One that was evicted for its silence gets no more time than one that cannot resume.
+    NoGraceForSilence,
+    /// A host that may still be booting gets the time for that.
     BootGrace,
     /// The next host acts if the first one does not.
     SecondPlace,

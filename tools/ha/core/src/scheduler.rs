@@ -17,6 +17,8 @@ const RANK_DELAY_MS: u64 = 10_000;
 const BOOT_GRACE_MS: u64 = 180_000;
 /// The time in which a new daemon joins, once its predecessor can write no more.
 const REJOIN_MS: u64 = 15_000;
+/// A crash of a daemon closes its port, and so gets its host evicted within a second. Mere silence takes at least the lease.
+const MAX_CRASH_NOTICE_MS: u64 = 8_000;
 /// Nothing waits longer for the starts of other VMs.
 const MAX_START_MS: u64 = 60_000;
 const MAX_CONCURRENT_STARTS: usize = 4;
@@ -62,6 +64,23 @@ impl Cluster {
     }
 }
 
+/// The times after which a silent host has lost something.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Limits {
+    /// It can write no more.
+    pub fencing_ms: u64,
+    /// It loses its VMs, if the policy asks for quick restarts.
+    pub quick_restart_ms: Option<u64>,
+}
+
+/// What a service has seen of a host.
+#[derive(Debug)]
+struct Sighting {
+    heartbeat_ms: u64,
+    /// When the service first saw that it had been evicted.
+    evicted_ms: Option<u64>,
+}
+
 #[derive(Debug)]
 struct Wait {
     due_since_ms: u64,
@@ -75,21 +94,28 @@ pub struct Scheduler {
     now_ms: u64,
     joined_ms: Option<u64>,
     renewed_ms: Option<u64>,
-    resume_grace_ms: u64,
-    /// The last heartbeat of each host that this service has seen.
-    heard_ms: BTreeMap<String, u64>,
+    limits: Limits,
+    sightings: BTreeMap<String, Sighting>,
     waits: BTreeMap<String, Wait>,
 }
 
 impl Scheduler {
-    /// Begins a round, and returns whether the service may access the volume. A silent host can write no more after `fencing_ms`.
+    /// Begins a round, and returns whether the service may access the volume.
     ///
     /// An access can get an absent host evicted once its failover time is over, so only a VM that is down justifies one.
-    pub fn observe(&mut self, peers: &[Peer], has_work: bool, fencing_ms: u64, monotonic_ms: u64) -> bool {
+    pub fn observe(&mut self, peers: &[Peer], has_work: bool, limits: Limits, monotonic_ms: u64) -> bool {
         self.now_ms = monotonic_ms;
         self.joined_ms.get_or_insert(monotonic_ms);
-        self.resume_grace_ms = fencing_ms + REJOIN_MS;
-        self.heard_ms.extend(peers.iter().filter_map(|peer| Some((peer.name.clone(), monotonic_ms.saturating_sub(peer.silent_ms?)))));
+        self.limits = limits;
+        for sighting in self.sightings.values_mut() {
+            sighting.evicted_ms.get_or_insert(monotonic_ms);
+        }
+        for peer in peers {
+            if let Some(silent_ms) = peer.silent_ms {
+                self.sightings
+                    .insert(peer.name.clone(), Sighting { heartbeat_ms: monotonic_ms.saturating_sub(silent_ms), evicted_ms: None });
+            }
+        }
         let is_justified = has_work && Rule::IgnoreBystander.applies();
         let must_wait = peers.iter().any(|peer| peer.is_absent) && !is_justified && Rule::Patience.applies();
         if must_wait {
@@ -107,14 +133,27 @@ impl Scheduler {
         is_due
     }
 
+    /// For how long after its last heartbeat a host that can resume keeps its VMs.
+    ///
+    /// This only spares them a restart. Safety does not depend on it: a host that resumes later finds their images used, and its
+    /// entries gone. So only a host whose daemon has crashed, and which is thus known to be alive, gets more time than any other.
+    fn resume_grace_ms(&self, sighting: &Sighting) -> u64 {
+        let rejoin_ms = self.limits.fencing_ms + REJOIN_MS;
+        let has_crashed = sighting.evicted_ms.is_some_and(|evicted_ms| evicted_ms - sighting.heartbeat_ms < MAX_CRASH_NOTICE_MS);
+        match self.limits.quick_restart_ms {
+            Some(patience_ms) if !has_crashed && Rule::NoGraceForSilence.applies() => rejoin_ms.min(patience_ms),
+            _ => rejoin_ms,
+        }
+    }
+
     /// Whether the host of a VM may still come back for it.
     fn awaits_host(&self, record: &Record) -> bool {
         let mut resumable = record.instances.iter().filter(|(_, instance)| instance.can_resume);
-        let is_recent = |host| self.heard_ms.get(host).is_some_and(|heard_ms| self.now_ms - heard_ms < self.resume_grace_ms);
+        let is_recent = |host| self.sightings.get(host).is_some_and(|seen| self.now_ms - seen.heartbeat_ms < self.resume_grace_ms(seen));
         let may_resume = resumable.any(|(host, _)| is_recent(host)) && Rule::ResumeGrace.applies();
         let is_requested = record.outage.as_ref().is_some_and(|outage| outage.cause == Cause::Request && outage.ended_ms.is_none());
         let is_newcomer = self.joined_ms.is_none_or(|joined_ms| self.now_ms - joined_ms < BOOT_GRACE_MS);
-        let may_be_booting = is_newcomer && !is_requested && !self.heard_ms.contains_key(&record.home) && Rule::BootGrace.applies();
+        let may_be_booting = is_newcomer && !is_requested && !self.sightings.contains_key(&record.home) && Rule::BootGrace.applies();
         may_resume || may_be_booting
     }
 

@@ -3,6 +3,7 @@
 mod cases;
 mod events;
 mod facts;
+mod resuming;
 mod starts;
 mod world;
 
@@ -27,7 +28,7 @@ fn random_starts_stops_migrations_and_failures_keep_the_invariants() {
 
 #[test]
 fn each_case_ends_as_the_manual_says() {
-    cases::ALL.iter().chain(&starts::ALL).for_each(|case| case());
+    cases::ALL.iter().chain(&starts::ALL).chain(&resuming::ALL).for_each(|case| case());
 }
 
 #[test]
@@ -36,7 +37,7 @@ fn every_mutant_is_found() {
     for rule in ALL {
         OMITTED.set(Some(*rule));
         println!("without {rule:?}:");
-        let passes_cases = cases::ALL.iter().chain(&starts::ALL).all(|case| catch_unwind(case).is_ok());
+        let passes_cases = cases::ALL.iter().chain(&starts::ALL).chain(&resuming::ALL).all(|case| catch_unwind(case).is_ok());
         if passes_cases && (0..MAX_MUTANT_SEEDS).all(passes) {
             survivors.push(rule);
         }

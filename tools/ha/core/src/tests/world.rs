@@ -1,7 +1,7 @@
 //! Hosts with libvirt on one volume. Each step is one access under the lock of a record, or one action of libvirt.
 //!
-//! The disks have no locks here, so the records alone must keep a VM from running twice. States, images and
-//! times of files are version numbers.
+//! Unless a case sets `guards_images`, the disks have no locks here, so the records alone must keep a VM from running twice. States, images
+//! and times of files are version numbers.
 
 use crate::*;
 use std::collections::{BTreeMap, BTreeSet};
@@ -39,6 +39,8 @@ pub(super) struct Process {
     has_migrated_definition: bool,
     is_automatic: bool,
     pub(super) image: u64,
+    /// The version of the disk that its memory belongs to.
+    disk: u64,
     /// Its images have been observed.
     pub(super) has_run: bool,
 }
@@ -66,6 +68,8 @@ pub(super) struct Domain {
 pub(super) struct Host {
     pub(super) is_on: bool,
     pub(super) can_resume: bool,
+    /// Nothing stops its guests during an outage, as if its service were dead.
+    pub(super) never_suspends: bool,
     pub(super) silent_since_s: Option<u64>,
     /// It has lost only the LUN, and has no `on_evict`.
     pub(super) answers: bool,
@@ -117,6 +121,8 @@ pub(super) struct World {
     pub(super) writes: Writes,
     pub(super) is_traced: bool,
     pub(super) has_quick_restart: bool,
+    /// As on a real volume, QEMU locks its images, and a host does not resume one that another host has opened for writing.
+    pub(super) guards_images: bool,
     /// The times of the disks are of no use.
     pub(super) has_wrong_clocks: bool,
     /// The image that each version of a definition names, unless that is image 0.
@@ -174,6 +180,7 @@ impl World {
             has_migrated_definition: false,
             is_automatic: phase == Phase::Claimed,
             image: 0,
+            disk: 0,
             has_run: matches!(phase, Phase::Incoming { .. }),
         };
         self.domain(host, vm).process.get_or_insert(new).phase = phase;
@@ -189,7 +196,14 @@ impl World {
         let mut runners = (0..self.hosts.len()).filter(|host| self.process(*host, vm).is_some_and(runs));
         let runner = runners.next();
         assert_eq!(runners.next(), None, "VM {vm} runs twice");
+        assert!(runner.is_none_or(|host| self.process(host, vm).unwrap().disk == self.vms[vm].disk), "VM {vm} continues on a changed disk");
         runner
+    }
+
+    /// The hosts on which a QEMU has the disk open and working.
+    pub(super) fn writers(&self, vm: usize) -> Vec<usize> {
+        let is_open = |host: &usize| matches!(self.phase(*host, vm), Some(Phase::Launched | Phase::Running));
+        (0..self.hosts.len()).filter(|host| self.is_member(*host)).filter(is_open).collect()
     }
 
     pub(super) fn is_connected(&self, host: usize) -> bool {
@@ -258,9 +272,10 @@ impl World {
             return;
         }
         host.incarnation += 1;
-        for process in host.domains.values_mut().filter_map(|domain| domain.process.as_mut()) {
+        for (vm, process) in host.domains.iter_mut().filter_map(|(vm, domain)| Some((*vm, domain.process.as_mut()?))) {
+            let notices_rival = self.guards_images && process.disk != self.vms[vm].disk;
             process.phase = match process.phase {
-                Phase::Running if host.can_resume => continue,
+                Phase::Running if host.can_resume && !notices_rival => continue,
                 Phase::Claimed | Phase::Installed | Phase::Left | Phase::Ended(_) => continue,
                 // QEMU's own locks decide a start that has waited through an eviction.
                 Phase::Requested | Phase::Prepared => Phase::Ended(Ending::FailedStart),
@@ -349,7 +364,8 @@ impl World {
     fn launch(&mut self, host: usize, number: usize) {
         let domain = self.domain(host, number).clone();
         self.vms[number].attempts += 1;
-        if domain.fails_to_start || domain.lack.is_some() {
+        let is_locked = self.guards_images && !self.writers(number).is_empty();
+        if domain.fails_to_start || domain.lack.is_some() || is_locked {
             return self.enter(host, number, Phase::Ended(Ending::FailedStart));
         }
         assert!(self.record(number).lists(&host.to_string()), "VM {number} starts on a host that is not listed");
@@ -369,7 +385,9 @@ impl World {
         vm.launches_s.push(self.now_s);
         self.domain(host, number).saved_memory = None;
         self.enter(host, number, Phase::Launched);
-        self.domain(host, number).process.as_mut().unwrap().image = image;
+        let process = self.domain(host, number).process.as_mut().unwrap();
+        process.image = image;
+        process.disk = disk;
     }
 
     fn finish_migration(&mut self, source: usize, host: usize, vm: usize, is_persistent: bool) {
@@ -379,7 +397,9 @@ impl World {
         let original = self.domain(source, vm).clone();
         let domain = self.domain(host, vm);
         domain.firmware = original.firmware;
-        domain.process.as_mut().unwrap().image = original.process.unwrap().image;
+        let Process { image, disk, .. } = original.process.unwrap();
+        domain.process.as_mut().unwrap().image = image;
+        domain.process.as_mut().unwrap().disk = disk;
         if is_persistent {
             domain.definition = original.definition;
             domain.process.as_mut().unwrap().has_migrated_definition = true;
@@ -432,8 +452,9 @@ impl World {
                 self.cluster.replaceable_by(&host.to_string()).contains(&peer.name);
         }
         let has_work = peers.iter().any(|peer| peer.is_absent) && self.cluster.has_work(&self.cluster.members, self.now_s as i64 * 1000);
+        let limits = Limits { fencing_ms: 16_400, quick_restart_ms: self.has_quick_restart.then_some(QUICK_RESTART_MS) };
         let scheduler = self.hosts[host].service.as_mut().unwrap();
-        if !scheduler.observe(&peers, has_work, 16_400, self.now_s * 1000) {
+        if !scheduler.observe(&peers, has_work, limits, self.now_s * 1000) {
             return;
         }
         let is_renewal = scheduler.take_renewal();
@@ -483,7 +504,7 @@ impl World {
             let contact =
                 if silent_s >= SHORT_LIMIT_S && !host.answers { Contact::Isolated { is_replaced: false } } else { Contact::Member };
             for process in host.domains.values_mut().filter_map(|domain| domain.process.as_mut()) {
-                let is_guest = matches!(process.phase, Phase::Launched | Phase::Running);
+                let is_guest = matches!(process.phase, Phase::Launched | Phase::Running) && !host.never_suspends;
                 let has_rejoined = process.incarnation != host.incarnation;
                 process.is_suspended = is_guest && treatment(&[contact], process.is_suspended, has_rejoined) == Treatment::Suspend;
             }

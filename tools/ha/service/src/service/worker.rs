@@ -18,7 +18,7 @@ use luna_client::local_time::now_ms;
 use luna_client::{daemon, progress};
 use luna_control::command::Command;
 use luna_guests::domains::Keeper;
-use luna_ha_core::{Ending, Membership, Rule, Scheduler, Site};
+use luna_ha_core::{Ending, Limits, Membership, Rule, Scheduler, Site};
 use rustix::process::Signal;
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -90,7 +90,9 @@ impl Worker {
     fn round(&mut self, volume: &Volume, uptime: Duration) -> Result<()> {
         let peers = Vec::from_iter(volume.status.members.iter().map(|host| volume.peer(host)));
         let has_work = volume.status.has_absent_member() && self.has_work(volume);
-        if !volume.is_usable() || !self.scheduler.observe(&peers, has_work, volume.status.timing.wait, uptime.as_millis() as u64) {
+        let quick_restart_ms = self.survey.as_ref().and_then(|(survey, _)| volume.quick_restart_ms(&survey.policy));
+        let limits = Limits { fencing_ms: volume.status.timing.wait, quick_restart_ms };
+        if !volume.is_usable() || !self.scheduler.observe(&peers, has_work, limits, uptime.as_millis() as u64) {
             return Ok(());
         }
         let has_new_daemon = self.membership != Some(volume.membership);
