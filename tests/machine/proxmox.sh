@@ -34,13 +34,20 @@ has_real_pvesm=$(command -v pvesm || true)
 [ -n "$has_real_pvesm" ] || install_stand_in
 
 fails "--no-plugin" luna setup /shared/lun /srv/vms --yes
-luna setup /shared/lun /srv/vms --no-plugin --yes --json >/shared/out
+# As on the kernel of Proxmox VE, a crash of the daemon is to end the mount.
+luna setup /shared/lun /srv/vms --no-plugin -o noresume --yes --json >/shared/out
 json "[change['check'] for change in r['changes']] == ['fstab', 'mount', 'proxmox-storage', 'mount-point']"
 json "not r['conflicts'] and not [f for f in r['findings'] if f['check'].startswith('proxmox-') and f['check'] != 'proxmox-kernel']"
 for line in 'dir: vms' 'path /srv/vms' 'is_mountpoint yes' 'shared 1' 'preallocation off'; do grep -qx "\s*$line" /etc/pve/storage.cfg; done
 # The other nodes find the storage, and need no option.
 luna setup /shared/lun /srv/vms >/shared/out
 grep -qx "Nothing to change." /shared/out
+
+# Another node has mistyped the directory.
+mkdir /srv/vm
+luna mount /shared/lun /srv/vm --name other
+soon fails "other mounts the volume on /srv/vm, but this host on /srv/vms" luna setup /shared/lun /srv/vms
+luna umount /srv/vm
 
 # A guest comes back from its backup, with its configuration.
 pvesm alloc vms 100 "${disk##*/}" 64M >/shared/out

@@ -28,7 +28,6 @@ refused "unknown mount option" "/shared/a 1.lun" "$dir" --yes -o dicsard
 refused "the LUN comes first" "$dir" "/shared/a 1.lun" --yes
 
 # The mount was made by hand, and a process keeps writing to it.
-mkdir "$dir/images"
 luna mount "/shared/a 1.lun" "$dir" -o cache=128M,name=first
 exec 5>"$dir/log"
 echo before >&5
@@ -45,9 +44,10 @@ echo after >&5
 exec 5>&-
 [ "$(xargs <"$dir/log")" = "before after" ]
 luna status "$dir" --json >/shared/out
-json "r['on_evict'] and r['discard']"
+json "r['on_evict'] and r['discard'] and r['resume']['is_automatic']"
 luna setup "/shared/a 1.lun" "$dir" >/shared/out
 grep -qx "Nothing to change." /shared/out
+grep -qE "^Linux [^ ]+ (can|cannot) resume" /shared/out
 refused "cache=128M instead of cache=1G" "/shared/a 1.lun" "$dir" --yes -o cache=1G
 
 # The doctor sees an option that is only in fstab, or only in the mount, and the problems of backups.
@@ -72,9 +72,21 @@ umount "$dir"
 luna setup "/shared/a 1.lun" "$dir" --yes --json >/shared/out
 json "[change['check'] for change in r['changes']] == ['mount']"
 refused "already mounts this volume" "/shared/a 1.lun" /srv/other --yes
-luna setup "/shared/b 1.lun" /srv/new/b --yes >/shared/out
+luna setup "/shared/b 1.lun" /srv/new/b --yes -o noresume >/shared/out
+# A later run respects that choice, and the doctor does not object.
+luna setup "/shared/b 1.lun" /srv/new/b --json >/shared/out
+json "not r['changes'] and not [f for f in r['findings'] if f['check'] == 'resume']"
+luna status /srv/new/b --json >/shared/out
+json "'resume' not in r"
 umount "$dir" /srv/new/b
-for below in "$dir" "$dir/images" /srv/new/b; do
+
+# Nothing can be created below an unmounted volume, not even in a directory that was there before.
+chattr -i /srv/new/b
+mkdir /srv/new/b/images
+mount /srv/new/b
+luna setup "/shared/b 1.lun" /srv/new/b --yes >/shared/out
+umount /srv/new/b
+for below in "$dir" /srv/new/b /srv/new/b/images; do
     if touch "$below/image.raw" 2>/dev/null; then false; fi
 done
 echo passed

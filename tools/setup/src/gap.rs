@@ -47,6 +47,11 @@ impl Goal {
         self.running_options().iter().map(String::as_str).find(|option| option.starts_with("on_evict="))
     }
 
+    /// The option for a line that says nothing about resuming. It does not weaken the `resume` of a running mount.
+    pub(crate) fn default_resume(&self) -> &'static str {
+        if self.running_options().iter().any(|option| option == "resume") { "resume" } else { "resume=auto" }
+    }
+
     /// The name of its storage pool in libvirt, or of its storage in Proxmox VE, whose rules for names are the stricter ones.
     pub(crate) fn storage_name(&self) -> String {
         let last = self.dir.file_name().unwrap_or_default().to_string_lossy();

@@ -26,6 +26,8 @@ pub struct Plan {
     pub gaps: Vec<Gap>,
     /// What only the administrator can decide.
     pub todo: Vec<String>,
+    /// The options of the volume's line in fstab, as it will be. Empty if there is no such line.
+    pub options: Vec<String>,
 }
 
 fn firewall_needs(host: &Host, options: &[String]) -> Needs {
@@ -132,11 +134,12 @@ impl Plan {
         let on_evict = goal.running_on_evict().map_or_else(default_program, String::from);
         // Without systemd, nothing would mount a line with noauto.
         let boot_options = if host.has_systemd() { &BOOT_OPTIONS[..] } else { &["_netdev"] };
-        let needed = Vec::from_iter(boot_options.iter().map(ToString::to_string).chain([on_evict]));
+        let needed = Vec::from_iter(boot_options.iter().map(ToString::to_string).chain([on_evict, goal.default_resume().into()]));
         let is_volume = |source: &str| source == goal.source || find::lun(source).is_ok_and(|lun| find::is_same_volume(&lun, &goal.lun));
         let Edit { text: after, source, options } = fstab::edit(&before, goal, &needed, &is_volume)?;
         let lacking = lacking(&options)?;
         self.open_firewall(host, &options);
+        self.options = options;
         if after == before {
             self.gaps.extend(systemd::outdated_units(host));
         } else {

@@ -5,6 +5,7 @@ use crate::mount_options::{self, Settings};
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use luna_client::earlier_daemons::UnknownCommand;
 use luna_client::escape::escaped;
+use luna_client::fstab::{self, FstabEntry};
 use luna_client::{daemon, mounts};
 use luna_control::{
     Command, Reply,
@@ -139,9 +140,9 @@ fn restart(dir: &Path, program: Vec<u8>, options: &[String]) -> Result<Reply<Res
 fn report_resume(dir: &Path) -> Result<()> {
     match daemon::status(dir)?.fields.resume.map(|resume| resume.obstacle) {
         Some(None) => {
-            eprintln!(
-                "luna: open files other than attached images now survive a daemon crash or an eviction; add the option to /etc/fstab too"
-            );
+            let is_saved = |entry: &FstabEntry| entry.dir == dir && entry.has_option("resume");
+            let advice = if fstab::read().unwrap_or_default().iter().any(is_saved) { "" } else { "; add the option to /etc/fstab too" };
+            eprintln!("luna: open files other than attached images now survive a daemon crash or an eviction{advice}");
             if !has_resend_fixes(&luna_node::resend::kernel_release()) {
                 eprintln!(
                     "luna: warning: this kernel may lack fixes that resuming needs, and only an unmount turns it off; see 'luna doctor'"

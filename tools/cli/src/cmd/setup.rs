@@ -8,6 +8,7 @@ use luna_client::escape::escaped;
 use luna_client::luns::find;
 use luna_client::manual::page;
 use luna_client::{daemon, mounts, paste};
+use luna_control::resume::{BOOT_FIXED_KERNEL, ResumeMode, has_resend_fixes};
 use luna_control::state::{HostState, Link, MemberState};
 use luna_health::doctor::{Finding, State, examine_san_lun, line};
 use luna_setup::{Action, Gap, Goal, Host, Mounted, Plan, Remedy};
@@ -29,12 +30,15 @@ It is safe while VMs run, and can be repeated. It never formats or unmounts, and
 somebody has set. The former content of each edited FILE stays in FILE.before-luna.N, and 'journalctl -t luna-setup' lists the changes. \
 docs/first-cluster.md says how to undo a setup.
 
+The line in /etc/fstab gets resume=auto, with which VMs survive a crash of Luna's daemon on a recent kernel. To decline that, give \
+-o noresume, which stays in the line.
+
 The exit status is 1 if a change has failed or was declined, if there is a conflict, or if the check finds the host's configuration 'bad'.
 
 Examples:
   luna setup LABEL=vms /srv/vms
   luna setup LABEL=vms /srv/vms --dry-run
-  luna setup nbd://storage/vms /srv/vms -o resume=auto --yes --json";
+  luna setup nbd://storage/vms /srv/vms -o noresume --yes --json";
 
 /// Arguments of `luna setup`.
 #[derive(Debug, clap::Args)]
@@ -70,6 +74,9 @@ struct Outcome {
     conflicts: Vec<Gap>,
     findings: Vec<Finding>,
     todo: Vec<String>,
+    kernel_can_resume: bool,
+    #[serde(skip)]
+    options: Vec<String>,
 }
 
 /// A name of the volume that holds after a reboot, and that mount(8) and systemd read alike.
@@ -125,7 +132,11 @@ fn plan(args: &SetupArgs, dir: &Path) -> Result<Plan> {
     let devices = if mounts::at(dir)?.is_some() { Vec::new() } else { find::candidates(&args.lun)? };
     let gaps = Vec::from_iter(luna_setup::unmapped(&host, &devices).iter().map(|path| luna_setup::missing_map(&host, path)));
     if !gaps.is_empty() {
-        return Ok(Plan { gaps, todo: vec!["The rest of the host can be examined only when each LUN has its map.".to_owned()] });
+        return Ok(Plan {
+            gaps,
+            todo: vec!["The rest of the host can be examined only when each LUN has its map.".to_owned()],
+            ..Plan::default()
+        });
     }
     let lun = find::lun(&args.lun)?;
     let lun = if lun.contains("://") { lun } else { mounts::absolute(Path::new(&lun))?.display().to_string() };
@@ -185,11 +196,11 @@ fn plan_after(applied: &[Gap], args: &SetupArgs, dir: &Path) -> Result<Plan> {
 }
 
 fn close_gaps(args: &SetupArgs, dir: &Path) -> Result<Outcome> {
-    let mut outcome = Outcome::default();
+    let mut outcome = Outcome { kernel_can_resume: has_resend_fixes(&luna_sys::kernel::release()), ..Outcome::default() };
     for _ in 0..MAX_ROUNDS {
-        let Plan { gaps, todo } = plan_after(&outcome.changes, args, dir)?;
+        let Plan { gaps, todo, options } = plan_after(&outcome.changes, args, dir)?;
         let (conflicts, changes): (Vec<Gap>, Vec<Gap>) = gaps.into_iter().partition(|gap| gap.actions().is_empty());
-        outcome = Outcome { conflicts, todo, ..outcome };
+        outcome = Outcome { conflicts, todo, options, ..outcome };
         let text: String = changes.iter().map(describe).collect();
         if args.json {
             eprint!("{text}")
@@ -247,13 +258,30 @@ fn next_steps(dir: &Path) -> Result<Vec<String>> {
     Ok(steps)
 }
 
-fn print(outcome: &Outcome, args: &SetupArgs) {
+/// One line on whether the VMs of this host would survive a crash of the daemon.
+fn resume_line(outcome: &Outcome, dir: &Path) -> String {
+    let kernel = luna_sys::kernel::release();
+    let mode = outcome.options.iter().rev().find_map(|option| ResumeMode::of_option(option));
+    let running = daemon::status(dir).ok().and_then(|status| status.fields.resume);
+    let is_wanted = mode.map_or(running.is_some(), |mode| mode != ResumeMode::Off);
+    let stops = "a crash of Luna's daemon stops the VMs";
+    match running.map(|resume| resume.obstacle) {
+        Some(None) => format!("Linux {kernel} can resume, so VMs survive a crash of Luna's daemon."),
+        _ if !outcome.kernel_can_resume => format!("Linux {kernel} cannot resume safely, so {stops}; to change that, {BOOT_FIXED_KERNEL}."),
+        Some(Some(obstacle)) => format!("Linux {kernel} can resume, but {stops} for now: {obstacle}."),
+        None if is_wanted => format!("Linux {kernel} can resume, so VMs will survive a crash of Luna's daemon."),
+        None => format!("Linux {kernel} can resume, but without the mount option resume=auto, {stops}."),
+    }
+}
+
+fn print(outcome: &Outcome, args: &SetupArgs, dir: &Path) {
     outcome.conflicts.iter().for_each(|conflict| print!("{}", describe(conflict)));
     match outcome.changes.len() {
         0 => println!("Nothing to change."),
         _ if args.dry_run => println!("This was a dry run; nothing was changed."),
         count => println!("Made {count} change{}.", if count == 1 { "" } else { "s" }),
     }
+    println!("{}", resume_line(outcome, dir));
     if !outcome.findings.is_empty() || !outcome.todo.is_empty() {
         println!("\nLeft to do:");
         outcome.findings.iter().map(line).chain(outcome.todo.iter().cloned()).for_each(|text| println!("  {text}"));
@@ -279,7 +307,7 @@ pub fn run(args: &SetupArgs) -> Result<()> {
     if args.json {
         println!("{}", serde_json::to_string_pretty(&outcome)?);
     } else {
-        print(&outcome, args);
+        print(&outcome, args, &dir);
     }
     // A late backup, for example, is no fault of this host's configuration.
     let has_fault = outcome.findings.iter().any(|finding| finding.state == State::Bad && finding.check != "state");
