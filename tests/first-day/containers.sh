@@ -19,6 +19,10 @@ connect_to_storage() { :; }
 
 check_platform() { :; }
 
+rediscover() { :; }
+
+restore_array() { must "$1" 'ip rule delete ipproto tcp dport 10809 prohibit'; }
+
 # An NBD export has neither a device nor a link for its label.
 adapt_command() { sed "s|/dev/mapper/WWID|$LUN|; s|LABEL=vms|$LUN|"; }
 
@@ -33,6 +37,7 @@ install_host() {
     printf '%s\n' 'cgroup_controllers = [ ]' 'namespaces = [ ]' >>"$changes/etc/libvirt/qemu.conf"
 }
 
+# power_on HOST [without-array]
 power_on() {
     local number=${HOST_NUMBER[$1]}
     [ -d "$work/$1" ] || install_host "$1"
@@ -42,6 +47,7 @@ power_on() {
     ip link add "$1" up master lan type veth peer name eth0 address "52:54:00:00:00:0$number" netns "$1"
     ip -n "$1" address add "$LAN.$number/24" dev eth0
     ip -n "$1" link set eth0 up
+    [ -z "${2:-}" ] || ip -n "$1" rule add ipproto tcp dport 10809 prohibit
     [ ! -d "$cgroup/$1" ] || find "$cgroup/$1" -depth -type d -delete
     mkdir "$cgroup/$1"
     (

@@ -98,6 +98,7 @@ check_second_setup() {
     answer=$(on "$1" "$setup --yes --json") || fail "the setup of $1 has failed with --json: $answer"
     python3 -c 'import json, sys; report = json.load(sys.stdin); sys.exit(any(report[key] for key in ("changed", "changes", "conflicts")))' \
         <<<"$answer" || fail "the setup of $1 reports changes or conflicts: $answer"
+    must "$1" 'journalctl --identifier luna-setup | grep "done: /etc/fstab: + .*resume=auto"'
     diff <(echo "$before") <(configuration_of "$1") || fail "the second setup of $1 has changed the above"
 }
 
@@ -111,7 +112,7 @@ says() {
 # doctor_is_content HOST EXPECTED: there is no finding, or each one matches this expression.
 doctor_is_content() {
     local answer
-    answer=$(on "$1" 'luna doctor' 2>&1) && [[ $answer =~ ^[0-9]+\ checks,\ no\ problems\ found ]] && return
+    answer=$(on "$1" 'luna doctor' 2>&1 | grep -v '^ok  *resume: ') && [[ $answer =~ ^[0-9]+\ checks,\ no\ problems\ found ]] && return
     echo "$answer"
     [ -n "$2" ] && ! grep -qvE "$2" <<<"$answer"
 }
@@ -181,6 +182,33 @@ restore_backup() {
     type_on hosta 'virsh start vm1'
 }
 
+# crash_daemon HOST LETTER
+crash_daemon() {
+    local qemu='pgrep --full "^/usr/bin/qemu-system-x86_64 -name guest=vm1,"' before
+    if ! on "$1" "luna setup $(adapt_command <<<LABEL=vms) $VOLUME --dry-run --json" | grep -q '"kernel_can_resume": true'; then
+        [ -n "${LUNA_ALLOW_SKIP:-}" ] || fail "this kernel cannot resume; boot a later one, or set LUNA_ALLOW_SKIP=1"
+        echo "skipped, because this kernel cannot resume"
+        return
+    fi
+    before=$(on "$1" "$qemu")
+    note_flushed_writes "$1"
+    must "$1" "pkill -KILL --full -- '--successor\$'"
+    wait_until 60 "$1 has resumed" says "$1" 'luna status' 'resumed .* files continued'
+    check_guest "$1" "$2"
+    [ "$(on "$1" "$qemu")" = "$before" ] || fail "the guest has lost its process"
+}
+
+# The host boots while it cannot reach the array, whose controllers then start one after the other.
+boot_before_array() {
+    power_on "$1" without-array
+    wait_until 240 "$1 accepts logins" log_in "$1"
+    wait_until 240 "the first login of $1 has failed" on "$1" 'systemctl is-active remote-fs.target'
+    wait_until 60 "$1 says that it waits" says "$1" 'luna status || true' '^STOPPED: .*libvirt and all its VMs wait.*systemctl stop luna-wait@srv-vms'
+    must "$1" "! touch $VOLUME/stray.raw && ! systemctl is-active libvirtd"
+    restore_array "$1"
+    wait_for_boot "$1"
+}
+
 # reboot_host HOST OTHER_HOST LETTER
 reboot_host() {
     note_flushed_writes "$1"
@@ -226,7 +254,11 @@ follow_section hosta 'Migrate it'
 check_guest hostb b
 wait_for_health
 
+step "the daemon of hostb crashes"
+crash_daemon hostb b
+
 step "hostb reboots"
+rediscover hostb
 reboot_host hostb hosta c
 check_second_setup hostb
 
@@ -236,19 +268,25 @@ reboot_host hosta hostb d
 step "hostb loses power"
 note_flushed_writes hostb
 cut_power hostb
+cut_at=$(host_seconds)
 log_out hostb
 wait_until 60 "hostb is off" is_off hostb
+wait_until 240 "the guest runs on hosta" says hosta 'virsh domstate vm1' '^running'
+wait_until 120 "the guest writes on hosta" has_written hosta ${#flushed} e
+echo "the guest writes again $(($(host_seconds) - cut_at)) s after the power loss"
 check_guest hosta e
 
-step "hostb returns"
-power_on hostb
-wait_for_boot hostb
+step "hostb returns before its array"
+boot_before_array hostb
 # For five minutes, HA suspects the VM of having crashed the host that had just started it.
 wait_for_health 'high availability is at risk: .* it is a suspect'
 wait_until 120 "hostb has removed its outdated definition" on hostb 'virsh list --all && ! virsh dominfo vm1'
 check_guest hosta e
 # CI has no five minutes to spare for the containers.
 if [ "$rig" = emulated ]; then
+    step "the multipath map of hostb gets another name"
+    rename_map hostb
+
     wait_until 360 "HA has stopped suspecting the VM" doctor_is_content hosta "$UNAVOIDABLE_FINDING"
     wait_for_health
 

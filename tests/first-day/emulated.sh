@@ -41,6 +41,28 @@ connect_to_storage() {
     done
 }
 
+# As for a further LUN. It rewrites the records of the portals.
+rediscover() { must "$1" "iscsiadm -m discovery -t sendtargets -p ${SUBNETS[1]}.${HOST_NUMBER[array]}"; }
+
+# The second controller returns only after the mount, when open-iscsi has long given up.
+restore_array() {
+    ip link set "${1}1" master san1
+    wait_until 300 "$1 reports its missing path" says "$1" 'luna status' '^DEGRADED: .*only 1 of 2 paths'
+    ip link set "${1}2" master san2
+    wait_until 240 "$1 has stopped logging in" on "$1" '! systemctl is-active luna-login@srv-vms'
+    must "$1" "[ \$(iscsiadm -m session | wc -l) = 2 ] && systemctl reset-failed open-iscsi"
+}
+
+rename_map() {
+    local state='findmnt --noheadings --output ID /srv/vms' before
+    before=$(on "$1" "$state")
+    must "$1" "printf 'defaults {\\n    user_friendly_names yes\\n}\\n' >/etc/multipath.conf && multipathd reconfigure"
+    wait_until 60 "the map of $1 has its new name" on "$1" "udevadm settle && test -b /dev/mapper/mpatha -a ! -e /dev/mapper/$wwid"
+    must "$1" 'sleep 10 && rm /etc/multipath.conf && ! luna status | grep "paths to" && multipathd reconfigure'
+    wait_until 60 "the map of $1 has its old name" on "$1" "udevadm settle && test -b /dev/mapper/$wwid"
+    [ "$(on "$1" "$state")" = "$before" ] || fail "$1 has unmounted the volume"
+}
+
 # The host then sees only the single paths, like one whose administrator has not told multipath about the LUN.
 remove_map() {
     must "$1" "systemctl stop luna-ha luna-protect && umount $VOLUME && udevadm settle && multipath -w $wwid && multipath -f $wwid"
@@ -83,6 +105,7 @@ make_initrd() {
     rm -r "$dir"
 }
 
+# power_on HOST [without-array]
 power_on() {
     local number=${HOST_NUMBER[$1]} index now
     local options=(-drive "file=$work/$1.qcow2,if=virtio,format=qcow2")
@@ -98,6 +121,10 @@ power_on() {
             ip tuntap add "$1$index" mode tap
             ip link set "$1$index" up master "${BRIDGES[index]}"
         done
+    fi
+    if [ -n "${2:-}" ]; then
+        ip link set "${1}1" nomaster
+        ip link set "${1}2" nomaster
     fi
     for index in "${!BRIDGES[@]}"; do
         options+=(-netdev "tap,id=net$index,ifname=$1$index,script=no,downscript=no")

@@ -2,7 +2,7 @@
 # What both kinds of hosts have in common: their identity, the login with ssh, and waiting.
 #
 # containers.sh and emulated.sh each define start_storage, connect_to_storage, power_on, is_powered, cut_power, check_platform, adapt_command,
-# host_seconds, POLL_SECONDS, the time limit COMMAND_SECONDS, and UNAVOIDABLE_FINDING, which matches what `luna doctor` may say anyway.
+# rediscover, restore_array, host_seconds, POLL_SECONDS, the time limit COMMAND_SECONDS, and UNAVOIDABLE_FINDING, which matches what `luna doctor` may say anyway.
 
 HOSTS=(hosta hostb)
 declare -A HOST_NUMBER=([hosta]=1 [hostb]=2 [array]=20)

@@ -1,5 +1,5 @@
 #!/bin/bash
-# Takes two complete Debian hosts through docs/first-cluster.md, and then through a restore, a migration, reboots and a power cut.
+# Takes two complete Debian hosts through docs/first-cluster.md, and then through a restore, a migration, a crash, reboots and a power cut.
 #
 #   tests/first-day/run.sh containers|emulated [--hold]
 #
