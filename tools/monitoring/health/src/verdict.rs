@@ -221,6 +221,7 @@ fn lun_outage(status: &Status, _: &str) -> Vec<Problem> {
 fn lacking_paths(status: &Status, target: &str) -> Vec<Problem> {
     let one = |paths: &LackingPaths| {
         let LackingPaths { lun, working, expected, failed, ms } = paths;
+        let lun = if status.volume.luns.len() > 1 { lun } else { "the LUN" };
         let mut why = format!("only {working} of {expected} paths to {lun} have been up for {}", outage(*ms));
         let mut action = "check the cables, switches and array ports: multipath -ll, or nvme list-subsys".to_owned();
         if !failed.is_empty() {
