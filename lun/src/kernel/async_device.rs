@@ -29,7 +29,7 @@ use super::threads::Threads;
 use crate::lock_times::timed;
 use crate::pace::TimedDisk;
 use crate::{AlignedBuf, DataQueue, Disk, Durability, LeaseGate, ReadDone, Reservation, WriteDone};
-use luna_sys::aio::{Batch, Completions, MAX_BATCH, Operation, Transfer, collected};
+use luna_sys::aio::{Batch, Completions, MAX_BATCH, Transfer, collected};
 use luna_sys::{Workers, buffers, kernel, lane};
 
 /// For a slower device, I/O is only collected while the lanes are behind. At 1 ms, holding I/O back costs 5% of the IOPS.
@@ -217,8 +217,7 @@ impl Shared {
             drop(counted);
             request.complete(buffer, result);
         };
-        let operation = if is_write { Operation::Write } else { Operation::Read };
-        Some(Transfer { buffer, len, offset, operation, done: Box::new(done) })
+        Some(Transfer { buffer, len, offset, is_write, done: Box::new(done) })
     }
 
     fn has_lease(&self) -> bool {

@@ -298,11 +298,6 @@ pub(crate) fn has_write_cache(number: u64) -> bool {
     disk_dir(Path::new(SYSFS), number).is_none_or(|dir| read_text(dir.join("queue/write_cache")) == "write back")
 }
 
-/// Whether the block device with this number supports writes with FUA. Otherwise the kernel would emulate them with a flush.
-pub(crate) fn has_fua(number: u64) -> bool {
-    disk_dir(Path::new(SYSFS), number).is_some_and(|dir| read_text(dir.join("queue/fua")) == "1")
-}
-
 /// Whether the block device with this number supports discard.
 pub(crate) fn can_discard(number: u64) -> bool {
     disk_dir(Path::new(SYSFS), number).is_none_or(|dir| read_text(dir.join("queue/discard_max_bytes")) != "0")

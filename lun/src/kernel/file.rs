@@ -18,7 +18,6 @@ use linux_raw_sys::ioctl::BLKDISCARD;
 use rustix::io::Errno;
 
 use super::failed_flushes::FailedFlushes;
-use super::fua::FuaWriter;
 use crate::chunks::{DISCARD_CHUNK, for_each_chunk};
 use crate::gate::InFlight;
 use crate::syscall::{is_unsupported, punch, retry, write_once, zero_range};
@@ -31,9 +30,6 @@ const MEMORY_ALIGN: usize = 4096;
 const MAX_BOUNCE_BYTES: usize = 1 << 20;
 /// Bytes of zeroes written per call if the LUN cannot zero a range itself.
 const ZERO_CHUNK_BYTES: u64 = 1 << 20;
-
-/// The operation in the error of a single request with FUA. The write may have failed, or the flush by which the target implements it.
-pub(super) const FUA_WRITE: &str = "FUA write";
 
 /// An open file or block device.
 pub struct FileDisk {
@@ -52,8 +48,6 @@ pub struct FileDisk {
     failed_flushes: Option<FailedFlushes>,
     /// Writes need a lease, which means that this handle is not the one for the cluster area.
     has_gate: bool,
-    /// Set for a device with a write cache and FUA, on the handle for the file system of a mount.
-    fua: Option<FuaWriter>,
 }
 
 impl AsFd for FileDisk {
@@ -103,10 +97,7 @@ impl FileDisk {
             return Err(LunError::Refused(format!("{}: read-only; a mount must write to the LUN, even with -o ro", path.display())));
         }
         let can_trim = !device || super::device::can_discard(meta.rdev());
-        let has_write_cache = device && super::device::has_write_cache(meta.rdev());
-        let wants_fua = has_write_cache && direct && options.gate.is_some() && super::device::has_fua(meta.rdev());
-        let fua = if wants_fua { FuaWriter::new() } else { None };
-        let can_fua = !has_write_cache || fua.is_some();
+        let can_fua = !device || !super::device::has_write_cache(meta.rdev());
         let geometry = Geometry { block_bytes, can_trim, can_fua, read_only: read_only || options.read_only, ..Geometry::able(size_bytes) };
         Ok(Self {
             file,
@@ -119,7 +110,6 @@ impl FileDisk {
             in_flight: AtomicU64::new(0),
             failed_flushes: (!device).then(|| FailedFlushes::of(path)),
             has_gate: options.gate.is_some(),
-            fua,
         })
     }
 
@@ -165,17 +155,14 @@ impl FileDisk {
         Ok(())
     }
 
-    /// Runs `write` with the durability that its system calls must have. A FUA write to a device is one request, or else a plain write and one
-    /// flush: with RWF_DSYNC the kernel sends a flush for each call, and a second one if the device has no FUA.
-    fn force(&self, durability: Durability, (bufs, offset): (&[&[u8]], u64), write: impl FnOnce(Durability) -> Result<()>) -> Result<()> {
+    /// Runs `write` with the durability that its system calls must have. A FUA write to a device is a plain write and one flush, so that
+    /// a refused write, which can be repeated, is never confused with a refused flush, which ends the mount (`san.rs`).
+    fn force(&self, durability: Durability, write: impl FnOnce(Durability) -> Result<()>) -> Result<()> {
         if durability == Durability::Plain {
             return write(durability);
         }
         if !self.device {
             return self.check_flush_result(write(durability));
-        }
-        if let Some(result) = self.fua.as_ref().and_then(|fua| fua.write(&self.file, bufs, offset)) {
-            return result.map_err(|source| LunError::io(FUA_WRITE, offset, source));
         }
         write(Durability::Plain)?;
         self.flush()
@@ -343,7 +330,7 @@ impl Disk for FileDisk {
     fn write_at(&self, buf: &[u8], offset: u64, durability: Durability) -> Result<()> {
         let _counted = InFlight::with(&self.in_flight);
         self.check(offset, buf.len() as u64)?;
-        self.force(durability, (&[buf], offset), |durability| {
+        self.force(durability, |durability| {
             if self.must_bounce(buf) {
                 return self.write_copied(&[buf], offset, durability);
             }
@@ -354,7 +341,7 @@ impl Disk for FileDisk {
     fn write_vectored_at(&self, bufs: &[&[u8]], offset: u64, durability: Durability) -> Result<()> {
         let _counted = InFlight::with(&self.in_flight);
         self.check(offset, bufs.iter().map(|part| part.len() as u64).sum())?;
-        self.force(durability, (bufs, offset), |durability| self.write_copied(bufs, offset, durability))
+        self.force(durability, |durability| self.write_copied(bufs, offset, durability))
     }
 
     fn flush(&self) -> Result<()> {

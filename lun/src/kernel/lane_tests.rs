@@ -90,13 +90,7 @@ impl Mount {
     /// The result of a read from an empty file is in the ring when this returns.
     fn read(&self, done: impl FnOnce() + Send + 'static) {
         let file = tempfile::tempfile().expect("a file");
-        let transfer = Transfer {
-            buffer: AlignedBuf::new(1),
-            len: 1,
-            offset: 0,
-            operation: luna_sys::aio::Operation::Read,
-            done: Box::new(|_, _| done()),
-        };
+        let transfer = Transfer { buffer: AlignedBuf::new(1), len: 1, offset: 0, is_write: false, done: Box::new(|_, _| done()) };
         let context = self.lanes.contexts().context(number().unwrap_or_default(), 1).expect("this host has AIO");
         context.submit(file.as_fd(), [transfer].into_iter().collect(), true, || true);
     }
@@ -121,7 +115,7 @@ fn the_lane_that_wins_a_request_finishes_the_io_of_the_loser() {
     let (finished, finisher) = channel();
     let file = tempfile::tempfile().expect("a file");
     let done = Box::new(move |_, _| finished.send(is_lane()).expect("heard"));
-    let transfer = Transfer { buffer: AlignedBuf::new(1), len: 1, offset: 0, operation: luna_sys::aio::Operation::Read, done };
+    let transfer = Transfer { buffer: AlignedBuf::new(1), len: 1, offset: 0, is_write: false, done };
     mount.lanes.contexts().context(3, 1).expect("AIO").submit(file.as_fd(), [transfer].into_iter().collect(), true, || true);
     winner.run(|mount| mount.lanes.begin());
     winner.run(Mount::end);

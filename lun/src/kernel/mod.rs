@@ -15,7 +15,6 @@ pub(crate) mod claim;
 pub mod device;
 mod failed_flushes;
 pub mod file;
-mod fua;
 pub mod identity;
 pub mod inquiry;
 #[cfg(test)]

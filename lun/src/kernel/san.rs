@@ -18,9 +18,6 @@
 //! all handles in this process, because any of them may be the one that receives the error. It also applies to a flush that succeeds while
 //! another one's failure is being examined, because the target may have reported the loss to that other flush.
 //!
-//! Many targets implement FUA with a flush. So the error of a write with FUA counts as that of a flush, unless the target gives the same
-//! answer to the write without FUA.
-//!
 //! Invariants:
 //! - An I/O that has waited, here or for a registration, is sent only with a valid lease ([`crate::LeaseGate`]). Without a gate nothing waits,
 //!   and the caller gets the error.
@@ -29,7 +26,6 @@
 
 use super::device::Presence;
 use super::failed_flushes::FailedFlushes;
-use super::file::FUA_WRITE;
 use crate::reserve::{self, FenceCheck, Reservation};
 use crate::{BLOCK_BYTES, Disk, Durability, Geometry, LeaseGate, LunError, OpenOptions, Result};
 use std::path::Path;
@@ -87,10 +83,6 @@ impl Cause {
             _ => Self::Unknown,
         })
     }
-}
-
-fn is_answer_of_target(error: &LunError) -> bool {
-    matches!(error.errno(), libc::ENODATA | libc::EILSEQ | libc::EREMOTEIO | libc::ENOSPC)
 }
 
 fn is_flush(error: &LunError) -> bool {
@@ -222,7 +214,7 @@ impl SanDisk {
     /// Whether the target has answered a flush with this error. A device without paths returns EIO, or ENODEV while it is being removed.
     fn has_refused(&self, error: &LunError) -> bool {
         let _question = self.failed_flushes.shared.open_questions.read();
-        let is_answer = is_answer_of_target(error) || self.is_reachable();
+        let is_answer = matches!(error.errno(), libc::ENODATA | libc::EILSEQ | libc::EREMOTEIO | libc::ENOSPC) || self.is_reachable();
         if is_answer {
             self.note_refused(error);
         }
@@ -247,24 +239,6 @@ impl SanDisk {
             return Ok(());
         }
         Err(LunError::Gone(format!("{}: the LUN could not store all completed writes; mount again", self.inner.describe())))
-    }
-
-    /// Sends a write, and finds out why it has failed if it was a single request with FUA.
-    fn write_with(&self, durability: Durability, write: impl Fn(Durability) -> Result<()>) -> Result<()> {
-        if durability == Durability::Plain {
-            return self.write(|| write(durability));
-        }
-        self.store(|| match write(durability) {
-            Err(LunError::Io { op: FUA_WRITE, offset, source }) => {
-                let _question = self.failed_flushes.shared.open_questions.read();
-                let as_flush = LunError::io("flush", offset, source);
-                let errno = as_flush.errno();
-                let fails_without_fua = || self.has_lease() && write(Durability::Plain).is_err_and(|error| error.errno() == errno);
-                let is_fault_of_write = Cause::of(&as_flush) != Some(Cause::Flush) || is_answer_of_target(&as_flush) && fails_without_fua();
-                Err(if is_fault_of_write { LunError::io("write", offset, std::io::Error::from_raw_os_error(errno)) } else { as_flush })
-            }
-            result => result,
-        })
     }
 
     /// Whether block 0 can be read.
@@ -334,11 +308,13 @@ impl Disk for SanDisk {
     }
 
     fn write_at(&self, buf: &[u8], offset: u64, durability: Durability) -> Result<()> {
-        self.write_with(durability, |durability| self.inner.write_at(buf, offset, durability))
+        let request = || self.inner.write_at(buf, offset, durability);
+        if durability == Durability::Fua { self.store(request) } else { self.write(request) }
     }
 
     fn write_vectored_at(&self, bufs: &[&[u8]], offset: u64, durability: Durability) -> Result<()> {
-        self.write_with(durability, |durability| self.inner.write_vectored_at(bufs, offset, durability))
+        let request = || self.inner.write_vectored_at(bufs, offset, durability);
+        if durability == Durability::Fua { self.store(request) } else { self.write(request) }
     }
 
     fn write_and_flush(&self, bufs: &[&[u8]], offset: u64) -> Result<()> {
@@ -417,61 +393,6 @@ mod tests {
             assert!(requests.iter().all(|next| next(&data).is_err()), "a later flush confirms lost data");
             assert!(data.write_at(&[1; 4096], 0, Durability::Plain).is_ok() && cluster.flush().is_ok());
             assert!(open(&with_lease()).flush().is_ok(), "the next mount begins anew");
-        }
-    }
-
-    /// Fails the first write with FUA as a single request would, and plain writes if `plain_errno` is set.
-    struct RefusesFua {
-        disk: MemoryDisk,
-        fua_errno: Mutex<Option<i32>>,
-        plain_errno: Option<i32>,
-    }
-
-    impl Disk for RefusesFua {
-        fn geometry(&self) -> Geometry {
-            self.disk.geometry()
-        }
-        fn describe(&self) -> String {
-            self.disk.describe()
-        }
-        fn read_at(&self, buf: &mut [u8], offset: u64) -> Result<()> {
-            self.disk.read_at(buf, offset)
-        }
-        fn write_at(&self, buf: &[u8], offset: u64, durability: Durability) -> Result<()> {
-            let (op, errno) =
-                if durability == Durability::Fua { (FUA_WRITE, self.fua_errno.lock().take()) } else { ("write", self.plain_errno) };
-            errno.map_or(Ok(()), |errno| Err(LunError::io(op, offset, std::io::Error::from_raw_os_error(errno))))?;
-            self.disk.write_at(buf, offset, durability)
-        }
-        fn flush(&self) -> Result<()> {
-            Ok(())
-        }
-        fn discard(&self, offset: u64, len: u64) -> Result<()> {
-            self.disk.discard(offset, len)
-        }
-        fn write_zeroes(&self, offset: u64, len: u64) -> Result<()> {
-            self.disk.write_zeroes(offset, len)
-        }
-    }
-
-    #[test]
-    fn a_rejected_write_with_fua_counts_as_a_flush_unless_the_write_itself_fails() {
-        for (fua_errno, plain_errno, is_written, has_lost_data) in [
-            (libc::EIO, None, false, true),
-            (libc::ENOSPC, None, false, true),
-            (libc::ENOSPC, Some(libc::ENOSPC), false, false),
-            (libc::ENODATA, Some(libc::ENODATA), false, false),
-            (libc::ENOSPC, Some(libc::ENOLINK), false, true),
-            (libc::EIO, Some(libc::EIO), false, true),
-            // The target has not replied.
-            (libc::ETIMEDOUT, None, true, false),
-        ] {
-            let inner = RefusesFua { disk: MemoryDisk::new(1 << 20), fua_errno: Mutex::new(Some(fua_errno)), plain_errno };
-            let disk = SanDisk::new(Arc::new(inner), &with_lease());
-            let result = disk.write_at(&[1; 4096], 0, Durability::Fua);
-            let case = format!("{fua_errno}, then {plain_errno:?}: {result:?}");
-            assert_eq!((result.is_ok(), disk.flush().is_err()), (is_written, has_lost_data), "{case}");
-            assert_eq!(result.is_err_and(|error| error.is_no_space()), plain_errno == Some(libc::ENOSPC), "{case}");
         }
     }
 

@@ -51,17 +51,6 @@ struct Ring {
 
 const _: () = assert!(size_of::<libc::iocb>() == 64 && size_of::<IoEvent>() == 32 && size_of::<Ring>() == 32);
 
-/// The kind of a [`Transfer`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Operation {
-    /// Into the buffer.
-    Read,
-    /// From the buffer.
-    Write,
-    /// A write with `RWF_DSYNC`. A block device gets it as one request with FUA.
-    ForcedWrite,
-}
-
 /// A read or a write.
 pub struct Transfer {
     /// Holds the data, or receives it.
@@ -70,8 +59,8 @@ pub struct Transfer {
     pub len: usize,
     /// The position in the file, in bytes.
     pub offset: u64,
-    /// What happens to the data.
-    pub operation: Operation,
+    /// Otherwise it is a read.
+    pub is_write: bool,
     /// Gets the buffer back, with the number of bytes transferred.
     pub done: Box<dyn FnOnce(AlignedBuf, io::Result<usize>) + Send>,
 }
@@ -159,8 +148,7 @@ impl Context {
         iocb.aio_flags = IOCB_FLAG_RESFD;
         iocb.aio_resfd = self.signal.fd().as_raw_fd() as u32;
         iocb.aio_rw_flags = if may_wait { 0 } else { libc::RWF_NOWAIT };
-        iocb.aio_rw_flags |= if transfer.operation == Operation::ForcedWrite { libc::RWF_DSYNC } else { 0 };
-        iocb.aio_lio_opcode = if transfer.operation == Operation::Read { IOCB_CMD_PREAD } else { IOCB_CMD_PWRITE };
+        iocb.aio_lio_opcode = if transfer.is_write { IOCB_CMD_PWRITE } else { IOCB_CMD_PREAD };
         iocb.aio_buf = transfer.buffer.bytes_mut()[..transfer.len].as_mut_ptr() as u64;
         iocb.aio_nbytes = transfer.len as u64;
         iocb.aio_offset = transfer.offset as i64;

@@ -5,4 +5,4 @@ mod completions;
 mod context;
 
 pub use completions::Completions;
-pub use context::{Batch, Context, MAX_BATCH, Operation, Transfer};
+pub use context::{Batch, Context, MAX_BATCH, Transfer};
