@@ -1,7 +1,7 @@
 //! The extended attributes that mean something to Luna: their names, and the texts that both `luna` and the daemon read or write.
 //!
 //! A command that users may run on their own files reaches the daemon through such an attribute, so that the kernel checks their rights. Only
-//! [`SHARED`], [`LIMIT`] and [`IMPORT_SOURCE`] are stored with the file ([`crate::xattr`]).
+//! [`SHARED`], [`LIMIT`], [`LOST_WRITES`] with its index, and [`IMPORT_SOURCE`] are stored with the file ([`crate::xattr`]).
 //!
 //! Invariant: names and texts do not change, because a command and a daemon can be of different releases.
 
@@ -62,6 +62,16 @@ pub const SHARED: &str = "user.luna.shared";
 
 /// The [`Limit`] of an image. Only root can read or change attributes with such a name.
 pub const LIMIT: &str = "trusted.luna.limit";
+
+/// Marks a file that lacks data whose write had succeeded. Whoever has dealt with the file removes it, and so does a truncation to 0 bytes.
+pub const LOST_WRITES: &str = "user.luna.lost_writes";
+
+/// With an inode number as suffix, on the root directory: that file may have the mark [`LOST_WRITES`].
+pub const LOST_WRITES_INDEX: &str = "trusted.luna.lost_writes.";
+
+/// Root can read this on the root directory. For the first few files with [`LOST_WRITES`], it has the inode number, a colon, the path if that
+/// is known, and a NUL byte.
+pub const FILES_WITH_LOST_WRITES: &str = "user.luna.files_with_lost_writes";
 
 /// What is written to [`MAKE`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -17,6 +17,7 @@ tests:
       - {series: 'luna_journal_blocks{instance="a", volume="vms"}', values: '1000x60'}
       - {series: 'luna_journal_used_blocks{instance="a", volume="vms"}', values: '300x60'}
       - {series: 'luna_disks_deleted_in_use{instance="a", volume="vms"}', values: '0x60'}
+      - {series: 'luna_files_with_lost_writes{instance="a", volume="vms"}', values: '0x60'}
       - {series: 'luna_disks_with_two_writers{instance="a", volume="vms"}', values: '0x60'}
     alert_rule_test:
       - {eval_time: 1h, alertname: LunaStopped}
@@ -27,6 +28,7 @@ tests:
       - {eval_time: 1h, alertname: LunaHostUnreachable}
       - {eval_time: 1h, alertname: LunaTwoWriters}
       - {eval_time: 1h, alertname: LunaImageDeletedInUse}
+      - {eval_time: 1h, alertname: LunaLostWrites}
       - {eval_time: 1h, alertname: LunaSpaceLow}
       - {eval_time: 1h, alertname: LunaSpaceFillsUp}
       - {eval_time: 1h, alertname: LunaOvercommitted}

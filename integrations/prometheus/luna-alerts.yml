@@ -70,6 +70,12 @@ groups:
         annotations:
           summary: "The image of a running VM was deleted on the volume {{ $labels.volume }}"
           description: "Keep the VM running, or its data may be lost. Run 'luna status' for the command that restores the image."
+      - alert: LunaLostWrites
+        expr: max by (volume) (luna_files_with_lost_writes) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "A file on the volume {{ $labels.volume }} has lost writes"
+          description: "A copy or an import is incomplete, so keep its source. Run 'luna status' to see which file it is."
       - alert: LunaSpaceLow
         expr: min by (volume) (luna_space_free_bytes / luna_space_bytes) < 0.1
         for: 5m

@@ -18,6 +18,7 @@ pub mod copied_machine;
 pub mod creds;
 pub mod deviations;
 pub mod exerciser;
+pub mod failing_device;
 pub mod ha;
 pub mod io;
 pub mod judge;

@@ -588,6 +588,9 @@ impl Filesystem for FuseHandler {
         if name == luna_format::attribute::VOLUME.as_bytes() {
             return reply_xattr(Ok(format!("{:032x}", u128::from_be_bytes(self.fs.volume.id)).into_bytes()), size, reply);
         }
+        if name == luna_format::attribute::FILES_WITH_LOST_WRITES.as_bytes() && ino == self.root && caller == 0 {
+            return request.run_long(ino, |fs| fs.describe_lost_writes(), move |got| reply_xattr(got, size, reply));
+        }
         if name == QUOTA {
             return request.run_long(ino, move |fs| fs.describe_quota(ino), move |got| reply_xattr(got, size, reply));
         }

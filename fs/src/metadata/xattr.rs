@@ -3,7 +3,7 @@
 //! The names must start with `user.`, `trusted.` or `security.`; the kernel checks who may access them. An inode
 //! without attributes has no such block. POSIX ACLs are attributes too, but only `acl` changes them.
 
-use crate::error::{Fetch, FsError, Step};
+use crate::error::{Fetch, FsError, Step, Stop};
 use crate::metadata::change_time::stamp;
 use crate::metadata::transaction::{Effect, Tx};
 use crate::metadata::{alloc, inode, lock_names, protection};
@@ -128,6 +128,14 @@ pub(crate) fn remove_unchecked(tx: &mut Tx<'_>, ino: Ino, name: &[u8]) -> Step<(
         return Err(FsError::NoAttribute.into());
     }
     store(tx, ino, &i, &out)
+}
+
+/// Like [`remove_unchecked`], but does nothing if the inode has no such attribute.
+pub(crate) fn remove_if_present(tx: &mut Tx<'_>, ino: Ino, name: &[u8]) -> Step<()> {
+    match remove_unchecked(tx, ino, name) {
+        Err(Stop::Error(FsError::NoAttribute)) => Ok(()),
+        removed => removed,
+    }
 }
 
 /// Gives inode `to` the attributes of inode `from`, instead of its own.

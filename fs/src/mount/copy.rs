@@ -55,6 +55,19 @@ impl Fs {
         len: u64,
         may_want_more: bool,
     ) -> Result<u64, FsError> {
+        to.check_no_lost_writes()?;
+        let copied = self.share_or_copy((from, at), (to, target), len, may_want_more)?;
+        // The copy has written the buffer of the target first, which may have failed.
+        to.check_no_lost_writes().map(|()| copied)
+    }
+
+    fn share_or_copy(
+        self: &Arc<Self>,
+        (from, at): (&OpenFile, u64),
+        (to, target): (&OpenFile, u64),
+        len: u64,
+        may_want_more: bool,
+    ) -> Result<u64, FsError> {
         if at == target && at.is_multiple_of(BLOCK_U64) && from.inode.ino != to.inode.ino && len > 0 {
             let end = at.saturating_add(len);
             let part = Part { source: from.inode.ino, target: to.inode.ino, at, end, may_want_more };

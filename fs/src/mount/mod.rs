@@ -15,6 +15,7 @@ mod freeing;
 mod freeze;
 mod lock_holders;
 mod lock_release;
+mod lost_writes;
 mod mirroring;
 mod miss_trend;
 mod open_close;
@@ -93,6 +94,7 @@ pub struct Fs {
     pub(crate) stopping: AtomicBool,
     /// The unmount is about to close the journal, so a lock release must start no transaction.
     has_stored_all: AtomicBool,
+    marking: parking_lot::Mutex<crate::file::open::losses::MarkingState>,
     /// Changes of directories are durable before the reply.
     pub(crate) syncs_names: AtomicBool,
     /// The ID of the client thread for which no silent host is evicted before the failover time. No thread has the initial value.
@@ -179,7 +181,7 @@ impl Listener for CommitObserver {
                     self.image_events.push(ImageEvent::Deleted { path: printable(path), bytes, cause });
                 }
                 Effect::Freed(ino) => {
-                    self.losses.forget(ino, true);
+                    self.losses.forget(ino);
                     if let Some(n) = self.inodes.find(ino) {
                         n.invalidate();
                     }
@@ -253,6 +255,7 @@ impl Fs {
             pool,
             stopping: AtomicBool::new(false),
             has_stored_all: AtomicBool::new(false),
+            marking: parking_lot::Mutex::default(),
             syncs_names: AtomicBool::new(false),
             unattended_thread: AtomicU32::new(u32::MAX),
             kernel,
@@ -455,6 +458,7 @@ impl Fs {
             }
         }
         self.inodes.all().iter().for_each(|n| self.io.close_appends(n));
+        self.store_loss_marks();
         for n in self.inodes.all() {
             self.io.write_mtime(&n, Wait::Yes)?;
         }

@@ -79,6 +79,7 @@ impl Fs {
         how.cached &= inode.can_cache_pages();
         inode.writers.fetch_add(u32::from(how.write), Ordering::AcqRel);
         let known_lost = self.io.losses.reported(ino).into();
+        let write_losses = inode.write_losses.known();
         let cache = self.io.new_handle_cache();
         let name = self.volume.meta.lock().name_hints.get(ino).into();
         Ok(Some(Arc::new(OpenFile {
@@ -86,6 +87,7 @@ impl Fs {
             how,
             is_append_only: false.into(),
             known_lost,
+            write_losses,
             cache,
             name,
             is_disk: false.into(),
@@ -217,7 +219,7 @@ impl Fs {
         }
         let hold = o.hold.take();
         let orphan = o.orphan;
-        self.io.losses.forget(inode.ino, false);
+        self.io.losses.forget_if_reported(inode.ino);
         drop(o);
         drop(hold);
         if orphan {

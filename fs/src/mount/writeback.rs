@@ -76,6 +76,7 @@ impl Fs {
         }
         self.undelete().start_retention_round();
         self.freeing().resume();
+        self.store_loss_marks_soon(now);
         self.update_times(r, now);
         v.journal.store_damage().map_err(|e| v.journal_failed(&e))?;
         let running = v.journal.running();

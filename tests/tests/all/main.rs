@@ -126,5 +126,6 @@ mod versions;
 mod vmfs;
 mod wall_clock;
 mod web;
+mod write_errors;
 mod write_protection;
 mod xcp_ng;

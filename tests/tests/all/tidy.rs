@@ -122,7 +122,7 @@ const NODE_LAYERS: &[&str] =
 
 /// Crates whose name in code may appear only below these paths.
 const ROOMS: &[(&str, &[&str])] = &[
-    ("fuser", &["fs/src/fuse", "tests/bench/", "tools/protection/backup/src/view.rs"]),
+    ("fuser", &["fs/src/fuse", "tests/bench/", "tests/src/failing_device.rs", "tools/protection/backup/src/view.rs"]),
     ("raft", &["cluster/src", "tests/sim/src"]),
     ("tokio", &["node/src", "tools/monitoring/web/src/http.rs", "tools/csi/src/server.rs", "tools/csi/src/workers.rs"]),
     (

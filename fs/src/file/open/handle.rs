@@ -1,6 +1,6 @@
 //! Open file handles: the flags of each, and the table that maps FUSE handle numbers to files.
 
-use crate::file::open::losses::HandleCache;
+use crate::file::open::losses::{HandleCache, KnownWriteLosses};
 use crate::file::open::open_inode::OpenInodeRef;
 use crate::metadata::name_hints::Hint;
 use luna_dlm::Mode;
@@ -72,6 +72,8 @@ pub struct OpenFile {
     pub(crate) is_append_only: AtomicBool,
     /// See [`crate::file::open::losses`].
     pub(crate) known_lost: AtomicU64,
+    /// Once the inode has lost more, no write through this handle succeeds.
+    pub(crate) write_losses: KnownWriteLosses,
     /// See [`crate::file::fsync`].
     pub(crate) cache: HandleCache,
     /// The name under which an image or a lock file was opened, or a file was created. It may have been renamed since.
@@ -92,6 +94,11 @@ impl OpenFile {
     /// The number of its inode.
     pub fn ino(&self) -> Ino {
         self.inode.ino
+    }
+
+    /// Fails if the file has lost buffered data since this handle was opened.
+    pub(crate) fn check_no_lost_writes(&self) -> Result<(), crate::error::FsError> {
+        self.inode.write_losses.check(Some(self.write_losses))
     }
 
     /// The lock mode for direct reads through this handle. A writer reads under CW, so that its reads and overwrites share one lock.

@@ -2,6 +2,9 @@
 //!
 //! As in Linux, every handle that was open reports lost appends at its next fsync(2). If none has done so, the next handle that is opened
 //! does. So an application that opens a file only to sync it learns about data that another one has written.
+//!
+//! Tools such as `qemu-img convert` neither sync nor check close(2). So every handle that was open also fails all its further writes
+//! ([`KnownWriteLosses`]), and the file gets a mark that `luna status` reports (`mount/lost_writes.rs`).
 
 use crate::error::FsError;
 use luna_format::Ino;
@@ -27,6 +30,48 @@ pub(in crate::file) struct Files {
     /// Number of losses since the mount.
     count: u64,
     lost: BTreeMap<Ino, Loss>,
+    /// The generations of the files whose mark is not stored yet.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    unmarked: BTreeMap<Ino, u64>,
+}
+
+/// The state of the background job that stores the marks, and removes obsolete entries from their index.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum MarkingState {
+    #[default]
+    Idle,
+    /// A report has found an entry whose file has no mark any more.
+    HasObsoleteEntries,
+    Running,
+    /// It has failed, and may run again at this time since the mount.
+    PausedUntil(Duration),
+}
+
+/// How often an open inode has lost buffered data.
+#[derive(Debug, Default)]
+pub(crate) struct WriteLosses(AtomicU64);
+
+/// The value of [`WriteLosses`] when a handle was opened.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct KnownWriteLosses(u64);
+
+impl WriteLosses {
+    /// What a new handle knows.
+    pub(crate) fn known(&self) -> KnownWriteLosses {
+        KnownWriteLosses(self.0.load(Ordering::Acquire))
+    }
+
+    pub(in crate::file) fn add(&self) {
+        self.0.fetch_add(1, Ordering::AcqRel);
+    }
+
+    /// Fails if data was lost since the handle was opened. The daemon's own writes and those of mapped pages have no handle, and never fail.
+    pub(crate) fn check(&self, handle: Option<KnownWriteLosses>) -> Result<(), FsError> {
+        match handle {
+            Some(known) if known.0 != self.0.load(Ordering::Acquire) => Err(FsError::Lost),
+            _ => Ok(()),
+        }
+    }
 }
 
 /// The files that have lost data since the mount, except for those that are closed and whose loss was reported.
@@ -47,6 +92,21 @@ impl Losses {
         loss.generation = generation;
         loss.last = last;
         loss.no_space = e.errno() == libc::ENOSPC;
+    }
+
+    /// Asks for the file to be marked on the volume.
+    pub(crate) fn request_mark(&self, ino: Ino, generation: u64) {
+        self.0.lock().unmarked.insert(ino, generation);
+    }
+
+    /// The numbers and generations of the files that wait for their mark.
+    pub(crate) fn unmarked(&self) -> BTreeMap<Ino, u64> {
+        self.0.lock().unmarked.clone()
+    }
+
+    /// The file has its mark, or needs none any more.
+    pub(crate) fn note_marked(&self, ino: Ino) {
+        self.0.lock().unmarked.remove(&ino);
     }
 
     /// Forgets the losses of earlier files that had this inode number.
@@ -73,12 +133,19 @@ impl Losses {
         Err(if loss.no_space { FsError::NoSpace } else { FsError::Lost })
     }
 
-    /// No application of this host has the file open any more. With `is_freed`, it does not exist any more.
-    pub(crate) fn forget(&self, ino: Ino, is_freed: bool) {
+    /// No application of this host has the file open any more.
+    pub(crate) fn forget_if_reported(&self, ino: Ino) {
         let lost = &mut self.0.lock().lost;
-        if lost.get(&ino).is_some_and(|loss| is_freed || loss.reported == loss.last) {
+        if lost.get(&ino).is_some_and(|loss| loss.reported == loss.last) {
             lost.remove(&ino);
         }
+    }
+
+    /// The file was freed or truncated to 0 bytes, so nobody can miss its data any more.
+    pub(crate) fn forget(&self, ino: Ino) {
+        let mut files = self.0.lock();
+        files.lost.remove(&ino);
+        files.unmarked.remove(&ino);
     }
 }
 
@@ -117,15 +184,15 @@ mod tests {
         let handles: Vec<AtomicU64> = (0..5000).map(|ino| losses.reported(ino).into()).collect();
         (0..5000).for_each(|ino| losses.add(ino, 1, &FsError::Lost));
         for (ino, known) in handles.iter().enumerate() {
-            losses.forget(ino as Ino, false);
+            losses.forget_if_reported(ino as Ino);
             assert!(losses.check(ino as Ino, known, true).is_err() && losses.check(ino as Ino, known, true).is_ok(), "file {ino}");
-            losses.forget(ino as Ino, false);
+            losses.forget_if_reported(ino as Ino);
         }
         assert!(losses.0.lock().lost.is_empty());
         // a handle that was opened before knows the earlier one only
         losses.add(7, 1, &FsError::NoSpace);
         assert!(matches!(losses.check(7, &handles[7], false), Err(FsError::NoSpace)));
-        losses.forget(7, true);
+        losses.forget(7);
         assert!(losses.check(7, &AtomicU64::new(0), false).is_ok(), "the number has a new file");
     }
 }

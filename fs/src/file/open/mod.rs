@@ -2,7 +2,7 @@
 
 pub(super) mod handle;
 pub(crate) mod io_lock;
-pub(super) mod losses;
+pub(crate) mod losses;
 pub(super) mod mapping;
 pub(super) mod mtime;
 pub(crate) mod open_inode;

@@ -13,6 +13,7 @@ use crate::file::attach::bypass::Bypass;
 use crate::file::defrag::relocation_state::{DefragSchedule, WriteTracker};
 use crate::file::extent_cache::{Account, ExtentCache, MAX_EVICTION_LAPS};
 use crate::file::open::io_lock::IoLock;
+use crate::file::open::losses::WriteLosses;
 use crate::file::open::privileges::Privileges;
 use crate::file::open::turns::Turns;
 use crate::file::pages::{InodeAccess, Kernel, PageCache, PageUse};
@@ -112,6 +113,7 @@ pub(crate) struct OpenInode {
     pub(crate) pages: Arc<PageCache>,
     /// Data that applications have appended and that is not on the LUN.
     pub(crate) appends: AppendBuffer,
+    pub(crate) write_losses: WriteLosses,
     /// Blocks reserved for the next copy-on-writes.
     pub(in crate::file) spare: Spare,
     /// When the next pass of automatic defragmentation is due, and what it may copy.
@@ -153,6 +155,7 @@ impl OpenInode {
             pages: Arc::new(PageCache::new(ino, Arc::clone(&handle), Arc::clone(&mount.kernel))),
             handle,
             appends: AppendBuffer::with_runtime(threads.clone()),
+            write_losses: WriteLosses::default(),
             io_lock: Arc::new(IoLock::with_runtime(threads.clone())),
             cache: RwLock::new(InodeCache { extents: ExtentCache::new(Arc::clone(&mount.extents)), ..InodeCache::default() }),
             pending_mtime: AtomicI64::new(0),

@@ -48,6 +48,8 @@ struct SavedHandle {
     mode: OpenMode,
     is_append_only: bool,
     known_lost: u64,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    has_lost_writes: bool,
     has_unchecked_cache_loss: bool,
     failure_at_open: u64,
     name: Option<Hint>,
@@ -113,6 +115,7 @@ impl FileIo {
                 mode: file.how,
                 is_append_only: file.is_append_only.load(SeqCst),
                 known_lost: file.known_lost.load(SeqCst),
+                has_lost_writes: file.check_no_lost_writes().is_err(),
                 has_unchecked_cache_loss: file.cache.losses.load(SeqCst) != cache_losses.count,
                 failure_at_open: file.cache.failure,
                 name: file.name.lock().clone(),
@@ -130,6 +133,8 @@ impl FileIo {
             let reference = || inodes.get_or_insert(*ino, &self.volume.locks);
             let inode = reference();
             saved_inode.restore(self, &inode)?;
+            let before_loss = inode.write_losses.known();
+            inode.write_losses.add();
             for handle in &saved_inode.handles {
                 let losses = if handle.has_unchecked_cache_loss { u64::MAX } else { cache_losses };
                 let file = OpenFile {
@@ -137,6 +142,7 @@ impl FileIo {
                     how: handle.mode,
                     is_append_only: handle.is_append_only.into(),
                     known_lost: handle.known_lost.into(),
+                    write_losses: if handle.has_lost_writes { before_loss } else { inode.write_losses.known() },
                     cache: HandleCache { losses: losses.into(), failure: handle.failure_at_open },
                     name: handle.name.clone().into(),
                     is_disk: (handle.mode.write && handle.mode.direct && handle.name.is_some()).into(),

@@ -98,7 +98,7 @@ fn data_that_no_program_syncs_is_written_after_a_round() {
 }
 
 #[test]
-fn lost_data_is_reported_to_each_handle_once() {
+fn lost_data_fails_one_fsync_and_all_writes_of_each_handle() {
     let fails = Arc::new(AtomicBool::new(true));
     let theirs = Arc::clone(&fails);
     // the two blocks of data; journal records are forced
@@ -116,9 +116,32 @@ fn lost_data_is_reported_to_each_handle_once() {
     assert!(matches!(fs.fsync(&g), Err(FsError::Lost)));
     fs.fsync(&open(&fs, ino, libc::O_RDWR)).expect("opened after the loss");
     assert_eq!(stat(&fs, ino).size, 0);
-    write(&fs, &f, 0, &[0xee; 5000]).expect("write");
-    fs.fsync(&f).expect("fsync");
+    for handle in [&f, &g] {
+        for (offset, len) in [(0, 5000), (0, 4096), (0, 10), (1 << 20, 4096)] {
+            assert!(matches!(write(&fs, handle, offset, &vec![0xee; len]), Err(FsError::Lost)), "{len} bytes at {offset}");
+        }
+    }
+    assert_eq!(stat(&fs, ino).size, 0);
+    let later = open(&fs, ino, libc::O_RDWR);
+    write(&fs, &later, 0, &[0xee; 5000]).expect("write");
+    fs.fsync(&later).expect("fsync");
     assert_eq!(fs.io.read_wait(&g, 0, 5000).expect("read"), [0xee; 5000]);
+}
+
+/// The write that finds the loss is the last one of `qemu-img convert` into a qcow2 image, which updates the tables at its start.
+#[test]
+fn the_write_that_makes_the_buffer_fail_fails_too() {
+    for (offset, len) in [(0, 4096), (10, 10)] {
+        let is_data = |operation| matches!(operation, Operation::Write { len: 12_288, durability: Durability::Plain, .. });
+        let rule = move |_, operation| if is_data(operation) { Verdict::Fail } else { Verdict::Pass };
+        let disk: Arc<dyn Disk> = Arc::new(FaultyDisk::new(fresh(), Box::new(rule)));
+        let fs = mounted(&disk, 1);
+        let f = open(&fs, make(&fs, "f"), libc::O_RDWR);
+        write(&fs, &f, 0, &[1; 8192]).expect("write");
+        assert_eq!(fs.io.read_wait(&f, 0, 1).expect("a read, which closes the buffer"), [1]);
+        write(&fs, &f, 8192, &[2; 12_288]).expect("buffered");
+        assert!(matches!(write(&fs, &f, offset, &vec![3; len]), Err(FsError::Lost)), "{len} bytes at {offset}");
+    }
 }
 
 /// Readers and truncations get their turn, and nothing is torn or out of order.

@@ -15,7 +15,8 @@
 //! - The size of the inode grows only over data that is on the LUN. A crash leaves no gap of zeroes.
 //! - On a full LUN, acknowledged data waits for space as long as the volume is mounted. It is dropped only if this host fails, if an
 //!   unmount times out, or if nobody can read it any more because the file was deleted and closed, or truncated.
-//! - An error after the reply is reported by the next fsync(2) of each handle, and by close(2) if it is known by then.
+//! - An error after the reply is reported by the next fsync(2) of each handle, by all its further writes, by close(2) if it is known by then,
+//!   and by `luna status`.
 //! - With a mirror, all buffered data is also in the ring.
 //! - Buffers are closed before a metadata pause or a freeze, and none opens during it. Otherwise a lock release would have to wait for that
 //!   to end. A pause waits for them only for a limited time, so one can stay open on a full or slow LUN.
@@ -166,6 +167,7 @@ impl FileIo {
     fn finish_chunk(&self, inode: &Arc<OpenInode>, chunk: &mut Chunk, wait: Wait) -> bool {
         let appends = &inode.appends;
         let mut released_bytes = chunk.dirty();
+        let mut is_lost = false;
         let replies = match self.write_chunk(inode, chunk, wait) {
             Ok(true) => {
                 self.release_buffered(inode, &mut chunk.entries);
@@ -177,10 +179,14 @@ impl FileIo {
             Err(e) => {
                 let given_up = self.give_up_buffered(inode, &e);
                 let mut s = appends.state.lock();
-                if given_up == GivenUp::Lost {
+                is_lost = given_up == GivenUp::Lost;
+                if is_lost {
                     tracing::error!(ino = inode.ino, offset = chunk.at, error = %e, "data that a process appended was lost");
                     // Record the loss before the buffer closes, or an fsync in between would succeed.
-                    self.losses.add(inode.ino, inode.generation.load(Ordering::Acquire), &e);
+                    let generation = inode.generation.load(Ordering::Acquire);
+                    self.losses.add(inode.ino, generation, &e);
+                    self.losses.request_mark(inode.ino, generation);
+                    inode.write_losses.add();
                     std::iter::once(chunk).chain(&mut s.open).for_each(|chunk| self.release_buffered(inode, &mut chunk.entries));
                 }
                 released_bytes += appends.close(&mut s, &inode.io_lock);
@@ -191,7 +197,9 @@ impl FileIo {
             }
         };
         self.appended.fetch_sub(released_bytes, Ordering::AcqRel);
-        replies.into_iter().for_each(|reply| reply(Ok(())));
+        for reply in replies {
+            reply(if is_lost { Err(FsError::Lost) } else { Ok(()) });
+        }
         true
     }
 

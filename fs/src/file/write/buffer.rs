@@ -40,7 +40,8 @@ impl FileIo {
         data: &[u8],
         ticket: &Ticket,
     ) -> Option<(InodeAccess, PutResult)> {
-        if !may_be_buffered(request) {
+        let has_lost_writes = || inode.write_losses.check(request.known_losses).is_err();
+        if !may_be_buffered(request) || has_lost_writes() {
             return None;
         }
         let loaded_size = || Some(inode.cache.read()).filter(|cache| cache.loaded).map(|cache| cache.size);
@@ -83,7 +84,8 @@ impl FileIo {
         inode.note_write(self.volume.now_ns());
         let size_if_allowed = || {
             let size = loaded_size();
-            if self.unbuffered_reasons.load(Ordering::Acquire) == 0 { size } else { None }
+            // A loss closes the buffer, so this sees every one that precedes the write.
+            if self.unbuffered_reasons.load(Ordering::Acquire) == 0 && !has_lost_writes() { size } else { None }
         };
         let put = self.put_and_record(inode, (pos, place), data, size_if_allowed)?;
         Some((access, put))

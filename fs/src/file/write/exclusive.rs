@@ -42,6 +42,7 @@ impl Steps<'_> {
     pub(super) fn write_exclusive(&self, data: &[u8], ticket: &Ticket) -> Result<Option<u32>, FsError> {
         let Self { io, inode, access, request, wait } = *self;
         let Some(_io_guard) = io.lock_exclusive_with(inode, wait) else { return Ok(None) };
+        inode.write_losses.check(request.known_losses)?;
         let probe = io.map_range(inode, access, request.offset / BLOCK_U64, request.offset / BLOCK_U64 + 1)?;
         ticket.pin()?;
         let size = probe.size;

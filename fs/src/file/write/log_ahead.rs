@@ -9,7 +9,8 @@
 //!   wait for it, and under the shared I/O lock, so discards and snapshots wait too. It is on the LUN before its mapping, like all new data.
 //! - It is optional. It takes no space from a nearly full volume, from a LUN that has refused a write, or from a quota, and no memory beyond the
 //!   budget. If the padding cannot be read or allocated, the write is retried without it.
-//! - A stretch is no longer than what the log has written before it, so a wrong guess at most doubles the space of those writes.
+//! - A stretch is no longer than the series of written blocks before it, which includes earlier stretches. So a wrong guess takes less than
+//!   256 KiB for each write, and only an ascending series of commits can make one.
 
 use super::pending::AllocatingWrite;
 use crate::file::io::FileIo;

@@ -7,6 +7,7 @@
 //!   file size holds the exclusive I/O lock, unless it is an allocating write. Otherwise two concurrent writes could lose data.
 //! - A synchronous write returns when the data and the metadata that leads to it are durable.
 //! - O_APPEND writes at the size that is read under EX, not at the offset from the kernel.
+//! - Once buffered data is lost, no later write of a handle that was open succeeds (`open/losses.rs`).
 //! - A write-back of mapped pages never extends a file.
 //! - A write is pinned before it changes anything (`volume/ticket.rs`). Until then it may be abandoned, and its file may be closed.
 //! - The data is copied only when it leaves the thread of the request.
@@ -105,6 +106,7 @@ impl FileIo {
         let mut request = WriteRequest {
             offset,
             len,
+            known_losses: (!is_writeback).then_some(file.write_losses),
             append,
             sync,
             direct: flags.direct,
@@ -332,6 +334,8 @@ impl FileIo {
                 Err(outcome) => return Ok(outcome),
             }
         }
+        // Taking the I/O lock has written the buffer, which may have failed.
+        inode.write_losses.check(request.known_losses)?;
         let needs_journal = &|| request.sync && self.last_change_to_sync(inode).is_some();
         let plan = plan(request, &Known { stage, mode, had_pages, mapping: locked.as_ref().map(|range| &range.mapping), needs_journal });
         if plan != Plan::Later && self.must_wait_for_lease(inode, request, ticket) {

@@ -1,6 +1,7 @@
 //! The parameters of one write request, without its data.
 
 use crate::file::blocks_of;
+use crate::file::open::losses::KnownWriteLosses;
 use crate::file::open::privileges::Privileges;
 use crate::file::pages::PageUse;
 use luna_format::BLOCK_U64;
@@ -39,6 +40,8 @@ pub(in crate::file) struct Padding {
 pub(in crate::file) struct WriteRequest {
     pub(in crate::file) offset: u64,
     pub(in crate::file) len: u32,
+    /// That of the handle through which an application writes.
+    pub(in crate::file) known_losses: Option<KnownWriteLosses>,
     pub(in crate::file) append: bool,
     pub(in crate::file) sync: bool,
     pub(in crate::file) direct: bool,

@@ -10,6 +10,7 @@ pub mod assessment;
 pub mod doctor;
 pub mod ha;
 pub mod kinds;
+pub mod lost_writes;
 pub mod metrics;
 pub mod protection;
 pub mod replication;

@@ -33,6 +33,22 @@ pub(super) const DELETED_IN_USE: Explanation = Explanation {
     pages: &["troubleshooting.md"],
 };
 
+pub(super) const LOST_WRITES: Explanation = Explanation {
+    title: "A file has lost writes",
+    cause: "Luna had buffered data of a copy, an import or a log, and the LUN then failed to write it, usually with a medium error. The log \
+        of the host that wrote the file has the error.",
+    impact: "The file is incomplete, even if the tool that wrote it has reported success. The missing parts read as zeroes, or the file \
+        ends early.",
+    response: "All further writes through the handles that were open fail, and so does their next fsync. Luna marks the file, and reports \
+        it on every host until it is deleted, overwritten from the start or unmarked.",
+    steps: &[
+        "Keep the source of the copy, and check the array for failing disks.",
+        "Copy or import the file again, or delete it.",
+        "If you have repaired the file or want to keep it as it is, remove the mark with `setfattr -x user.luna.lost_writes FILE`.",
+    ],
+    pages: &["reference/semantics.md"],
+};
+
 pub(super) const NOT_RESUMED: Explanation = Explanation {
     title: "A file was not resumed",
     cause: "This host has survived a crash or an eviction, but could not prove that it is safe to continue with this file. Usually \

@@ -67,6 +67,7 @@ kinds! {
     LossyNetwork "lossy-network" hosts::LOSSY_NETWORK;
     TwoWriters "two-writers" images::TWO_WRITERS;
     DeletedInUse "deleted-in-use" images::DELETED_IN_USE;
+    LostWrites "lost-writes" images::LOST_WRITES;
     NotResumed "not-resumed" images::NOT_RESUMED;
     CacheTooSmall "cache-too-small" images::CACHE_TOO_SMALL;
     AttachIneffective "attach-ineffective" images::ATTACH_INEFFECTIVE;

@@ -64,6 +64,8 @@ pub(super) const STORAGE_FULL: Explanation = Explanation {
     response: "The writes continue without an error when there is space again.",
     steps: &[
         "Extend the pool or the server's file system, or free some space there.",
+        "To make room on the volume, delete an image that nobody is writing, and do that on another host. Removing a file whose writes \
+         wait for space waits too, and blocks its directory meanwhile.",
         "If the hosts mount without `discard`, `luna trim DIR` returns the space of deleted images to the storage.",
     ],
     pages: &[],

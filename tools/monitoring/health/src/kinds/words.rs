@@ -14,6 +14,7 @@ impl Kind {
             Self::DamagedSlot => "is damaged, so no host can mount, unmount or be recovered",
             Self::Damage => "this host found damaged metadata",
             Self::TwoWriters => "concurrently, which corrupts the image",
+            Self::LostWrites => "the LUN rejected data whose write had already succeeded",
             Self::NotResumed => "was not resumed",
             Self::CannotResume => "the mount option resume has no effect",
             Self::DeletedInUse => "was deleted, but is still in use on",

@@ -51,6 +51,7 @@ metrics! {
     HOST_HEARTBEAT_AGE_SECONDS "luna_host_heartbeat_age_seconds" Gauge [host] "Time since each host's last heartbeat";
     HOST_CONNECTED "luna_host_connected" Gauge [host] "1 if this host has a TCP connection to the other host";
     DISKS_WITH_TWO_WRITERS "luna_disks_with_two_writers" Gauge [] "Disk images that several hosts are writing to concurrently";
+    FILES_WITH_LOST_WRITES "luna_files_with_lost_writes" Gauge [] "Files that lack data because the LUN rejected it after the write had returned, up to 12";
     DISKS_DELETED_IN_USE "luna_disks_deleted_in_use" Gauge [] "Disk images that were deleted while VMs use them";
     DISK_READS "luna_disk_reads" Counter [disk] "Reads from a disk image since this host opened it";
     DISK_READ_BYTES "luna_disk_read_bytes" Counter [disk] "Bytes read from a disk image since this host opened it";

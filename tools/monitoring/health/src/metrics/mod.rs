@@ -36,13 +36,15 @@ struct Reply {
     replication: Replication,
     protection: Protection,
     ha: Ha,
+    files_with_lost_writes: Option<usize>,
     health: u8,
 }
 
 /// The metrics as text. `health` is the state: 0 OK, 1 RECOVERING, 2 DEGRADED, 3 STOPPED.
-pub fn text(status: Status, disks: Disks, Readings { replication, protection, ha }: Readings, health: u8) -> String {
+pub fn text(status: Status, disks: Disks, Readings { replication, protection, ha, lost_writes }: Readings, health: u8) -> String {
+    let files_with_lost_writes = lost_writes.map(|files| files.len());
     let mut registry = Registry::default();
-    registry.register_collector(Box::new(Reply { status, disks, replication, protection, ha, health }));
+    registry.register_collector(Box::new(Reply { status, disks, replication, protection, ha, files_with_lost_writes, health }));
     let mut out = String::new();
     // writing to a string cannot fail
     let _ = prometheus_client::encoding::prometheus_text::encode(&mut out, &registry);
@@ -275,6 +277,7 @@ impl Reply {
         w.single(catalog::DISKS_WITH_TWO_WRITERS, Some(conflicts as f64))?;
         let deleted = self.status.deleted_in_use.len();
         w.single(catalog::DISKS_DELETED_IN_USE, Some(deleted as f64))?;
+        w.single(catalog::FILES_WITH_LOST_WRITES, self.files_with_lost_writes.map(|count| count as f64))?;
         let own: Vec<&OpenDisk> = self.disks.disks.iter().filter(|d| Some(d.slot) == self.status.slot).collect();
         let names = disk_labels(&own);
         let rows = |value: fn(&OpenDisk) -> Option<u64>| -> Vec<Row> {

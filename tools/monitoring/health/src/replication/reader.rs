@@ -3,6 +3,7 @@
 //! Invariant: it sends each message as soon as it has it, so a slow LUN costs only the sets that are not read yet.
 
 use super::sets::Reading;
+use crate::lost_writes::{self, IncompleteFile};
 use anyhow::{Result, ensure};
 use luna_client::failure::one_line;
 use luna_client::jobs::JobStore;
@@ -32,6 +33,7 @@ pub(super) enum Message {
     /// High availability is enabled, so a [`Message::Ha`] is worth waiting for.
     HasHa,
     Ha(Result<luna_ha::report::Report, String>),
+    LostWrites(Vec<IncompleteFile>),
     /// The directories cannot be listed.
     Failed(String),
 }
@@ -52,6 +54,7 @@ pub fn run(dir: &Path, device: &str, coverage: Coverage, output: impl Write + Se
     std::thread::scope(|scope| {
         scope.spawn(|| read_protection(dir, device, coverage, &send));
         scope.spawn(|| read_ha(dir, &send));
+        scope.spawn(|| send(&Message::LostWrites(lost_writes::read(dir)?)));
         read_all(dir, device, &send).or_else(|e| send(&Message::Failed(one_line(&e))))
     })
 }

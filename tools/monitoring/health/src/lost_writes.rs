@@ -1,0 +1,65 @@
+//! The files that have lost buffered data, as the daemon lists them in an attribute of the volume's root directory.
+
+use crate::kinds::Kind;
+use crate::verdict::{Health, Problem};
+use luna_control::paste;
+use luna_format::attribute::{FILES_WITH_LOST_WRITES, LOST_WRITES};
+use rustix::io::Errno;
+use serde::{Deserialize, Serialize};
+use std::path::{Path, PathBuf};
+
+/// The kernel's limit for the value of an attribute.
+const XATTR_SIZE_MAX: usize = 64 << 10;
+
+/// A file that lacks data whose write had succeeded.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
+pub struct IncompleteFile {
+    inode: u64,
+    /// `None` if the daemon has not found its name.
+    path: Option<PathBuf>,
+}
+
+/// Asks the daemon of the volume whose root directory is `root`. This can block.
+pub(crate) fn read(root: &Path) -> std::io::Result<Vec<IncompleteFile>> {
+    let mut value = vec![0; XATTR_SIZE_MAX];
+    match rustix::fs::getxattr(root, FILES_WITH_LOST_WRITES, &mut value[..]) {
+        Ok(len) => Ok(parse(&String::from_utf8_lossy(&value[..len]), root)),
+        // The daemon is older than release 0.7.0.
+        Err(Errno::NODATA) => Ok(Vec::new()),
+        Err(errno) => Err(errno.into()),
+    }
+}
+
+fn parse(value: &str, root: &Path) -> Vec<IncompleteFile> {
+    let file = |entry: &str| {
+        let (inode, path) = entry.split_once(':')?;
+        Some(IncompleteFile { inode: inode.parse().ok()?, path: (!path.is_empty()).then(|| root.join(path)) })
+    };
+    value.split('\0').filter_map(file).collect()
+}
+
+impl IncompleteFile {
+    pub(crate) fn problem(&self, dir: &Path) -> Problem {
+        let (subject, argument) = match &self.path {
+            Some(path) => (paste::path(path), paste::path(path)),
+            None => (format!("the file with inode {}", self.inode), format!("\"$(find {} -inum {})\"", paste::path(dir), self.inode)),
+        };
+        let why = format!("{subject} is incomplete, because the LUN rejected data whose write had already succeeded");
+        let action = format!("copy it again from its source, or delete it. To keep it as it is, run: setfattr -x {LOST_WRITES} {argument}");
+        Problem { kind: Kind::LostWrites, health: Health::Degraded, why, action }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_file_is_named_as_a_shell_needs_it() {
+        let root = Path::new("/srv/vms");
+        let problems: Vec<Problem> = parse("7:a:b c.raw\x009:\0", root).iter().map(|file| file.problem(root)).collect();
+        assert!(problems.len() == 2 && problems.iter().all(|problem| problem.why.contains(problem.kind.words())), "{problems:?}");
+        assert!(problems[0].action.ends_with("setfattr -x user.luna.lost_writes '/srv/vms/a:b c.raw'"), "{problems:?}");
+        assert!(problems[1].action.ends_with(r#""$(find /srv/vms -inum 9)""#), "{problems:?}");
+    }
+}
