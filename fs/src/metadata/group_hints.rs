@@ -34,8 +34,8 @@ fn gap_class(len: u64) -> usize {
 /// What the allocator looks for in a group.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum SpaceRequest {
-    /// One metadata block.
-    Meta,
+    /// Room for this many metadata blocks, including those that the operation must leave.
+    Meta(u64),
     /// A run of this many data blocks.
     Data(u64, Scope),
     /// An empty segment outside the reserve.
@@ -44,7 +44,7 @@ pub(crate) enum SpaceRequest {
 
 /// The smallest request of each kind, in the order of [`SpaceRequest::kind`].
 const KINDS: [SpaceRequest; 5] = [
-    SpaceRequest::Meta,
+    SpaceRequest::Meta(1),
     SpaceRequest::Segment,
     SpaceRequest::Data(1, Scope::Gaps),
     SpaceRequest::Data(1, Scope::Unreserved),
@@ -56,7 +56,7 @@ const COLUMNS: usize = 4 * KINDS.len();
 impl SpaceRequest {
     fn kind(self) -> usize {
         match self {
-            Self::Meta => 0,
+            Self::Meta(_) => 0,
             Self::Segment => 1,
             Self::Data(_, scope) => 2 + scope as usize,
         }
@@ -64,7 +64,10 @@ impl SpaceRequest {
 
     /// The least that a group must offer.
     fn amount(self) -> u32 {
-        if let Self::Data(len, _) = self { to_u32(len) } else { 1 }
+        match self {
+            Self::Meta(blocks) | Self::Data(blocks, _) => to_u32(blocks),
+            Self::Segment => 1,
+        }
     }
 }
 
@@ -131,6 +134,15 @@ impl Counts {
     fn in_gaps(&self) -> u32 {
         let empty = u32::from(self.empty_segments) * SEGMENT_BLOCKS as u32;
         if self.knows_segments() || self.meta_room == 0 { self.free.saturating_sub(self.free_meta).saturating_sub(empty) } else { 0 }
+    }
+
+    /// The free blocks that a search for metadata may find.
+    fn room_for_meta(&self) -> u32 {
+        match self.meta_room {
+            0 => 0,
+            _ if self.knows_segments() => to_u32(reserve::meta_room(self.free.into(), self.free_meta.into(), self.empty_segments.into())),
+            _ => self.free,
+        }
     }
 
     /// The free blocks that a search for data may find.
@@ -203,7 +215,7 @@ impl GroupHint {
     /// provisioned on the LUN.
     fn may_satisfy(&self, request: SpaceRequest, is_lun_full: bool) -> bool {
         let needs_no_new_segment = match request {
-            SpaceRequest::Meta => self.header.free_meta > 0,
+            SpaceRequest::Meta(_) => self.header.free_meta > 0,
             SpaceRequest::Data(..) | SpaceRequest::Segment => true,
         };
         // Group 0 has its bitmaps from the beginning.
@@ -218,7 +230,8 @@ impl GroupHint {
     fn offer(&self, request: SpaceRequest) -> u32 {
         match request {
             _ if self.header.version == 0 || self.unreadable => u32::MAX,
-            SpaceRequest::Meta => (self.header.meta_room != 0 && !self.meta_search_failed && self.header.free > self.pending).into(),
+            SpaceRequest::Meta(_) if self.meta_search_failed || self.header.free <= self.pending => 0,
+            SpaceRequest::Meta(_) => self.header.room_for_meta(),
             SpaceRequest::Data(_, scope) => self.longest_possible_run(scope),
             SpaceRequest::Segment if self.header.knows_segments() => (self.header.empty_segments > self.header.reserve_segments).into(),
             SpaceRequest::Segment => self.longest_possible_run(Scope::Unreserved) / SEGMENT_BLOCKS as u32,
@@ -549,7 +562,8 @@ mod tests {
             }
             let request = match KINDS[rng.usize(..KINDS.len())] {
                 SpaceRequest::Data(_, scope) => SpaceRequest::Data(len, scope),
-                other => other,
+                SpaceRequest::Meta(_) => SpaceRequest::Meta(len),
+                SpaceRequest::Segment => SpaceRequest::Segment,
             };
             let selection = Selection { lost: rng.bool(), only_cached: rng.bool() };
             let range = rng.u64(..=ag)..rng.u64(ag..=groups);

@@ -11,6 +11,7 @@
 
 use crate::error::{FsError, Step, Stop};
 use crate::metadata::change_time::stamp;
+use crate::metadata::reserve::MetaUse;
 use crate::metadata::transaction::{Effect, Tx};
 use crate::metadata::{alloc, dir, extent, inode, lock_names, quota, version, xattr};
 use luna_dlm::Mode;
@@ -32,7 +33,9 @@ pub(crate) fn list(tx: &mut Tx<'_>, ino: Ino) -> Step<()> {
     let i = inode::get(tx, ino)?;
     let slot = tx.slot;
     let target = dir::Target { ino, generation: i.generation, kind: (i.mode >> 12) as u8 };
+    let own_use = std::mem::replace(&mut tx.meta_use, MetaUse::Deletion);
     dir::insert(tx, tx.sb.orphan_dir(slot), &i.orphan_entry_name(ino), &target)?;
+    tx.meta_use = own_use;
     inode::update(tx, ino, |i| {
         i.flags |= FLAG_ORPHAN;
         i.orphan_slot = u32::from(slot);

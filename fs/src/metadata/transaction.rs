@@ -14,6 +14,7 @@
 
 use crate::error::{Fetch, FsError, Step, Stop};
 use crate::metadata::cache::MetadataCache;
+use crate::metadata::reserve::MetaUse;
 use crate::metadata::{change_time, lock_names, shared_node};
 use luna_dlm::{Mode, Name};
 use luna_format::inode::{Extent, Inode};
@@ -146,6 +147,8 @@ pub struct Tx<'a> {
     pub(crate) is_unacknowledged: bool,
     /// The transaction wants space, so it fails if a quota is used up.
     pub(crate) obeys_quotas: bool,
+    /// Decides which reserves of metadata blocks the transaction may use.
+    pub(crate) meta_use: MetaUse,
     /// An earlier run found no free blocks, and all groups were surveyed since. So [`Stop::Full`] means that the volume is full.
     pub(crate) has_surveyed: bool,
     /// A quota that the transaction removes; 0: none.
@@ -191,6 +194,7 @@ impl<'a> Tx<'a> {
             reveals_data: false,
             is_unacknowledged: false,
             obeys_quotas: false,
+            meta_use: MetaUse::Growth,
             has_surveyed: false,
             removed_quota: 0,
             unneeded: Vec::new(),

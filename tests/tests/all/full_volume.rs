@@ -2,7 +2,7 @@
 //!
 //! No assertion depends on time. A search that never ends exceeds the time limit of the test.
 
-use anyhow::{bail, ensure};
+use anyhow::{Context, bail, ensure};
 use luna_tests::{Cluster, Result, Setup, wait_until};
 use rustix::{
     fs::{FallocateFlags, fallocate},
@@ -10,6 +10,7 @@ use rustix::{
 };
 use std::{
     fs::{self, File},
+    os::unix::fs::MetadataExt,
     path::Path,
     time::Duration,
 };
@@ -104,4 +105,72 @@ fn the_space_of_a_host_that_failed_soon_is_counted() -> Result {
     let used = || rustix::fs::statvfs(c.path(0, "")).is_ok_and(|s| (s.f_blocks - s.f_bfree) * s.f_frsize >= 1 << 30);
     wait_until("the space of the failed host is known", Duration::from_secs(120), used)?;
     c.finish()
+}
+
+/// Takes all data blocks, and then all metadata blocks that new files can get.
+fn exhaust(cluster: &Cluster, name: &str) -> Result {
+    let is_full = |error: &std::io::Error| error.raw_os_error() == Some(libc::ENOSPC);
+    if File::create(cluster.path(0, name)).is_ok() {
+        take_all(&cluster.path(0, name))?;
+    }
+    for n in 0.. {
+        match File::create(cluster.path(0, format!("{name}.{n}"))) {
+            Ok(_) => {}
+            Err(error) if is_full(&error) => break,
+            Err(error) => return Err(error.into()),
+        }
+    }
+    Ok(())
+}
+
+/// Discards every other block of this many pairs, and checks that exactly those read as zeroes.
+fn discard_alternate_blocks(path: &Path, pairs: u64) -> Result {
+    let image = File::options().write(true).open(path)?;
+    for n in 0..pairs {
+        let punched = fallocate(&image, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, n * 8192, 4096);
+        punched.with_context(|| format!("discard {n} of {}", path.display()))?;
+    }
+    let content = fs::read(path)?;
+    let is_right = |pair: &[u8]| pair[..4096] == [0; 4096] && pair[4096..] == [1; 4096];
+    ensure!(content.chunks(8192).take(pairs as usize).all(is_right), "{} has a wrong content", path.display());
+    Ok(())
+}
+
+#[test]
+fn giving_space_back_needs_no_space() -> Result {
+    let cluster = Cluster::with("give-back", Setup { hosts: 1, slots: 2, bytes: 128 << 20, ..Setup::default() })?;
+    let path = |name: &str| cluster.path(0, name);
+    for (name, mib) in [("shared.raw", 16), ("plain.raw", 16), ("cut.raw", 16), ("deleted.raw", 16)] {
+        fs::write(path(name), vec![1; mib << 20])?;
+    }
+    discard_alternate_blocks(&path("cut.raw"), 500)?;
+    for name in ["shared.raw", "cut.raw", "deleted.raw"] {
+        cluster.luna(&["snapshot", &path(name).to_string_lossy(), "--name", "old"])?.ok("the snapshot")?;
+    }
+    // Their entries stay in the orphan directory until they are closed.
+    let open_files = (0..200).map(|n| File::create(path(&format!("open{n}")))).collect::<std::io::Result<Vec<File>>>()?;
+    exhaust(&cluster, "filler")?;
+
+    discard_alternate_blocks(&path("shared.raw"), 500)?;
+    discard_alternate_blocks(&path("plain.raw"), 500)?;
+    ensure!(fs::metadata(path("plain.raw"))?.blocks() * 512 < 15 << 20, "the discards have freed nothing");
+    exhaust(&cluster, "second-filler")?;
+
+    File::options().write(true).open(path("cut.raw"))?.set_len(8192).context("the truncation of an image with a snapshot")?;
+    for n in 0..open_files.len() {
+        fs::remove_file(path(&format!("open{n}"))).with_context(|| format!("the deletion of open file {n}"))?;
+    }
+    let free_bytes = || rustix::fs::statvfs(path("")).map_or(0, |space| space.f_bavail * space.f_frsize);
+    for (names, bytes) in
+        [(&["deleted.raw@old", "deleted.raw"][..], 15 << 20), (&["cut.raw@old"], 13 << 20), (&["shared.raw@old"], 1 << 20)]
+    {
+        let before = free_bytes();
+        for name in names {
+            fs::remove_file(path(name)).with_context(|| format!("the deletion of {name}"))?;
+        }
+        wait_until(&format!("the space of {names:?} is free"), Duration::from_secs(120), || free_bytes() >= before + bytes)?;
+    }
+    File::create(path("plain.raw")).context("the truncation to 0 bytes")?;
+    drop(open_files);
+    cluster.finish()
 }

@@ -78,10 +78,13 @@ impl FileIo {
         len: u64,
         wait: Wait,
     ) -> Result<Option<()>, FsError> {
+        file.check_no_lost_writes()?;
         let parts = DeferredParts::default();
         let may_defer = wait == Wait::Yes && file.how.direct && (offset | len).is_multiple_of(SECTOR);
         let done = self.change_blocks(ticket, &file.inode, mode, (offset, len), may_defer.then_some(&parts), wait)?;
         self.zero_deferred_parts(&file.inode, &parts.take())?;
+        // The change has written the buffer first, which may have failed.
+        file.check_no_lost_writes()?;
         // Guests use fallocate(2) to write zeroes, so it needs the same durability as their writes.
         done.and(self.awaited_for_guest(&file.inode)).map_or(Ok(()), |seq| self.volume.sync_records_to(seq))?;
         Ok(done)
@@ -312,13 +315,38 @@ impl FileIo {
         };
         let is_zeroed = match (from < to, keeps_space) {
             (false, _) => true,
-            (true, false) => run(extent::punch)?,
+            (true, false) => match run(extent::punch) {
+                Err(FsError::NoSpace) => self.zero_in_place(inode, access, from..to).map(|()| true)?,
+                punched => punched?,
+            },
             (true, true) => run(extent::blank)? && run(extent::blank_inherited)?,
         };
         if !is_zeroed {
             return Ok(None);
         }
         self.update_times(inode, access, 0, wait)
+    }
+
+    /// Stands in for a hole that cannot be recorded, because the volume has no block left to split a leaf. The blocks stay allocated.
+    /// Fails if some of them are shared, since only new metadata could hide those.
+    fn zero_in_place(&self, inode: &OpenInode, access: &InodeAccess, blocks: Range<u64>) -> Result<(), FsError> {
+        let mut at = blocks.start;
+        while at < blocks.end {
+            let runs = self.map_from(inode, access, at)?.runs();
+            at = runs.last().map_or(blocks.end, |run| run.logical + run.len);
+            for run in runs.iter().filter_map(|run| clip(run, blocks.start, blocks.end)) {
+                match run.kind {
+                    RunKind::Written(start) => {
+                        let zeroed = self.volume.disk.write_zeroes(start * BLOCK_U64, run.len * BLOCK_U64);
+                        self.volume.note_data_write_of(inode.ino);
+                        zeroed?;
+                    }
+                    kind if kind.data().is_some() => return Err(FsError::NoSpace),
+                    _ => {}
+                }
+            }
+        }
+        Ok(())
     }
 
     /// Whether a few copy-on-writes will find space. Only the transaction that allocates them could tell that for a quota.

@@ -14,14 +14,16 @@ use crate::metadata::change_time::stamp;
 use crate::metadata::lock_names;
 use crate::metadata::transaction::{Effect, Tx};
 use crate::metadata::version::Version;
-use crate::metadata::{extent, inode};
+use crate::metadata::{extent, inode, xattr};
 use crate::volume::{LOCK_BACKOFF_TIMEOUT, Needs, Wait};
 use luna_dlm::{Hold, Mode, Name};
 use luna_format::BLOCK_U64;
+use luna_format::attribute::LOST_WRITES;
 use luna_format::inode::{FLAG_PREALLOCATED, Layout, MAX_SIZE};
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 /// The arguments and progress of a truncation.
 struct NewSize {
@@ -187,9 +189,16 @@ impl FileIo {
             return Ok(None);
         }
         new.is_set.set(true);
+        if size == 0 {
+            self.losses.forget(inode.ino);
+        }
         if size <= old.size && !old.is_inline {
-            if !self.free_past_end(inode, access, wait)? {
-                return Ok(None);
+            match self.free_past_end(inode, access, wait) {
+                Ok(true) => {}
+                Ok(false) => return Ok(None),
+                // The deadlist has no room for the blocks that a snapshot shares. They are hidden already, and each last close tries again.
+                Err(FsError::NoSpace) => inode.allocated_ahead.store(true, Ordering::Release),
+                Err(error) => return Err(error),
             }
             inode.ahead.note_truncation(size.div_ceil(BLOCK_U64));
         }
@@ -280,6 +289,9 @@ impl FileIo {
                 inode::update(tx, ino, |i| i.inline_len = size as u32)?;
             }
             Privileges::of(tx, ino, &i)?.lost_to_writer(kill_priv).remove(tx, ino)?;
+            if size == 0 {
+                xattr::remove_if_present(tx, ino, LOST_WRITES.as_bytes())?;
+            }
             let now = tx.now_ns;
             inode::update(tx, ino, |i| {
                 i.flags &= if size <= i.size { !FLAG_PREALLOCATED } else { !0 };

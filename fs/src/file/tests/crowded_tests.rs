@@ -1,11 +1,15 @@
 //! Where data goes on a well-filled volume: into gaps first, and into the reserve for metadata last.
 
+use crate::error::FsError;
 use crate::file::tests::image_for_tests::{Image, MIB, has_content, leave_free};
 use crate::file::tests::versions_tests::assert_clean;
 use crate::file::tests::{fresh, make, mounted, mounted_slowly, write};
+use crate::metadata::reserve::MetaUse;
 use crate::metadata::{alloc, lock_names};
+use crate::mount::Fs;
+use crate::op::{self, Cred};
 use crate::testkit::hosts::hosts;
-use crate::volume::statfs;
+use crate::volume::{Wait, statfs};
 use luna_dlm::Mode;
 use luna_format::{BLOCK_BYTES, BLOCK_U64};
 use luna_lun::Disk;
@@ -123,4 +127,48 @@ fn the_cleanup_after_a_close_waits_for_a_group_without_the_image() {
     let eventually = |holds: &dyn Fn() -> bool| (0..3000).inspect(|_| std::thread::sleep(Duration::from_millis(10))).any(|_| holds());
     assert!(eventually(&|| destination.locks.dump().iter().any(|lock| lock.name == lock_names::group(group) && lock.asked_down)));
     assert!(eventually(&|| destination.locks.try_want(&name, Mode::Ex).is_ok()));
+}
+
+/// Creates files until no metadata block is left for this use.
+fn use_up_metadata(fs: &Arc<Fs>, meta_use: MetaUse) {
+    let root = fs.volume.sb().root_ino;
+    for n in 0.. {
+        let created = fs.run(|tx| {
+            tx.meta_use = meta_use;
+            op::create(tx, root, format!("{meta_use:?}{n}").as_bytes(), 0o644, 0, &Cred::default())
+        });
+        if matches!(created, Err(FsError::NoSpace)) {
+            return;
+        }
+        created.expect("create");
+    }
+}
+
+fn discard_alternate_blocks(fs: &Arc<Fs>, image: &mut Image, blocks: std::ops::Range<usize>) {
+    for block in blocks.step_by(2) {
+        fs.fallocate_wait(&image.file, 3, block as u64 * BLOCK_U64, BLOCK_U64).unwrap_or_else(|error| panic!("block {block}: {error}"));
+        image.content[block] = 0;
+    }
+}
+
+#[test]
+fn discards_and_truncations_succeed_without_any_metadata_block() {
+    let disk = fresh();
+    let fs = mounted(&(disk.clone() as Arc<dyn Disk>), 1);
+    let mut image = Image::full(&fs, "image", 8);
+    let mut shared = Image::full(&fs, "shared", 4);
+    discard_alternate_blocks(&fs, &mut shared, 1..1000);
+    let snapshot = shared.snapshot("first");
+    leave_free(&fs, 0);
+    use_up_metadata(&fs, MetaUse::Growth);
+    discard_alternate_blocks(&fs, &mut image, 1..1000);
+    assert_eq!(image.kind_at(999).data(), None, "the reserve was not used for the leaves");
+
+    use_up_metadata(&fs, MetaUse::Unmapping);
+    discard_alternate_blocks(&fs, &mut image, 1001..1400);
+    assert!(image.kind_at(1399).data().is_some() && image.is_intact(), "the last discards have not written zeroes instead");
+    assert!(matches!(fs.fallocate_wait(&shared.file, 3, 0, BLOCK_U64), Err(FsError::NoSpace)) && shared.is_intact());
+    fs.io.truncate(&shared.file.inode, 0, false, Wait::Yes).expect("the truncation");
+    assert!(has_content(&fs, snapshot, &shared.content));
+    assert_clean(&fs, &disk, 0);
 }

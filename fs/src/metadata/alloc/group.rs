@@ -13,6 +13,7 @@
 use crate::error::{Fetch, FsError, Step, Stop};
 use crate::metadata::cache::MetadataCache;
 use crate::metadata::lock_names;
+use crate::metadata::reserve;
 use crate::metadata::transaction::Tx;
 use luna_dlm::Mode;
 use luna_format::ag::{self, AG_BITMAP_UNINIT, AgHeader, BITS_PER_BITMAP, SEGMENT_BLOCKS, SEGMENTS_AT, SegmentType};
@@ -179,6 +180,16 @@ impl Group {
     fn needs_provisioning(&self, tx: &Tx<'_>) -> bool {
         let is_unused = self.h.flags & AG_BITMAP_UNINIT != 0 && self.ag > 0;
         is_unused && tx.meta.provisions_groups && !tx.meta.zeroed.contains_key(&(self.start + 1))
+    }
+
+    /// Whether metadata could use this many of the group's free blocks.
+    pub(super) fn has_meta_room(&self, tx: &mut Tx<'_>, blocks: u64) -> Step<bool> {
+        if self.h.free_meta >= blocks {
+            return Ok(true);
+        }
+        let types = self.types(tx)?;
+        let empty_segments = reserve::count_empty(&types, &self.h);
+        Ok(reserve::meta_room(self.h.free, self.h.free_meta, empty_segments) >= blocks)
     }
 
     /// Whether the group cannot be used because the LUN is full.

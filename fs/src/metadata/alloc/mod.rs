@@ -63,9 +63,10 @@ pub fn meta_block(tx: &mut Tx<'_>, near: BlockNo) -> Step<(BlockNo, u64)> {
     let close = sb.ag_of(near);
     // Use the group of `near` only if that takes the lock from no other host.
     let first = close.filter(|ag| *ag == home && !tx.meta.hints.is_lock_lost(home) || is_cached(tx.meta, sb, *ag));
+    let room = 1 + tx.meta_use.blocks_to_leave();
     let take = |tx: &mut Tx<'_>, ag: u64| {
         let mut g = Group::load(tx, ag)?;
-        if g.h.free == 0 || g.is_blocked_by_full_lun(tx) {
+        if !g.has_meta_room(tx, room)? || g.is_blocked_by_full_lun(tx) {
             return Ok(None);
         }
         g.init_bitmaps(tx)?;
@@ -79,15 +80,16 @@ pub fn meta_block(tx: &mut Tx<'_>, near: BlockNo) -> Step<(BlockNo, u64)> {
         tx.meta.cursor.entry(ag).or_default().metadata = rel;
         Ok(Some((g.start + rel, g.h.version_floor)))
     };
-    search_volume(tx, first, SpaceRequest::Meta, take)
+    search_volume(tx, first, SpaceRequest::Meta(room), take)
 }
 
 /// Allocates `n` adjacent metadata blocks, at most a segment. Returns the first address, and the version floor for [`Tx::create`].
 pub fn meta_run(tx: &mut Tx<'_>, near: BlockNo, n: u64) -> Step<(BlockNo, u64)> {
     let first = tx.sb.ag_of(near).filter(|ag| is_cached(tx.meta, tx.sb, *ag));
-    search_volume(tx, first, SpaceRequest::Meta, |tx, ag| {
+    let room = n + tx.meta_use.blocks_to_leave();
+    search_volume(tx, first, SpaceRequest::Meta(room), |tx, ag| {
         let mut g = Group::load(tx, ag)?;
-        if g.h.free < n || g.is_blocked_by_full_lun(tx) {
+        if !g.has_meta_room(tx, room)? || g.is_blocked_by_full_lun(tx) {
             return Ok(None);
         }
         g.init_bitmaps(tx)?;

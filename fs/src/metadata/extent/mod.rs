@@ -31,6 +31,7 @@ pub use staging::{adopt, stage, write_targets};
 pub(crate) use tree::{expect_neighbors, missing_leaves};
 
 use crate::error::{FsError, Step, Stop};
+use crate::metadata::reserve::MetaUse;
 use crate::metadata::transaction::{Effect, MAX_CHANGED_BLOCKS, Tx};
 use crate::metadata::version::Version;
 use crate::metadata::{alloc, inode};
@@ -333,14 +334,20 @@ type OnExtent<'a> = dyn FnMut(&mut Tx<'_>, Version, &Extent) -> Step<()> + 'a;
 /// Unmaps `[start, end)` and frees its blocks, about `budget` extents per call. `Some(next)`: call again from `next`,
 /// in a new transaction. `None`: complete.
 pub fn punch(tx: &mut Tx<'_>, ino: Ino, start: u64, end: u64, budget: usize) -> Step<Option<u64>> {
-    unmap(tx, ino, (start, end), budget, &mut |tx, version, e| version.drop_data(tx, e.physical, e.len, e.birth()))
+    tx.meta_use = tx.meta_use.max(MetaUse::Unmapping);
+    unmap(tx, ino, (start, end), budget, &mut drop_extent)
+}
+
+fn drop_extent(tx: &mut Tx<'_>, version: Version, extent: &Extent) -> Step<()> {
+    version.drop_data(tx, extent.physical, extent.len, extent.birth())
 }
 
 /// Like [`punch`], for blocks that were allocated in advance. They have never held data, so the LUN gets no discard for them.
 pub(crate) fn punch_unused(tx: &mut Tx<'_>, ino: Ino, start: u64, end: u64, budget: usize) -> Step<Option<u64>> {
+    tx.meta_use = tx.meta_use.max(MetaUse::Unmapping);
     unmap(tx, ino, (start, end), budget, &mut |tx, version, e| match e.unwritten() && version.owns(e.birth()) {
         true => alloc::free_unused(tx, e.physical, u64::from(e.len)),
-        false => version.drop_data(tx, e.physical, e.len, e.birth()),
+        false => drop_extent(tx, version, e),
     })
 }
 
@@ -549,7 +556,7 @@ pub(crate) fn drop_inherited_zeroes(tx: &mut Tx<'_>, ino: Ino, start: u64, end: 
         })?;
         match found {
             Some(_) if tx.changed() >= MAX_CHANGED_BLOCKS => return Ok(pos),
-            Some(e) => _ = punch(tx, ino, e.logical, e.end(), 1)?,
+            Some(e) => _ = unmap(tx, ino, (e.logical, e.end()), 1, &mut drop_extent)?,
             // Leave the rest to the next call, because a transaction must not read thousands of leaves.
             None if next - start >= MAX_BLOCKS_PER_CALL => return Ok(next.min(end)),
             None => pos = next,

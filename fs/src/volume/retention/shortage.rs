@@ -16,6 +16,7 @@ use super::inventory::Demand;
 use super::state::{Purpose, Shortage};
 use super::{Freed, Retention};
 use crate::error::{FsError, QuotaShortfall};
+use crate::metadata::reserve::MetaUse;
 use crate::metadata::transaction::Tx;
 use crate::metadata::{lock_names, quota};
 use crate::volume::space_wait::Wanted;
@@ -105,7 +106,8 @@ impl Retention<'_> {
             // example.
             Some(QuotaShortfall { quota, missing }) => Demand { quota: Some(quota), missing, accepts_risk: holds_files },
             None => {
-                let may_lack_metadata = !holds_files || statfs(self.volume).free_meta < MIN_FREE_META_BLOCKS;
+                let reserved_blocks = self.volume.sb().ag_count * MetaUse::Growth.blocks_to_leave();
+                let may_lack_metadata = !holds_files || statfs(self.volume).free_meta < reserved_blocks + MIN_FREE_META_BLOCKS;
                 Demand { quota: None, missing: Amount { blocks: 0, files: may_lack_metadata.into() }, accepts_risk: true }
             }
         };
