@@ -26,6 +26,7 @@ step tests/timed.sh "oldest release" tests/earlier.sh oldest
 step tests/timed.sh "release with feature level 4" tests/earlier.sh level-4
 step tests/timed.sh "release with feature level 7" tests/earlier.sh level-7
 step tests/timed.sh "release 0.4.0" tests/earlier.sh 0.4
+step tests/timed.sh "release 0.5.0" tests/earlier.sh 0.5
 step tests/setup.sh exports
 step tests/setup.sh older-libvirt
 step tests/timed.sh "slow tests" tests/nextest.sh ignored test-release

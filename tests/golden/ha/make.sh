@@ -120,8 +120,8 @@ fail_host_b() {
     cp "$root/etc/libvirt/qemu/golden-db.xml" "$root"/var/lib/libvirt/swtpm/*/tpm2/tpm2-00.permall expected
     on host-b sync --file-system $volume
     kill -KILL "${init[host-b]}"
-    wait_for '^golden-web .*restarted at' ha
-    wait_for '^golden-broken .*failed 3 times.*could not start it' ha
+    wait_for 'restarted at' ha golden-web
+    wait_for 'lacks .*golden-broken.raw' ha golden-broken
     ha --drain host-b
 }
 
@@ -153,6 +153,7 @@ for host in host-a host-b; do
     on $host luna ha --serve 2>&1 | sed "s/^/$host: /" &
 done
 ha --enable
+ha --overcommit 1.5
 create_vms
 fail_host_b
 store_host_a

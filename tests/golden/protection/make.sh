@@ -9,6 +9,7 @@
 #   secondary.lun    a volume with their replicas
 #   share/           the repository, with backups from noon on June 1, 2 and 3, 2026; the first one of win is held
 #   vault/           a repository with the weekly, monthly and yearly backups of ledger/
+#   attic/           a repository with the backups of two guests that have had the ID 105: the VM payroll, and from June 3 the container shop
 #   expected/DATE/   the files of each day, and in host/ the definition and the firmware state of the guest mail
 #   list.json        the output of `luna backup list`; vault.json is that for vault/
 #   report.json      the output of `luna protect`; history.json is that of `luna vm list` for the guest mail
@@ -61,10 +62,11 @@ create_sites() {
     mkdir -p $work
     mount -t tmpfs -o mode=755 none $work
     cd $work
-    mkdir -p primary secondary share vault etc/{upper/{pve,libvirt/qemu},work} output host
+    mkdir -p primary secondary share vault attic etc/{upper/{pve,libvirt/qemu},work} output host
     ln -s "$binary" luna
     mount -t tmpfs -o mode=755,size=64M none share
     mount -t tmpfs -o mode=755,size=64M none vault
+    mount -t tmpfs -o mode=755,size=64M none attic
     mount -t overlay -o lowerdir=/etc,upperdir=etc/upper,workdir=etc/work none /etc
     mount -t tmpfs none /etc/pve
     for site in primary secondary; do
@@ -201,13 +203,28 @@ create_ledger() {
     done
 }
 
+# create_105 KIND LINE...: destroys the guest 105, if there is one, and gives its ID to a new guest.
+create_105() {
+    rm -rf primary/rented/images/105 /etc/pve/{qemu-server,lxc}/105.conf
+    write_blocks rented/images/105/vm-105-disk-0.raw 0 2
+    mkdir -p "/etc/pve/$1"
+    printf '%s\n' "${@:2}" >"/etc/pve/$1/105.conf"
+}
+
+create_rented() {
+    printf '\nluna: rented\n\tpath %s\n' $work/primary/rented >>/etc/pve/storage.cfg
+    create_105 qemu-server 'name: payroll' 'scsi0: rented:105/vm-105-disk-0.raw' 'smbios1: uuid=6f3c2a1e-0000-4000-8000-000000000105'
+    luna protect primary/rented/images --snapshots daily=9 --backup attic --backup-at 02:30 --backup-keep 2 --backup-keep-yearly 7
+}
+
 run_jobs() {
     back_up_ledger
+    luna protect primary/rented/images --now
     luna protect primary/office --run
     exits_with 1 luna protect primary/images --run
     exits_with 1 luna protect primary/pool --run
     luna backup run primary/manual/rotated --to share --keep 2 --chain 2 --expect-every 2d
-    cp -a primary/{images,manual,office,pool,templates} "expected/$today"
+    cp -a primary/{images,manual,office,pool,rented,templates} "expected/$today"
 }
 
 # Leaves the record of a lost backup, the mark of a damaged export on the share, one that is pending on the volume, and the note that the
@@ -232,10 +249,10 @@ store_documents() {
     local file
     awk 1 primary/.luna-protect/policies.json >output/policies.jsonl
     awk 1 primary/.luna-protect/*.job >output/records.jsonl
-    for file in share/*/[0-9]*.json; do
+    for file in {share,attic}/*/[0-9]*.json; do
         sed 's/^ *//' "$file" | paste -sd '\0'
     done >output/manifests.jsonl
-    find primary/{images,office,pool} -name '*.luna-vm' -exec jq --compact-output . {} + >output/descriptions.jsonl
+    find primary/{images,office,pool,rented} -name '*.luna-vm' -exec jq --compact-output . {} + >output/descriptions.jsonl
     for file in primary/images/100/disk.raw@protect.*; do
         getfattr --only-values -n user.luna.schedule-terms "$file" | awk 1
     done >output/terms.jsonl
@@ -251,6 +268,7 @@ begin_day 20260601
 create_vms
 create_guests
 create_office
+create_rented
 run_jobs
 luna backup hold share win
 
@@ -274,6 +292,7 @@ echo 'cores: 4' >>/etc/pve/qemu-server/100.conf
 rm -r host/mail{_VARS.fd,-tpm}
 change_mail
 borrow_disk
+create_105 lxc 'hostname: shop' 'rootfs: rented:105/vm-105-disk-0.raw' 'net0: name=eth0,hwaddr=BC:24:11:00:01:05'
 truncate -s 16M primary/images/102/new.raw
 exec {writer}<>primary/images/102/new.raw
 # The daemon reports its open disks every two seconds.
@@ -289,6 +308,6 @@ exec {writer}<&-
 
 ./luna umount primary
 ./luna umount secondary
-tar --create --xz --sparse --numeric-owner --file output/sites.tar.xz {primary,secondary}.lun share vault expected {list,vault,report,history}.json
+tar --create --xz --sparse --numeric-owner --file output/sites.tar.xz {primary,secondary}.lun share vault attic expected {list,vault,report,history}.json
 cp -r output "$output"
 ls -l "$output"

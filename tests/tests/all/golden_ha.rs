@@ -67,6 +67,10 @@ impl Survivor {
         };
         let found = self.ha("")?;
         ensure!(summary(&found) == summary(&self.report), "the report has changed from\n{}\nto\n{found}", self.report);
+        // Release 0.5.0 has neither setting.
+        for key in ["quick_restart_ms", "overcommit_percent"].into_iter().filter(|key| !self.report[key].is_null()) {
+            expect_values(key, &self.report[key], &found[key])?;
+        }
         items(&self.report["vms"])
             .zip(items(&found["vms"]))
             .try_for_each(|(old, new)| expect_values("settings", &old["settings"], &new["settings"]))

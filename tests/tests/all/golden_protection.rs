@@ -295,7 +295,7 @@ impl Day<'_> {
     /// The vault keeps two days, three weeks, four months and two years. Each period ends with a backup of the new year.
     fn continue_long_term_backups(&self) -> Result {
         let later = |days: i64| Day { time_seconds: self.time_seconds + days * DAY_SECONDS, ..*self };
-        let expected = [
+        let mut expected = vec![
             "20260110 yearly",
             "20260410 monthly",
             "20260504 monthly",
@@ -306,6 +306,10 @@ impl Day<'_> {
             "20270105",
             "20270106",
         ];
+        // Only release 0.5.0 has kept the first full backup of each period.
+        if path("attic").exists() {
+            expected.retain(|line| !["20260110", "20260504", "20260601"].contains(&&line[..8]));
+        }
         // Without the policy, only the repository has the counts.
         (0..3).try_for_each(|days| later(days).json("backup run primary/ledger --to vault --full", 0).map(drop))?;
         self.expect_vault(&expected)?;
@@ -313,6 +317,17 @@ impl Day<'_> {
         self.expect_vault(&expected)?;
         later(2).json("protect primary/ledger --run", 0)?;
         ensure!(fs::read_to_string(path("after.log"))? == "ledger\n", "the command should have run once");
+        Ok(())
+    }
+
+    /// Each name selects the backups of its own guest, although both have had the same ID and path.
+    fn restore_guests_of_one_id(&self) -> Result {
+        for (name, date, count) in [("payroll", "20260602", 2), ("shop", "20260603", 1)] {
+            let backups = self.json(&format!("backup list attic {name}"), 0)?;
+            ensure!(items(&backups).count() == count, "the backups of {name}: {backups}");
+            self.json(&format!("backup restore attic {name} --into restored/{name}"), 0)?;
+            compare(&format!("expected/{date}"), &format!("restored/{name}"), "rented/images/105/vm-105-disk-0.raw")?;
+        }
         Ok(())
     }
 
@@ -335,6 +350,10 @@ fn check_release(release: &Path) -> Result {
     let last_day = Day { cluster: &sites[0], time_seconds: LAST_DAY_SECONDS };
     last_day.check_report()?;
     last_day.list_and_restore()?;
+    // Releases before 0.6.0 record no owners of copies.
+    if path("attic").exists() {
+        last_day.restore_guests_of_one_id()?;
+    }
     // Releases before 0.5.0 have neither a history of guests nor long-term backups.
     if path("vault").exists() {
         last_day.roll_back_guest()?;

@@ -54,6 +54,11 @@ pub(crate) fn level_7_release() -> Option<PathBuf> {
     earlier_binary("target/earlier/level-7/luna", "the release with feature level 7", "run 'tests/earlier.sh level-7'")
 }
 
+/// The binary of 0.5.0, the first release with HA and long-term backups. `None`: it is missing, and the test may be skipped.
+pub(crate) fn release_0_5() -> Option<PathBuf> {
+    earlier_binary("target/earlier/0.5/luna", "release 0.5.0", "run 'tests/earlier.sh 0.5'")
+}
+
 /// The binary of 0.4.0, the first release with the option `resume`. `None`: it is missing, and the test may be skipped.
 pub(crate) fn release_0_4() -> Option<PathBuf> {
     earlier_binary("target/earlier/0.4/luna", "release 0.4.0", "run 'tests/earlier.sh 0.4'")

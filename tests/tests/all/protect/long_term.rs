@@ -2,7 +2,7 @@
 
 use super::lab::{Lab, scribble};
 use super::platform::Platform;
-use crate::upgrade::{previous_release, release_0_4};
+use crate::upgrade::{previous_release, release_0_4, release_0_5};
 use anyhow::{Context, ensure};
 use luna_tests::{Result, luna_bin, tool, wait_until};
 use std::fs::{self, File, Permissions};
@@ -70,8 +70,9 @@ fn monthly_backups_outlast_a_prune_by_0_4() -> Result {
 }
 
 #[test]
-fn a_month_keeps_its_last_backup_and_what_the_previous_release_has_kept_for_it() -> Result {
-    let Some(previous) = previous_release() else { return Ok(()) };
+#[ignore = "needs a build of release 0.5.0: make test-release"]
+fn a_month_keeps_its_last_backup_and_what_0_5_has_kept_for_it() -> Result {
+    let Some(previous) = release_0_5() else { return Ok(()) };
     let lab = Lab::new("long-term-upgrade", 1)?;
     let host = Platform::new(&lab, "host")?;
     lab.new_vm(100)?;
