@@ -647,7 +647,7 @@ fn space_that_another_host_freed_is_found_again() {
 #[test]
 fn a_search_of_a_failed_operation_leaves_no_hint() {
     let kit = kit_of(8 << 30, 4);
-    fill(&kit, 0, 2);
+    fill(&kit, 0, crate::metadata::reserve::MetaUse::Growth.blocks_to_leave() + 2);
     thin_out(&kit, 0, 10);
     let root = kit.sb().root_ino;
     let cut_off = kit.vol.run(|tx| {
