@@ -90,7 +90,7 @@ pub struct MountOptions {
     pub resume_within: Option<Duration>,
     /// Set if that option is in use, and the supervisor can serve it.
     pub supervision: Option<Supervision>,
-    /// Whether to fence with PREEMPT AND ABORT. `None` leaves the choice to [`luna_lun::reserve`].
+    /// Whether to fence with PREEMPT AND ABORT, and to rely on its reply. `None` leaves the choice to [`luna_lun::reserve`].
     pub preempt_abort: Option<bool>,
     /// QMP socket of the `qemu-storage-daemon` that serves the LUN.
     pub fence_qmp: Option<PathBuf>,

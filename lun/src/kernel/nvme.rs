@@ -10,6 +10,11 @@ use std::time::{Duration, Instant};
 /// How long to wait for the driver to read the size of a namespace.
 const RESCAN_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// Whether the device node `disk`, which has the kernel's name, is an NVMe namespace. Sends no command.
+pub(crate) fn is_namespace(disk: &Path) -> bool {
+    Path::new("/sys/class/block").join(disk.file_name().unwrap_or_default()).join("nsid").exists()
+}
+
 /// The sysfs directories of a namespace's paths, given its own sysfs directory. Returns `None` if it is not a native NVMe multipath device.
 pub fn paths(disk: &Path) -> Option<Vec<PathBuf>> {
     if !disk.join("device/iopolicy").exists() {

@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// Paths of each host.
 const PATHS: usize = 2;
@@ -34,6 +34,11 @@ pub(super) enum Kind {
     Spdk,
     /// FreeBSD's target, which refuses APTPL and a PREEMPT of the caller's own key.
     Ctl,
+    /// SCST with the names of TrueNAS. Each path leads to another controller. They share their keys, but ABORT reaches only the commands on
+    /// one, and drops them without a reply. It crashes the target while that frees a session of the victim.
+    Scst,
+    /// The same under a name that Luna does not know.
+    RenamedScst,
     /// It refuses APTPL, and does not compare the key of a RESERVE.
     Tgt,
     /// Each path leads to a gateway with its own keys.
@@ -55,6 +60,10 @@ impl Kind {
         matches!(self, Self::OldNvme | Self::Nvme | Self::Spdk)
     }
 
+    fn is_scst(self) -> bool {
+        matches!(self, Self::Scst | Self::RenamedScst)
+    }
+
     fn lacks_aptpl(self) -> bool {
         matches!(self, Self::Spdk | Self::Ctl | Self::Tgt)
     }
@@ -67,6 +76,16 @@ impl Kind {
 /// A host over one of its paths. An NVMe namespace knows only the host.
 pub(super) type Nexus = (usize, usize);
 
+/// What becomes of a write that the target has accepted, but not yet executed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum QueuedWrite {
+    LandsAt(Instant),
+    /// Its host has got an error.
+    Aborted,
+    /// It will not land, and its host waits for a reply that never comes.
+    Dropped,
+}
+
 /// One set of keys.
 #[derive(Default)]
 pub(super) struct Gateway {
@@ -78,6 +97,10 @@ pub(super) struct Gateway {
     pub(super) generation: u32,
     /// This host lost power in the middle of a write.
     pub(super) half_written: Option<usize>,
+    pub(super) queued: BTreeMap<Nexus, QueuedWrite>,
+    /// The target is freeing a session of this host.
+    pub(super) closing_session: Option<usize>,
+    /// The target answers no more, because it waits forever or has crashed.
     pub(super) hangs: bool,
 }
 
@@ -224,8 +247,22 @@ impl Gateway {
         }
         let waits_for = self.half_written.filter(|host| self.holder.is_some_and(|holder| holder.0 == *host && victims.contains(&holder)));
         self.hangs |= kind == Kind::Lio && aborts && victim != 0 && waits_for.is_some();
+        if aborts {
+            self.abort(&victims, me, kind);
+        }
         self.remove(&victims, me);
         true
+    }
+
+    fn abort(&mut self, victims: &[Nexus], (_, controller): Nexus, kind: Kind) {
+        self.hangs |= kind.is_scst() && victims.iter().any(|(host, _)| self.closing_session == Some(*host));
+        for ((_, path), write) in self.queued.iter_mut().filter(|(nexus, _)| victims.contains(nexus)) {
+            *write = match kind {
+                Kind::Scst | Kind::RenamedScst if *path == controller => QueuedWrite::Dropped,
+                Kind::Scst | Kind::RenamedScst | Kind::Ctl => *write,
+                _ => QueuedWrite::Aborted,
+            };
+        }
     }
 }
 
@@ -343,8 +380,14 @@ impl Paths for Initiator {
     }
 
     fn target_names(&self) -> Vec<TargetName> {
-        let wwid = if self.array.kind == Kind::Lio { "naa.60014051" } else { "naa.61234561" };
-        vec![TargetName { vendor: "ACME".into(), wwid: wwid.into() }]
+        let is_nvme = self.array.kind.is_nvme();
+        let (vendor, wwid) = match self.array.kind {
+            _ if is_nvme => ("", ""),
+            Kind::Lio => ("ACME", "naa.60014051"),
+            Kind::Scst => ("TrueNAS", "naa.6589cfc1"),
+            _ => ("ACME", "naa.61234561"),
+        };
+        vec![TargetName { vendor: vendor.into(), wwid: wwid.into(), is_nvme }]
     }
 
     fn enable_flushes(&self, registered: &[PathBuf], _: bool) -> io::Result<()> {

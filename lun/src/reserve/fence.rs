@@ -4,14 +4,16 @@
 //!
 //! | command | answered when | then the host is fenced |
 //! |---|---|---|
-//! | PREEMPT AND ABORT | the last write is aborted | at once |
+//! | PREEMPT AND ABORT with NVMe, or with `preempt_abort=yes` | the last write is aborted | at once |
+//! | PREEMPT AND ABORT with SCSI | at least this controller has aborted its writes | after [`Paths::write_time`] |
 //! | PREEMPT, for LUNs that refuse the first one or hang at it ([`super::abort`]) | the key is gone | after [`Paths::write_time`] |
 //!
 //! A command that does not find the key proves nothing. An earlier command may still be aborting writes: its path has stopped answering, or it
 //! came from a host that has failed since.
 //!
-//! Invariant: [`FenceOutcome::Fenced`] needs a PREEMPT AND ABORT that completed. Or the key is gone, [`Paths::write_time`] has passed since then,
-//! and no command of this host is in flight. Without this, a late write of the fenced host could overwrite new data.
+//! Invariant: [`FenceOutcome::Fenced`] needs a PREEMPT AND ABORT that completed, and the wait of the table. Or the key is gone,
+//! [`Paths::write_time`] has passed since then, and no command of this host is in flight. Without this, a late write of the fenced host
+//! could overwrite new data.
 
 use super::order::{PrCommand, PrOutcome};
 use super::paths::{Paths, SURVEY_TIME};
@@ -34,8 +36,17 @@ pub(super) struct Registration<'a> {
     pub(super) key: u64,
     /// The keys of earlier processes of this machine.
     pub(super) past: &'a [u64],
-    /// The LUN aborts the writes of a host when it removes the key.
+    /// The LUN gets PREEMPT AND ABORT.
     pub(super) aborts: bool,
+    /// See [`super::abort::is_reply_trusted`].
+    pub(super) trusts_abort: bool,
+}
+
+impl Registration<'_> {
+    /// What follows from a PREEMPT AND ABORT that has just completed.
+    fn confirmed_abort(self) -> Removal {
+        if self.trusts_abort { Removal::Aborted } else { Removal::Since(Instant::now()) }
+    }
 }
 
 /// How a key was removed.
@@ -133,7 +144,7 @@ impl Fence {
         let mut others = None;
         while self.key_gone_at.is_none() {
             match self.next_outcome(time) {
-                Some(PrOutcome::Done) => return Ok(Removal::Aborted),
+                Some(PrOutcome::Done) => return Ok(by.confirmed_abort()),
                 Some(PrOutcome::PathFailed(e) | PrOutcome::Refused(e) | PrOutcome::Unsupported(e)) => why = RemovalError::Command(e),
                 Some(PrOutcome::Conflict) => why = RemovalError::NotRegistered,
                 Some(PrOutcome::KeyNotFound) => break,
@@ -145,7 +156,7 @@ impl Fence {
         }
         while self.in_flight > 0 {
             match self.next_outcome(COMMAND_TIME) {
-                Some(PrOutcome::Done) => return Ok(Removal::Aborted),
+                Some(PrOutcome::Done) => return Ok(by.confirmed_abort()),
                 Some(_) => {}
                 None => break,
             }
@@ -163,11 +174,12 @@ impl Removal {
     pub(super) fn wait(self, by: Registration<'_>) -> FenceOutcome {
         let lun = by.device.display();
         match self {
-            Self::Aborted => tracing::info!(%lun, "the LUN has removed the key of the host and aborted its writes"),
+            Self::Aborted => tracing::info!(%lun, "the LUN has removed the key of the host, and reports that it has aborted its writes"),
             Self::Since(gone) => {
                 std::thread::sleep(by.paths.write_time().saturating_sub(gone.elapsed()));
                 let ms = gone.elapsed().as_millis();
-                tracing::info!(%lun, ms, "the key of the host is gone, and its earlier writes have had time to complete");
+                let command = if by.aborts { "PREEMPT AND ABORT" } else { "PREEMPT" };
+                tracing::info!(%lun, command, ms, "the key of the host is gone, and its earlier writes have had time to complete");
             }
         }
         FenceOutcome::Fenced

@@ -21,7 +21,7 @@
 //! | file | job |
 //! |---|---|
 //! | `take`, `watch` | the first registration; noticing that a key is missing, and registering again |
-//! | `fence`, `abort` | removing the key of another host; which targets get PREEMPT AND ABORT |
+//! | `fence`, `abort` | removing the key of another host; which targets get PREEMPT AND ABORT, and what its reply proves |
 //! | `known_paths` | which paths have the key, and whether they share their keys |
 //! | `saved` | passing the registration to the next daemon of a mount |
 //! | `paths`, `order` | the paths to a LUN, and the commands |
@@ -149,8 +149,10 @@ pub struct Reservation {
     paths: Arc<dyn Paths>,
     key: u64,
     past: Vec<u64>,
-    /// Why a fence does not abort the writes of the host. `None`: it does.
+    /// Why a fence is a PREEMPT without ABORT. `None`: it is a PREEMPT AND ABORT.
     no_abort: Option<NoAbort>,
+    /// No wait follows a PREEMPT AND ABORT that has completed.
+    trusts_abort: bool,
     /// The LUN has refused APTPL.
     loses_keys: bool,
     /// The LUN has confirmed that it can remove a key.
@@ -188,6 +190,7 @@ impl Reservation {
             key,
             past,
             no_abort: None,
+            trusts_abort: false,
             loses_keys: false,
             is_tested: AtomicBool::new(false),
             fences: Mutex::default(),
@@ -300,9 +303,16 @@ impl Reservation {
         self.no_abort.is_none()
     }
 
-    /// How much longer a fence takes because the LUN aborts no writes.
+    /// Chooses how to fence. `setting` is the administrator's choice, and `accepts_abort` is called only if the LUN should get the command.
+    fn choose_abort(&mut self, setting: Option<bool>, accepts_abort: impl FnOnce() -> bool) {
+        let names = self.paths.target_names();
+        self.no_abort = abort::decide(setting, &names, self.loses_keys, accepts_abort);
+        self.trusts_abort = self.aborts() && abort::is_reply_trusted(setting, &names);
+    }
+
+    /// How long a fence waits for the writes that the LUN may not have aborted.
     pub fn write_time(&self) -> Duration {
-        if self.aborts() { Duration::ZERO } else { self.paths.write_time() }
+        if self.trusts_abort { Duration::ZERO } else { self.paths.write_time() }
     }
 
     /// Fences all other hosts that ever registered. Only for a caller with exclusive use of the volume. A running host that mounts the
@@ -470,7 +480,8 @@ impl Reservation {
     }
 
     fn registration(&self) -> Registration<'_> {
-        Registration { device: &self.device, paths: &self.paths, key: self.key, past: &self.past, aborts: self.aborts() }
+        let trusts_abort = self.trusts_abort;
+        Registration { device: &self.device, paths: &self.paths, key: self.key, past: &self.past, aborts: self.aborts(), trusts_abort }
     }
 }
 

@@ -7,7 +7,7 @@ use super::order::{Device, PrCommand, PrOutcome};
 use crate::Claim;
 use crate::kernel::device::PathsError;
 use crate::kernel::inquiry::{self, KeyList};
-use crate::kernel::{device, write_cache};
+use crate::kernel::{device, nvme, write_cache};
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::MetadataExt;
@@ -86,13 +86,13 @@ pub(super) trait Paths: Send + Sync {
     /// See [`Device::lacks_aptpl`].
     fn lacks_aptpl(&self, path: &Path) -> bool;
 
-    /// What each path reports about its target.
+    /// What each path reports about its target. Sends no command.
     fn target_names(&self) -> Vec<TargetName>;
 
     /// Makes the kernel send flushes if the LUN has a write cache. `may_reload`: the device is not in use yet, so its map may be reloaded.
     fn enable_flushes(&self, registered: &[PathBuf], may_reload: bool) -> io::Result<()>;
 
-    /// How long to wait for the writes that the LUN does not abort.
+    /// How long to wait for the writes that the LUN may not have aborted.
     fn write_time(&self) -> Duration {
         WRITE_TIME
     }
@@ -141,8 +141,11 @@ impl Paths for DevicePaths {
     }
 
     fn target_names(&self) -> Vec<TargetName> {
-        let name =
-            |path: &PathBuf| TargetName { vendor: device::scsi_attribute(path, "vendor"), wwid: device::scsi_attribute(path, "wwid") };
+        let name = |path: &PathBuf| TargetName {
+            vendor: device::scsi_attribute(path, "vendor"),
+            wwid: device::scsi_attribute(path, "wwid"),
+            is_nvme: nvme::is_namespace(path),
+        };
         self.all().unwrap_or_default().iter().map(name).collect()
     }
 

@@ -37,14 +37,19 @@ impl Reservation {
 
 impl SavedReservation {
     /// The predecessor may have just registered again. So the caller must have found this host in the membership log after reaping it.
-    pub fn restore(self, device: &Path, claim: Arc<Claim>) -> Arc<Reservation> {
-        self.restore_over(device, Arc::new(DevicePaths(claim)))
+    /// `preempt_abort` is [`super::Policy::preempt_abort`].
+    pub fn restore(self, device: &Path, claim: Arc<Claim>, preempt_abort: Option<bool>) -> Arc<Reservation> {
+        self.restore_over(device, Arc::new(DevicePaths(claim)), preempt_abort)
     }
 
-    pub(super) fn restore_over(self, device: &Path, paths: Arc<dyn Paths>) -> Arc<Reservation> {
+    pub(super) fn restore_over(self, device: &Path, paths: Arc<dyn Paths>, preempt_abort: Option<bool>) -> Arc<Reservation> {
         let mut reservation = Reservation::unregistered(device, paths, self.key, self.past);
         reservation.no_abort = self.no_abort;
         reservation.loses_keys = self.loses_keys;
+        if self.no_abort.is_none() {
+            // The LUN accepts the command, but an earlier release may have sent it to more targets than this one does.
+            reservation.choose_abort(preempt_abort, || true);
+        }
         reservation.was_kept = self.was_kept;
         reservation.known_paths = self.known_paths.into();
         reservation.has_registered = true.into();

@@ -10,7 +10,7 @@ use super::fence::remove_key;
 use super::known_paths::{Sharing, separate_keys};
 use super::order::{PrCommand, PrOutcome};
 use super::paths::{DevicePaths, Paths, SURVEY_TIME, Survey};
-use super::{Keys, NoReservation, PARKED, Reservation, UNUSED, abort, reserved_by_others};
+use super::{Keys, NoReservation, PARKED, Reservation, UNUSED, reserved_by_others};
 use crate::Claim;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -28,7 +28,7 @@ const MIN_FOREIGN_ZERO_BYTES: usize = 4;
 /// The choices of a caller of [`Reservation::take_with`].
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Policy {
-    /// Whether to fence with PREEMPT AND ABORT. `None`: if the target can be trusted with it.
+    /// Whether to fence with PREEMPT AND ABORT, and to rely on its reply. `None` leaves both to Luna.
     pub preempt_abort: Option<bool>,
     /// The administrator has chosen a fencing method for LUNs without reservations. An unreserved LUN that refuses APTPL then stays unreserved:
     /// that method survives a restart of the array, and hosts of earlier releases cannot register there.
@@ -75,7 +75,7 @@ impl Reservation {
         // A member that takes another LUN finds its present key in the record. Removing that would fence this host itself.
         let past = known.past.iter().copied().filter(|old| *old != key).collect();
         let reservation = Self::unregistered(device, paths, key, past);
-        let mut taker = Taker { reservation, known, policy, before: None, registered: Vec::new(), refuses_aptpl: false };
+        let mut taker = Taker { reservation, known, policy, before: None, registered: Vec::new() };
         if let Err(error) = taker.attempt_repeatedly() {
             taker.undo(&error);
             let error = taker.forbid_fallback_if_reserved(error);
@@ -85,8 +85,7 @@ impl Reservation {
             }
             return Err(error);
         }
-        taker.reservation.loses_keys = taker.refuses_aptpl;
-        if taker.refuses_aptpl {
+        if taker.reservation.loses_keys {
             let effect = "so a fenced host can write after a restart of the array, until the LUN is reserved again";
             tracing::warn!(lun = %device.display(), "the LUN cannot keep its reservation keys through a power loss (APTPL), {effect}");
         }
@@ -104,7 +103,6 @@ struct Taker<'a> {
     before: Option<Survey>,
     /// The paths that have the key, or may have it although they reported an error.
     registered: Vec<PathBuf>,
-    refuses_aptpl: bool,
 }
 
 impl Taker<'_> {
@@ -150,10 +148,10 @@ impl Taker<'_> {
         let path = self.reserve(&registered)?;
         self.test_preempt(path)?;
         let key = self.reservation.key;
+        let paths = Arc::clone(&self.reservation.paths);
         let accepts_abort =
-            || (0..MIN_AGREEING_ATTEMPTS).any(|_| self.run(path, PrCommand::PreemptAndAbort(key, UNUSED)).refusal().is_none());
-        let names = self.reservation.paths.target_names();
-        self.reservation.no_abort = abort::decide(self.policy.preempt_abort, &names, self.refuses_aptpl, accepts_abort);
+            || (0..MIN_AGREEING_ATTEMPTS).any(|_| paths.run(path, PrCommand::PreemptAndAbort(key, UNUSED)).refusal().is_none());
+        self.reservation.choose_abort(self.policy.preempt_abort, accepts_abort);
         self.remove_old_keys(path)?;
         self.enable_flushes(&registered).map_err(Failure::Final)
     }
@@ -230,7 +228,7 @@ impl Taker<'_> {
                     let why = format!("{} cannot keep reservation keys through a power loss (APTPL)", self.lun());
                     return Err(Failure::Final(NoReservation::Unable(why)));
                 }
-                self.refuses_aptpl = true;
+                self.reservation.loses_keys = true;
                 outcome = self.run(&path, PrCommand::Register(key));
             }
             let is_done = outcome == PrOutcome::Done;
@@ -308,7 +306,7 @@ impl Taker<'_> {
         for path in registered {
             match self.run(path, PrCommand::Reserve(self.reservation.key)) {
                 // This is tgt. It also frees the registration that holds the reservation when a fence removes it, and goes on using it.
-                PrOutcome::Done if self.refuses_aptpl && self.run(path, PrCommand::Reserve(UNUSED)) == PrOutcome::Done => {
+                PrOutcome::Done if self.reservation.loses_keys && self.run(path, PrCommand::Reserve(UNUSED)) == PrOutcome::Done => {
                     let why = format!(
                         "{lun} cannot be reserved safely: its target has no APTPL and accepts RESERVE with a wrong key, as tgt does"
                     );

@@ -1,11 +1,11 @@
 //! Hosts that register, fence and leave at the array of [`super::fake`].
 
-use super::fake::{Array, Gateway, Kind, WRITE_TIME};
+use super::fake::{Array, Gateway, Kind, QueuedWrite, WRITE_TIME};
 use super::order::Call;
 use super::*;
 use std::time::Instant;
 
-const RESERVABLE: [Kind; 7] = [Kind::Scsi, Kind::Lio, Kind::NoAbort, Kind::Ctl, Kind::OldNvme, Kind::Nvme, Kind::Spdk];
+const RESERVABLE: [Kind; 8] = [Kind::Scsi, Kind::Lio, Kind::Scst, Kind::NoAbort, Kind::Ctl, Kind::OldNvme, Kind::Nvme, Kind::Spdk];
 const WITHOUT_APTPL: [Kind; 2] = [Kind::Ctl, Kind::Spdk];
 
 // The keys of Luna processes, which look random, and of another cluster.
@@ -84,9 +84,10 @@ fn a_successor_takes_over_the_registration_without_a_command() {
         let _peer = member(&array, 1, B);
         predecessor.abandon();
         array.take_calls();
-        let successor = predecessor.save().restore_over(&predecessor.device, Arc::clone(&predecessor.paths));
+        let successor = predecessor.save().restore_over(&predecessor.device, Arc::clone(&predecessor.paths), None);
         assert!(array.take_calls().is_empty() && successor.path_without_key().is_none(), "{kind:?}");
         assert_eq!((successor.no_abort(), successor.loses_keys()), (predecessor.no_abort(), predecessor.loses_keys()));
+        assert_eq!(successor.write_time(), predecessor.write_time(), "{kind:?}");
         assert_eq!(successor.fence(B), FenceOutcome::Fenced, "{kind:?}");
         assert!(array.serves(0) && !array.serves(1), "{kind:?}");
         drop(successor);
@@ -116,7 +117,7 @@ fn a_host_that_lost_power_in_a_write_is_fenced_without_an_abort_at_lio() {
         array.state.lock().gateways[0].half_written = Some(0);
         let begun = Instant::now();
         assert_eq!(by.fence(A), FenceOutcome::Fenced, "{kind:?}");
-        assert!(aborts || begun.elapsed() >= WRITE_TIME, "writes that the target had received may still run");
+        assert!(begun.elapsed() >= WRITE_TIME, "writes that the target had received may still run");
         let state = array.state.lock();
         assert!(
             !state.gateways[0].hangs && state.calls.contains(&Call::Preempt { mine: B, victim: A, aborts }),
@@ -126,6 +127,91 @@ fn a_host_that_lost_power_in_a_write_is_fenced_without_an_abort_at_lio() {
         drop(state);
         dead.has_registered.store(false, Ordering::Release);
     }
+}
+
+fn with_abort(preempt_abort: Option<bool>) -> Policy {
+    Policy { preempt_abort, ..Policy::default() }
+}
+
+/// Runs `fence` on host 1 while a write of host 0 is held up on each path for `delay`. Returns the writes that are not complete afterwards.
+fn unfinished_writes(kind: Kind, setting: Option<bool>, delay: Duration, fence: fn(&Reservation) -> FenceOutcome) -> Vec<QueuedWrite> {
+    let array = Array::new(kind);
+    let victim = array.take_with(0, A, &Keys::default(), with_abort(setting)).expect("free");
+    let by = array.take_with(1, B, &Keys::default(), with_abort(setting)).expect("free");
+    let write = QueuedWrite::LandsAt(Instant::now() + delay);
+    array.state.lock().gateways[0].queued = [((0, 0), write), ((0, 1), write)].into();
+    assert_eq!(fence(&by), FenceOutcome::Fenced, "{kind:?}");
+    let fenced_at = Instant::now();
+    victim.abandon();
+    let is_unfinished = |write: &QueuedWrite| !matches!(write, QueuedWrite::LandsAt(time) if *time <= fenced_at);
+    array.state.lock().gateways[0].queued.values().copied().filter(is_unfinished).collect()
+}
+
+const FENCES: [fn(&Reservation) -> FenceOutcome; 2] = [|by| by.fence(A), Reservation::fence_others];
+const STUCK: Duration = Duration::from_secs(3600);
+
+/// Regression test: the standby controller of SCST confirmed the ABORT, and a write on the active one landed after the recovery.
+#[test]
+fn a_fence_outlasts_the_writes_on_another_controller() {
+    for fence in FENCES {
+        assert_eq!(unfinished_writes(Kind::RenamedScst, None, WRITE_TIME, fence), [QueuedWrite::Dropped]);
+        assert_eq!(unfinished_writes(Kind::Scst, None, WRITE_TIME, fence), [], "no command of the victim is left without a reply");
+        assert_eq!(unfinished_writes(Kind::RenamedScst, Some(false), WRITE_TIME, fence), []);
+    }
+}
+
+#[test]
+fn an_unknown_array_may_abort_a_stuck_write() {
+    for fence in FENCES {
+        assert_eq!(unfinished_writes(Kind::Scsi, None, STUCK, fence), [QueuedWrite::Aborted; 2]);
+    }
+}
+
+#[test]
+fn only_nvme_and_the_administrator_spare_a_fence_its_wait() {
+    for (kind, setting, waits) in [
+        (Kind::Scsi, None, true),
+        (Kind::Scsi, Some(true), false),
+        (Kind::Scst, Some(true), false),
+        (Kind::NoAbort, Some(true), true),
+        (Kind::Nvme, None, false),
+        (Kind::Nvme, Some(false), true),
+        (Kind::Spdk, None, true),
+    ] {
+        let array = Array::new(kind);
+        let _victim = array.take(0, A, &Keys::default()).expect("free");
+        let by = array.take_with(1, B, &Keys::default(), with_abort(setting)).expect("free");
+        let successor = by.save().restore_over(&by.device, Arc::clone(&by.paths), setting);
+        assert_eq!([by.write_time(), successor.write_time()].map(|time| time == WRITE_TIME), [waits; 2], "{kind:?}, {setting:?}");
+        let removal = Fence::default().remove(by.registration(), A).expect("all paths work");
+        assert_eq!(matches!(removal, Removal::Since(_)), waits, "{kind:?}, {setting:?}");
+    }
+}
+
+/// Regression test: an ABORT crashed SCST while it was freeing a session of the victim.
+#[test]
+fn scst_never_gets_an_abort() {
+    for (setting, crashes) in [(None, false), (Some(true), true)] {
+        let array = Array::new(Kind::Scst);
+        let take = |host, key, known: &Keys| array.take_with(host, key, known, with_abort(setting)).expect("reservable");
+        take(0, A, &Keys::default()).abandon();
+        let by = take(1, B, &Keys::default());
+        array.state.lock().gateways[0].closing_session = Some(0);
+        assert_eq!([by.test(), by.fence(A), by.fence_others()], [FenceOutcome::Fenced, FenceOutcome::Fenced, FenceOutcome::Fenced]);
+        drop(by);
+        take(0, C, &past(&[A])).may_end();
+        let has_aborted = array.take_calls().iter().any(|call| matches!(call, Call::Preempt { aborts: true, .. }));
+        assert_eq!([has_aborted, array.state.lock().gateways[0].hangs], [crashes; 2]);
+    }
+}
+
+#[test]
+fn a_successor_does_not_inherit_the_abort_that_an_earlier_release_sent_to_scst() {
+    let array = Array::new(Kind::Scst);
+    // This saves the same state as a release that does not know SCST.
+    let predecessor = array.take_with(0, A, &Keys::default(), with_abort(Some(true))).expect("free");
+    let successor = predecessor.save().restore_over(&predecessor.device, Arc::clone(&predecessor.paths), None);
+    assert_eq!((successor.no_abort(), successor.write_time()), (Some(NoAbort::CanHang), WRITE_TIME));
 }
 
 /// Regression test: a second host could not mount a disk without reservations.
@@ -177,7 +263,7 @@ fn a_host_that_has_left_neither_fences_nor_registers() {
 /// A host that claims the volume removes all keys at once. LIO does not abort the writes then, and other LUNs cannot.
 #[test]
 fn writes_that_are_not_aborted_get_time_to_end() {
-    for (kind, waits) in [(Kind::Lio, true), (Kind::NoAbort, true), (Kind::Ctl, true), (Kind::Scsi, false)] {
+    for (kind, waits) in [(Kind::Lio, true), (Kind::NoAbort, true), (Kind::Ctl, true), (Kind::Scsi, true), (Kind::Nvme, false)] {
         let array = Array::new(kind);
         let dead = array.take(0, A, &Keys::default()).expect("free");
         let by = array.take(1, B, &Keys::default()).expect("free");

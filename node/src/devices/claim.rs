@@ -246,7 +246,12 @@ impl Attachment {
     }
 
     /// Takes over the claim and the fencing method of a predecessor.
-    pub(crate) fn inherit(lun: &LunSpec, reservation: Option<SavedReservation>, descriptors: &mut Descriptors) -> Result<Self, NodeError> {
+    pub(crate) fn inherit(
+        lun: &LunSpec,
+        reservation: Option<SavedReservation>,
+        preempt_abort: Option<bool>,
+        descriptors: &mut Descriptors,
+    ) -> Result<Self, NodeError> {
         let watchdog = descriptors.take(WATCHDOG).map(Watchdog::inherit).map(Arc::new);
         let mut me = Self { reservation: None, watchdog, host: OnceLock::new(), claim: None, may_roll_back: true.into() };
         let LunSpec::Path(path) = lun else { return Ok(me) };
@@ -254,7 +259,7 @@ impl Attachment {
         let claim = descriptors.require(&format!("claim {lun}")).and_then(|device| Claim::with(&path.canonicalize()?, device, lock));
         let claim = Arc::new(claim.map_err(NodeError::system("cannot take over the LUN"))?);
         me.claim = Some(Arc::clone(&claim));
-        me.reservation = reservation.map(|saved| saved.restore(path, claim));
+        me.reservation = reservation.map(|saved| saved.restore(path, claim, preempt_abort));
         Ok(me)
     }
 

@@ -85,7 +85,8 @@ impl HeldLun {
         descriptors: &mut Descriptors,
     ) -> Result<Arc<Self>, NodeError> {
         let spec = saved.address.parse()?;
-        let lun = Self::new(options, (&spec, id), at, Attachment::inherit(&spec, saved.reservation.clone(), descriptors)?);
+        let attachment = Attachment::inherit(&spec, saved.reservation.clone(), options.preempt_abort, descriptors)?;
+        let lun = Self::new(options, (&spec, id), at, attachment);
         lun.target.inherit();
         Ok(lun)
     }
@@ -455,7 +456,7 @@ mod tests {
         let mut descriptors = Descriptors::default();
         descriptors.put(&format!("claim {spec}"), std::fs::File::open(path).unwrap());
         let saved = r#"{"key": 1, "past": [], "loses_keys": false, "was_kept": false, "known_paths": {"paths": {}}}"#;
-        let attachment = Attachment::inherit(&spec, serde_json::from_str(saved).unwrap(), &mut descriptors).unwrap();
+        let attachment = Attachment::inherit(&spec, serde_json::from_str(saved).unwrap(), None, &mut descriptors).unwrap();
         Arc::new(HeldLun {
             target: Arc::new(Reserved { spec: spec.clone(), reservation: attachment.reservation.clone().unwrap() }),
             spec,

@@ -2,7 +2,7 @@
 //!
 //! | method | how | guarantee |
 //! |---|---|---|
-//! | reservation | the LUN removes the reservation key of the host and aborts its writes (PREEMPT AND ABORT) | exact |
+//! | reservation | the LUN removes the key of the host; its earlier writes are aborted or awaited ([`luna_lun::reserve`]) | exact |
 //! | target | `luna serve` rejects the incarnation from now on, closes its connections and waits for their requests | exact |
 //! | target | `qemu-storage-daemon` (`-o fence_qmp=`) deletes the export of the host | exact |
 //! | command | the administrator's program (`-o fence_cmd=`) switches the host off (`switch_off`); then wait for the time D | as good as the program |

@@ -9,8 +9,8 @@
 //! * I2: no write of a fenced process takes effect.
 //! * No running process loses its key because an earlier process was fenced.
 //!
-//! Time is in `lease.rs`. Writes that are already inside the array are ended by PREEMPT AND ABORT: mutant `no-abort` of
-//! `takeover.rs`. An array that loses its registrations is not modelled.
+//! Time is in `lease.rs`. Writes that are already inside the array are ended by PREEMPT AND ABORT, or by the wait after it: mutant
+//! `no-abort` of `takeover.rs`. An array that loses its registrations is not modelled.
 
 use stateright::{Model, Property};
 

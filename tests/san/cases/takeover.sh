@@ -11,6 +11,8 @@ sleep 1; daemon=$(pgrep -f 'mount --daemon /dev/san/h1 ')
 kill -9 "$daemon"; t=$(now); echo "        killed at $(date -u +%T.%3N)"
 is "another host continues in the same file" "\[0\]" bash -c 'echo y >>/mnt/h2/log'
 echo "        after $(($(now) - t)) ms"
+[ "${SAN_vendor:-}" != ARRAY ] || is "an unknown array gets ABORT, and time for its other controllers" \
+    'time to complete.*command=.?PREEMPT AND ABORT.? ms=([5-9][0-9]{3}|[0-9]{5})' grep -h 'key of the host' /run/luna/*.log
 is "the killed host is fenced" "EBADE" pr /dev/san/h1 write 1048576 1
 umount -l /mnt/h1
 is "it mounts again" "\[0\]" timeout 60 luna mount /dev/san/h1 /mnt/h1 --name h1

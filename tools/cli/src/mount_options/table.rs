@@ -189,8 +189,8 @@ pub const OPTIONS: &[Entry] = &[
     },
     Entry {
         forms: &[Value("preempt_abort", "auto|yes|no", |s, v| set(&mut s.preempt_abort, preempt_abort(v)?))],
-        help: "Whether to fence with PREEMPT AND ABORT, or with PREEMPT and a wait of 5 s. The default, auto, avoids ABORT on targets \
-            that hang at it or ignore it",
+        help: "How to fence: yes sends PREEMPT AND ABORT and relies on the reply, and no sends PREEMPT and waits 5 s. The default, \
+            auto, sends ABORT unless the target is known to mishandle it, and with SCSI also waits 5 s",
     },
 ];
 
