@@ -7,21 +7,29 @@
 //   brief-delay    the same, but only 50 ms later
 //   ignored-abort  the key is removed at once, but in this host's second fence, a queued write of host 1 lands on top of the next write
 //   hanging-abort  the fence of another host is never answered
+//   silent-abort   like SCST: after the first fence with ABORT, the commands of host 1 get no reply, until the test resumes its map
 //   busy           every registration is refused, as by an array that is not ready or has no room for it
 //   no-aptpl       like FreeBSD's CTL: APTPL is refused and not among the capabilities, and a key cannot preempt itself
 //   slow           every passthrough command takes a second and a half
+//
+// These hold up the program itself. Like silent-abort, they happen once, and then create /run/lied.
+//   slow-unregister   the first removal of a host's own key waits for the file /run/continue
+//   suspended-fence   the process stops itself in the first fence, and the LUN is busy for a moment when it continues
 #define _GNU_SOURCE
 #include <fcntl.h>
 #include <linux/pr.h>
 #include <pthread.h>
 #include <scsi/sg.h>
+#include <signal.h>
 #include <stdarg.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 #include <sys/ioctl.h>
 #include <sys/prctl.h>
+#include <sys/stat.h>
 #include <sys/syscall.h>
+#include <time.h>
 #include <unistd.h>
 
 #define CHECK_CONDITION 2
@@ -76,6 +84,21 @@ static int is(const char *lie) {
     return chosen && !strcmp(chosen, lie);
 }
 
+static int is_first_time(void) { return mkdir("/run/lied", 0755) == 0; }
+
+// Whether the LUN refuses the command.
+static int suspend_fence(void) {
+    static _Atomic int is_stopping;
+    static _Atomic time_t busy_until;
+    if (is_first_time()) {
+        is_stopping = 1;
+        raise(SIGSTOP);
+        busy_until = time(NULL) + 3;
+        is_stopping = 0;
+    }
+    return is_stopping || time(NULL) < busy_until;
+}
+
 static int passthrough(int fd, sg_io_hdr_t *request) {
     if (is("slow")) usleep(1500 * 1000);
     int result = syscall(SYS_ioctl, fd, SG_IO, request);
@@ -91,6 +114,8 @@ int ioctl(int fd, unsigned long request, ...) {
     va_end(arguments);
     if (request == SG_IO) return passthrough(fd, (sg_io_hdr_t *)preempt);
     if (request == IOC_PR_REGISTER && (is("busy") || is("no-aptpl"))) return CHECK_CONDITION;
+    if (request == IOC_PR_REGISTER && is("slow-unregister") && preempt->new_key == 0 && is_first_time())
+        while (access("/run/continue", F_OK) != 0) usleep(100 * 1000);
     if (request == IOC_PR_PREEMPT || request == IOC_PR_PREEMPT_ABORT) {
         if (is("no-preempt") || (is("no-abort") && request == IOC_PR_PREEMPT_ABORT)) return CHECK_CONDITION;
         if (is("no-aptpl") && preempt->old_key == preempt->new_key) return CHECK_CONDITION;
@@ -100,6 +125,9 @@ int ioctl(int fd, unsigned long request, ...) {
         int is_fence = !strcmp(name, "luna-fence-san");
         if (is("idle-preempt") && is_fence) return 0;
         if (is("ignored-abort") && is_fence) return ignore_abort(fd, request, preempt);
+        if (is("suspended-fence") && is_fence && suspend_fence()) return CHECK_CONDITION;
+        if (is("silent-abort") && is_fence && request == IOC_PR_PREEMPT_ABORT && is_first_time())
+            if (system("dmsetup suspend --noflush --nolockfs --noudevsync h1") != 0) abort();
         while (is("hanging-abort") && is_fence) pause();
         if ((is("late-preempt") || is("brief-delay")) && is_fence) {
             pthread_t thread;

@@ -9,7 +9,7 @@
 export DM_DISABLE_UDEV=1
 both=(/dev/san/h1 /dev/san/h2) SAN_time=1s
 gcc -O2 -Wall -shared -fPIC -pthread -o /run/liar.so "${SAN_lab:?}/liar.c"
-lying() { echo "        $1"; LIE=$1 LD_PRELOAD=/run/liar.so certify "$1" "${both[@]}"; }
+lying() { echo "        $1"; LIE=$1 LD_PRELOAD=/run/liar.so certify "$1" "${both[@]}" -- "${@:2}"; }
 
 lying no-preempt
 found registration unsafe "cannot remove a key \(PREEMPT\)"
@@ -22,7 +22,7 @@ found stays-out unsafe "accepts a write from a fenced host"
 says "lose data: late-writes, stays-out\..*exit 3"
 [ -z "${SAN_short:-}" ] || exit "$failed"
 for lie in late-preempt brief-delay ignored-abort; do
-    lying $lie
+    lying $lie --preempt-abort yes # otherwise each fence waits for such writes
     found late-writes unsafe "a write from the fenced host arrived after .* overwrote newer data"
     says "lose data: late-writes\..*exit 3"
 done
@@ -34,7 +34,7 @@ is "  --force overwrites that volume" "\[0\]" luna certify /dev/san/h1 --hosts 1
 
 echo "        a restart after which one path has no key, while the reservation stays"
 steps restart 'sleep 2; pr /dev/san/h2b replace 0; sleep 2'
-certify new-session "${both[@]}" -- --step-cmd /run/steps
+certify new-session "${both[@]}" -- --preempt-abort yes --step-cmd /run/steps
 found restart-keys hurts "a path had to register again"
 found late-writes ok "not observed in 6 fences"
 

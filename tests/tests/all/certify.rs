@@ -404,6 +404,30 @@ fn a_host_that_wakes_up_leaves_a_new_volume_alone() -> Result {
     Ok(())
 }
 
+/// Its writes would look like damage to the new run.
+#[test]
+fn a_host_that_wakes_up_leaves_a_new_run_alone() -> Result {
+    let c = empty_lun("certify-again", Kind::Luna)?;
+    let [mut sleeper, mut second] = long_run(&c)?;
+    kill_process(Pid::from_child(&sleeper), Signal::STOP)?;
+    kill_process(Pid::from_child(&second), Signal::TERM)?;
+    second.wait()?;
+    // A host may write for 10 s after it has read the mark.
+    std::thread::sleep(Duration::from_secs(10));
+    let log = File::create(c.dir.join("again"))?;
+    let mut command = Command::new(luna_bin());
+    command.args(["certify", &c.lun(), "--hosts", "1", "--time", "20s", "--name", "kvm2", "--yes"]);
+    let mut again = command.stdout(log.try_clone()?).stderr(log).spawn()?;
+    let has_begun = wait_until("the new run", Duration::from_secs(120), || said(&c, "again").contains("read-after-write consistency"));
+    kill_process(Pid::from_child(&sleeper), Signal::CONT)?;
+    let codes = [sleeper.wait()?.code(), again.wait()?.code()];
+    has_begun?;
+    let text = said(&c, "kvm1");
+    ensure!(codes == [Some(1), Some(0)] && text.contains("has started on kvm2 without this host"), "{text}{}", said(&c, "again"));
+    c.discard();
+    Ok(())
+}
+
 #[test]
 fn the_manual_has_each_check() -> Result {
     let c = empty_lun("certify-docs", Kind::Luna)?;

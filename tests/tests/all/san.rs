@@ -55,7 +55,7 @@ pub(crate) fn case_in(guest: &Guest, hosts: u32, script: &str, settings: &[(&str
     Ok(())
 }
 
-/// With another vendor name and WWID, Luna treats the target as a disk array, and uses PREEMPT AND ABORT.
+/// With another vendor name and WWID, Luna treats the target as a disk array, and uses PREEMPT AND ABORT with a wait.
 #[test]
 fn a_killed_host_is_fenced_by_reservation() -> Result {
     case(3, "takeover", &[("SAN_size", "16G"), ("SAN_vendor", "ARRAY")])
@@ -203,6 +203,11 @@ fn certify_refuses_an_array_that_does_not_fence() -> Result {
 #[test]
 fn certify_names_each_lie_about_reservations() -> Result {
     case(2, "certify-lies", &[("SAN_size", "128M"), ("SAN_vendor", "ARRAY")])
+}
+
+#[test]
+fn certify_blames_no_array_for_a_stalled_or_absent_host() -> Result {
+    case(2, "certify-abort", &[("SAN_size", "128M"), ("SAN_vendor", "ARRAY")])
 }
 
 #[test]

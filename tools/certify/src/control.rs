@@ -11,10 +11,14 @@ use std::time::{Duration, Instant};
 /// How long a host may keep writing after it has read the mark.
 pub const WRITE_LEASE: Duration = Duration::from_secs(10);
 pub(crate) const MARK_LOST: &str = "the first block of the LUN has changed: another program is using the LUN, or it has lost data";
+/// This outlasts the kernel's recovery from SCSI commands that get no reply, which takes about 90 s.
+pub(crate) const MAX_SILENCE: Duration = Duration::from_secs(150);
+/// If [`State::poll_due`] is exceeded by this much, the process was suspended.
+pub(crate) const MIN_SUSPENSION: Duration = Duration::from_secs(5);
 
 /// How long the LUN or a host may be unresponsive in a run of length `time`.
 pub(crate) fn silence_limit(time: Duration) -> Duration {
-    (time / 4).clamp(Duration::from_secs(60), Duration::from_secs(150))
+    (time / 4).clamp(Duration::from_secs(60), MAX_SILENCE)
 }
 
 /// The progress of a run.
@@ -48,6 +52,10 @@ pub(crate) struct State {
     pub(crate) answered: Instant,
     /// How long the LUN or another host may be unresponsive during the current step.
     pub(crate) silence_limit: Duration,
+    /// When the thread that calls [`crate::Run::wait`] should next have run.
+    pub(crate) poll_due: Instant,
+    /// When the process was last found to have been suspended, or else when it began.
+    pub(crate) resumed: Instant,
 }
 
 pub(crate) struct Control {
@@ -62,7 +70,8 @@ impl Control {
         let now = Instant::now();
         let progress = Progress::default();
         let step = StepTiming { begun: now, planned: Duration::ZERO, fraction: 0.0 };
-        let state = State { progress, step, findings: Vec::new(), facts: Vec::new(), answered: now, silence_limit };
+        let state =
+            State { progress, step, findings: Vec::new(), facts: Vec::new(), answered: now, silence_limit, poll_due: now, resumed: now };
         Arc::new(Self { gate: LeaseGate::new(), stop: OnceLock::new(), state: Mutex::new(state) })
     }
 
@@ -72,6 +81,23 @@ impl Control {
 
     pub(crate) fn set_status(&self, status: impl Into<String>) {
         self.state().progress.status = status.into();
+    }
+
+    /// Whether this process has been suspended since `begun`. The time since then does not count against the LUN.
+    pub(crate) fn was_suspended_since(&self, begun: Instant) -> bool {
+        let state = self.state();
+        state.resumed > begun || state.poll_due.elapsed() > MIN_SUSPENSION
+    }
+
+    /// Runs `step` with a silence limit of at least `limit`.
+    pub(crate) fn tolerating_silence<T>(&self, limit: Duration, step: impl FnOnce() -> T) -> T {
+        let usual = self.state().silence_limit;
+        self.state().silence_limit = usual.max(limit);
+        let result = step();
+        let mut state = self.state();
+        state.silence_limit = usual;
+        state.answered = Instant::now();
+        result
     }
 
     /// Stops the run. Only the first reason is kept.

@@ -109,6 +109,9 @@ pub struct Advice {
     pub discard: bool,
     /// The LUN cannot fence, so a mount needs `fence_cmd` or `fence=watchdog`.
     pub needs_fence_option: bool,
+    /// A mount needs `preempt_abort=no`.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub avoids_abort: bool,
 }
 
 impl Advice {
@@ -119,6 +122,7 @@ impl Advice {
             failover_s: self.failover_s.max(other.failover_s),
             discard: self.discard || other.discard,
             needs_fence_option: self.needs_fence_option || other.needs_fence_option,
+            avoids_abort: self.avoids_abort || other.avoids_abort,
         }
     }
 
@@ -130,8 +134,8 @@ impl Advice {
 
     /// The mount options.
     pub fn mount_options(&self) -> Vec<&'static str> {
-        let both = [("discard", self.discard), ("fence_cmd=PROGRAM", self.needs_fence_option)];
-        both.into_iter().filter_map(|(option, fits)| fits.then_some(option)).collect()
+        let all = [("discard", self.discard), ("fence_cmd=PROGRAM", self.needs_fence_option), ("preempt_abort=no", self.avoids_abort)];
+        all.into_iter().filter_map(|(option, fits)| fits.then_some(option)).collect()
     }
 
     fn is_empty(&self) -> bool {
@@ -198,6 +202,15 @@ impl Finding {
 
     pub(crate) fn advise(self, advice: Advice) -> Self {
         Self { advice, ..self }
+    }
+
+    /// This finding, if a host has left the run that may have caused it.
+    pub(crate) fn unconfirmed(self) -> Self {
+        if self.result != Grade::Unsafe {
+            return self;
+        }
+        let found = format!("not confirmed, because a host has left the run: {}", self.found);
+        Self { result: Grade::Skipped, found, means: String::new(), change: String::new(), advice: Advice::default(), ..self }
     }
 
     /// Keeps the worse of the two findings; with equal grades, the one with the longer time.

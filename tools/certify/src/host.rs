@@ -6,13 +6,14 @@ use crate::facts::Facts;
 use crate::finding::{Finding, Grade};
 use crate::layout::{self, MIB, Region, TEST_AREA_OFFSET};
 use crate::link::{self, Link};
-use crate::options::Options;
+use crate::options::{Options, Remark};
 use crate::registration::Registration;
 use crate::stamp::Stamp;
 use crate::team::Team;
 use luna_lun::file::FileDisk;
 use luna_lun::{Disk, Durability, LunSpec, device};
 use std::ops::Range;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -24,6 +25,8 @@ pub(crate) struct Host<'a> {
     pub(crate) link: Link,
     /// The facts of all hosts, indexed by host.
     pub(crate) facts: Vec<Facts>,
+    /// What `luna doctor` finds on this host.
+    pub(crate) remarks: Vec<Remark>,
 }
 
 impl Host<'_> {
@@ -73,24 +76,35 @@ impl Host<'_> {
     /// Opens each reachable path of a SCSI or NVMe device. Any other LUN counts as one path, or as two connections if it is an NBD export.
     /// The result is never empty.
     pub(crate) fn open_paths(&self) -> Result<Vec<Arc<dyn Disk>>> {
-        let options = link::options(false);
         let mut paths = Vec::<Arc<dyn Disk>>::new();
         for path in self.registration.device.as_deref().map(device::reachable_paths).unwrap_or_default() {
-            paths.push(Arc::new(FileDisk::open_any(&path, &options)?));
+            paths.push(self.open_path(&path)?);
         }
         if paths.is_empty() {
-            paths.push(self.link.disk());
+            paths.push(self.disk());
             if !matches!(self.link.spec, LunSpec::Path(_)) {
-                paths.push(luna_lun::open(&self.link.spec, &options)?.disk);
+                paths.push(self.control.gate.guard(luna_lun::open(&self.link.spec, &link::options(false))?.disk));
             }
         }
-        Ok(paths.into_iter().map(|path| self.control.gate.guard(path)).collect())
+        Ok(paths)
+    }
+
+    /// Opens one path of a SCSI or NVMe device.
+    pub(crate) fn open_path(&self, path: &Path) -> Result<Arc<dyn Disk>> {
+        Ok(self.control.gate.guard(Arc::new(FileDisk::open_any(path, &link::options(false))?)))
     }
 
     /// Exchanges findings with the other hosts and records them all. If the hosts disagree, a bad result names the first host that had it.
+    ///
+    /// An `unsafe` finding counts only if all hosts were still in the run afterwards. A host that leaves may end the reservation, and its
+    /// administrator may then use the LUN for something else.
     pub(crate) fn share_findings(&self, own: Vec<Finding>) -> Result<()> {
         let own: Vec<Finding> = own.into_iter().map(|finding| self.without_names(finding)).collect();
-        let all = self.team.exchange(&own).inspect_err(|_| own.iter().for_each(|finding| self.control.record(finding.clone())))?;
+        let all = self.team.exchange(&own).inspect_err(|_| self.record_unconfirmed(&own))?;
+        if all.iter().flatten().any(|finding| finding.result == Grade::Unsafe) {
+            // A host may have entered the first exchange long before, and left since. It enters this one only after reading the findings.
+            self.team.sync().inspect_err(|_| self.record_unconfirmed(&own))?;
+        }
         for (host, findings) in all.iter().enumerate() {
             for mut finding in findings.iter().cloned() {
                 let differs = |other: &Finding| other.check == finding.check && other.result != finding.result;
@@ -101,6 +115,12 @@ impl Host<'_> {
             }
         }
         Ok(())
+    }
+
+    fn record_unconfirmed(&self, findings: &[Finding]) {
+        for finding in findings {
+            self.control.record(finding.clone().unconfirmed());
+        }
     }
 
     /// Records a finding on this host only, without an exchange, for example because it ends the run.

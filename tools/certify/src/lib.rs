@@ -7,6 +7,7 @@
 //! **Invariants.**
 //! * A host writes only within 10 s of having read the mark, so it stops when another program takes over the LUN.
 //! * A check that did not run is `skipped`, never `ok`. An unfinished run stores no advice.
+//! * `unsafe` is a statement about the LUN. It never follows from a host of the run that gave up, was suspended, or came late.
 //! * A [`Report`] contains no host name, LUN name, address or serial number.
 #![forbid(unsafe_code)]
 

@@ -12,6 +12,8 @@ use std::time::{Duration, Instant};
 
 /// The delay before a failed I/O is retried.
 const RETRY: Duration = Duration::from_millis(50);
+/// However short the measurement is, this many attempts must fail before it ends without any flush.
+const MIN_FAILED_FLUSHES: u64 = 100;
 
 /// A kind of I/O, with its size in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -141,7 +143,8 @@ fn repeat_flush(lun: &Lun, control: &Control, range: &Range<u64>, is_over: &Atom
             Ok(took) => times.record(took, BLOCK),
             Err(error) => note_error(&mut times, error),
         }
-        if is_over.load(Relaxed) {
+        let is_conclusive = times.requests > 0 || times.errors >= MIN_FAILED_FLUSHES;
+        if is_conclusive && is_over.load(Relaxed) {
             break;
         }
     }

@@ -21,8 +21,10 @@ pub struct Options {
     pub time: Duration,
     /// Performs the manual steps, which are skipped if no host has an operator.
     pub operator: Option<Arc<dyn Operator>>,
-    /// What `luna doctor` has found about this LUN.
-    pub remarks: Vec<Remark>,
+    /// The mount option `preempt_abort`, with which this host fences; `None` is `auto`.
+    pub preempt_abort: Option<bool>,
+    /// Returns what `luna doctor` finds about a LUN. It runs after the registration, which corrects some settings, as it does for a mount.
+    pub examine: fn(&str) -> Vec<Remark>,
 }
 
 /// A manual step, which injects or removes a fault.

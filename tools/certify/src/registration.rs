@@ -5,7 +5,7 @@
 
 use crate::error::{CertifyError, Result};
 use crate::mark;
-use luna_lun::reserve::{Keys, Listing, NoReservation};
+use luna_lun::reserve::{Keys, Listing, NoReservation, Policy};
 use luna_lun::{Claim, Disk, LunSpec, Reservation, device};
 use parking_lot::Mutex;
 use std::path::PathBuf;
@@ -34,6 +34,7 @@ pub(crate) struct Registration {
     pub(crate) device: Option<PathBuf>,
     /// Why the LUN cannot be reserved.
     pub(crate) unable: Option<String>,
+    policy: Policy,
     held: Mutex<Option<(u64, Arc<Reservation>)>>,
     /// Set while a check expects writes to be rejected.
     expects_conflicts: Mutex<bool>,
@@ -47,7 +48,7 @@ pub(crate) struct Registration {
 
 impl Registration {
     /// Claims the LUN on this host, and registers if it is a SCSI or NVMe device.
-    pub(crate) fn take(spec: &LunSpec) -> Result<Self> {
+    pub(crate) fn take(spec: &LunSpec, preempt_abort: Option<bool>) -> Result<Self> {
         let LunSpec::Path(path) = spec else { return Ok(Self::default()) };
         let claim = match Claim::take(path) {
             Ok(Some(claim)) => Arc::new(claim),
@@ -55,7 +56,8 @@ impl Registration {
             Err(source) => return Err(CertifyError::Claim { lun: spec.to_string(), source }),
         };
         let device = claim.is_of_san_disk().then(|| path.canonicalize().unwrap_or_else(|_| path.clone()));
-        let mut me = Self { claim: Some(claim), device, ..Self::default() };
+        let policy = Policy { preempt_abort, ..Policy::default() };
+        let mut me = Self { claim: Some(claim), device, policy, ..Self::default() };
         if me.device.is_none() && !device::is_private(path) {
             me.unable = Some("the LUN is a file on a network file system".into());
         }
@@ -73,7 +75,7 @@ impl Registration {
         let mut tries = 0;
         loop {
             let key = new_key();
-            match Reservation::take(device, Arc::clone(claim), key, &known) {
+            match Reservation::take_with(device, Arc::clone(claim), key, &known, self.policy) {
                 Ok(reservation) => {
                     reservation.listed_by(Box::new(|| Ok(Listing::Member)));
                     *self.held.lock() = Some((key, reservation));
@@ -98,6 +100,16 @@ impl Registration {
 
     pub(crate) fn held(&self) -> Option<(u64, Arc<Reservation>)> {
         self.held.lock().clone()
+    }
+
+    /// Whether this host fences with PREEMPT AND ABORT.
+    pub(crate) fn aborts(&self) -> bool {
+        self.held().is_some_and(|(_, reservation)| reservation.no_abort().is_none())
+    }
+
+    /// How long a fence by this host waits for the writes that the LUN may not have aborted.
+    pub(crate) fn write_time(&self) -> Duration {
+        self.held().map_or(Duration::ZERO, |(_, reservation)| reservation.write_time())
     }
 
     /// While this is set, refused writes do not lead to a new registration.

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use std::time::{Duration, Instant};
 
 /// Hosts can run together only if they have the same steps. Increment this version when the steps change.
-pub(crate) const STEPS_VERSION: u32 = 2;
+pub(crate) const STEPS_VERSION: u32 = 3;
 /// The same interval as a mount uses.
 pub(crate) const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(400);
 

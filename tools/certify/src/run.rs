@@ -3,7 +3,7 @@
 //! The checks run in their own thread. If the LUN hangs and blocks that thread in the kernel, the caller still gets the findings so far.
 
 use crate::checks;
-use crate::control::{Control, Progress, StepTiming, silence_limit};
+use crate::control::{Control, MIN_SUSPENSION, Progress, StepTiming, silence_limit};
 use crate::error::{CertifyError, Result};
 use crate::facts::Facts;
 use crate::finding::{Advice, Grade};
@@ -37,8 +37,6 @@ pub struct Run {
     ended: Receiver<Result<()>>,
     started: Option<Instant>,
     stopped: Option<Instant>,
-    /// When [`Self::wait`] last ran.
-    last_poll: Instant,
 }
 
 impl Run {
@@ -49,7 +47,7 @@ impl Run {
         control.set_status("opening the LUN");
         let shared = Arc::clone(&control);
         std::thread::spawn(move || drop(sender.send(run(&options, &shared, erase))));
-        Self { control, ended, started: None, stopped: None, last_poll: Instant::now() }
+        Self { control, ended, started: None, stopped: None }
     }
 
     /// Ends the run early, on all hosts.
@@ -77,18 +75,16 @@ impl Run {
 
     /// Waits up to `time` for the run to end. The caller must poll this, because it also detects a hung LUN.
     pub fn wait(&mut self, time: Duration) -> Option<Result<()>> {
+        self.note_poll(time);
         let result = match self.ended.recv_timeout(time) {
             Ok(Ok(())) => Some(Ok(())),
             Ok(Err(error)) => Some(self.control.require_running().and(Err(error))),
             Err(RecvTimeoutError::Disconnected) => Some(Err(CertifyError::NoResult)),
             Err(RecvTimeoutError::Timeout) => None,
         };
-        let mut state = self.control.state();
-        if std::mem::replace(&mut self.last_poll, Instant::now()).elapsed() > time + UNRESPONSIVE_AFTER {
-            // This process was suspended, so the silence says nothing about the LUN.
-            state.answered = Instant::now();
-        }
-        let silence = state.answered.elapsed();
+        self.note_poll(Duration::ZERO);
+        let state = self.control.state();
+        let silence = state.answered.max(state.resumed).elapsed();
         let silence_limit = state.silence_limit;
         let has_joined = !state.progress.hosts.is_empty();
         drop(state);
@@ -100,6 +96,15 @@ impl Run {
         }
         let is_stuck = self.control.stop_reason().is_some() && self.stopped.get_or_insert_with(Instant::now).elapsed() > STOP_TIMEOUT;
         result.or_else(|| is_stuck.then(|| self.control.require_running()))
+    }
+
+    /// Notices a suspension of this process, during which silence says nothing about the LUN. The next call is due after `time`.
+    fn note_poll(&self, time: Duration) {
+        let mut state = self.control.state();
+        if state.poll_due.elapsed() > MIN_SUSPENSION {
+            state.resumed = Instant::now();
+        }
+        state.poll_due = Instant::now() + time;
     }
 
     /// The findings so far, or `None` if the rendezvous did not complete.
@@ -116,7 +121,7 @@ fn run(options: &Options, control: &Arc<Control>, erase: Option<Erase>) -> Resul
         return Err(CertifyError::LunTooSmall { lun: options.lun.to_string(), size_mib: size / MIB, min_mib: MIN_BYTES / MIB });
     }
     rendezvous::require_no_run(&*link.disk())?;
-    let registration = Arc::new(Registration::take(&options.lun)?);
+    let registration = Arc::new(Registration::take(&options.lun, options.preempt_abort)?);
     let result = begin(&*link.disk(), control, &registration, erase).and_then(|()| {
         let participants = rendezvous::join(&link, control, &registration, options)?;
         take_part(options, control, &registration, &Team::new(link, Arc::clone(control), Arc::clone(&registration), participants))
@@ -140,6 +145,8 @@ fn begin(disk: &dyn Disk, control: &Control, registration: &Registration, erase:
     };
     write(&|| mark::set(disk))?;
     if let Some(erase) = erase {
+        // The registration can take long enough for the others to start, and they would blame the LUN for the erased blocks.
+        rendezvous::require_no_run(disk)?;
         // volume managers and partition tables keep copies at the end
         write(&|| disk.write_zeroes(BLOCK as u64, RENDEZVOUS_OFFSET - BLOCK as u64))?;
         write(&|| disk.write_zeroes(disk.geometry().size_bytes - MIB, MIB))?;
@@ -196,7 +203,8 @@ fn check(options: &Options, control: &Control, registration: &Registration, team
     if team.exchange(&registration.was_kept.load(SeqCst))?.contains(&true) {
         registration.was_kept.store(true, SeqCst);
     }
-    let host = Host { options, control, team, registration, link, facts };
+    let remarks = (options.examine)(&options.lun.to_string());
+    let host = Host { options, control, team, registration, link, facts, remarks };
     if host.part(0).end - TEST_AREA_OFFSET < MIN_PART_BYTES {
         let min_mib = (TEST_AREA_OFFSET + host.count() as u64 * MIN_PART_BYTES) / MIB + 1;
         return Err(CertifyError::LunTooSmallForHosts { hosts: host.count(), min_mib });

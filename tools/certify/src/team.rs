@@ -12,7 +12,7 @@ use crate::mark;
 use crate::registration::Registration;
 use crate::rendezvous::{Member, Participants};
 use crate::rendezvous_area::{self, HEARTBEAT_INTERVAL, Slot};
-use luna_lun::Durability;
+use luna_lun::{Disk, Durability};
 use parking_lot::{Condvar, Mutex};
 use serde::{Serialize, de::DeserializeOwned};
 use std::sync::Arc;
@@ -87,6 +87,10 @@ impl Team {
     fn write(&self, slot: &Slot, durability: Durability) -> bool {
         let disk = self.link.disk();
         let index = self.members[self.me].index;
+        if self.stop_if_superseded(&*disk).is_err() {
+            self.link.reopen();
+            return false;
+        }
         let written = match self.control.renew(|| mark::is_set(&*disk)) {
             Ok(true) => rendezvous_area::write(&*disk, index, slot, durability),
             Ok(false) => return false,
@@ -99,6 +103,19 @@ impl Team {
             self.link.reopen();
         }
         written.is_ok()
+    }
+
+    /// While this host was away, the others may have given up and started again. The mark looks the same then, and the new run would blame the
+    /// LUN for the writes of this one.
+    fn stop_if_superseded(&self, disk: &dyn Disk) -> luna_lun::Result<()> {
+        if self.control.gate.is_open() || self.control.stop_reason().is_some() {
+            return Ok(());
+        }
+        let is_member = |slot: &Slot| self.members.iter().any(|member| member.slot.id == slot.id);
+        if let Some(slot) = rendezvous_area::watch(disk, Duration::ZERO)?.into_iter().find(|slot| slot.has_started && !is_member(slot)) {
+            self.control.stop(&CertifyError::AlreadyStarted { host: slot.name }.to_string());
+        }
+        Ok(())
     }
 
     /// The slowest heartbeat since the last call, including retries.

@@ -3,11 +3,11 @@
 //! Invariant: a step in which no host has noticed the fault is `skipped`, whatever the administrator has answered.
 
 use super::keys::{Method, OwnKey, own_key};
-use crate::control::{MARK_LOST, silence_limit};
+use crate::control::MARK_LOST;
 use crate::error::{CertifyError, Result};
 use crate::facts::{working_paths, writes};
 use crate::finding::{Advice, Check, Finding, Grade, ONLY_SAN, format_duration};
-use crate::host::{Host, versions};
+use crate::host::{Host, read, versions};
 use crate::layout::Region;
 use crate::link::is_conflict;
 use crate::load::{self, Request};
@@ -54,16 +54,11 @@ fn perform(host: &Host<'_>, by: usize, action: &Action) -> Result<bool> {
 /// Runs a manual step with a longer silence limit, because hosts may lose the LUN for a long time.
 pub(super) fn run_manual_step<T>(host: &Host<'_>, step: impl FnOnce() -> Result<T>) -> Result<T> {
     let mut state = host.control.state();
-    state.silence_limit = MANUAL_STEP_SILENCE_LIMIT;
     if let Some(by) = operator(host).ok().filter(|by| *by != host.me()) {
         state.progress.status = format!("{}: watch for a prompt on {}", state.progress.status, host.team.name(by));
     }
     drop(state);
-    let result = host.team.sync().and_then(|()| step());
-    let mut state = host.control.state();
-    state.silence_limit = silence_limit(host.share(100));
-    state.answered = Instant::now();
-    result
+    host.control.tolerating_silence(MANUAL_STEP_SILENCE_LIMIT, || host.team.sync().and_then(|()| step()))
 }
 
 pub(super) fn own_paths(host: &Host<'_>) -> Vec<PathBuf> {
@@ -199,18 +194,26 @@ impl Ledger {
 }
 
 pub(super) fn restart(host: &Host<'_>, method: &Method) -> Result<()> {
-    let result = match operator(host) {
-        Ok(by) => run_manual_step(host, || host.share_findings(write_during_restart(host, method, by)?)),
-        Err(why) => host.share_findings(not_restarted(host, method, why)),
+    let by = match operator(host) {
+        Ok(by) => by,
+        Err(why) => return host.share_findings(not_restarted(host, method, why)),
     };
-    if host.control.stop_reason() == Some(MARK_LOST) {
+    let begun = Instant::now();
+    let result = run_manual_step(host, || host.share_findings(write_during_restart(host, method, by)?));
+    if host.control.stop_reason() == Some(MARK_LOST) && has_lost_mark(host, begun) {
         host.record(lost_data("a block that was flushed minutes before the restart was lost".into()));
     }
     result
 }
 
+/// Whether the LUN itself has lost the mark since `begun`, and is as empty as before the run. If this host was away, the others may have given
+/// up, and `luna mkfs` or a later run may have replaced the mark.
+fn has_lost_mark(host: &Host<'_>, begun: Instant) -> bool {
+    !host.control.was_suspended_since(begun) && read(&*host.link.disk(), 0, BLOCK).is_ok_and(|block| block == [0; BLOCK])
+}
+
 fn lost_data(found: String) -> Finding {
-    let change = "use a battery-backed write cache, or disable the caches of the array and its drives; an NBD server must honor flushes";
+    let change = "use a battery-backed write cache, or disable the caches of the array and its drives (ZFS: sync=always); an NBD server must honor flushes";
     Check::RESTART_DATA.fails(found, "an array restart or power failure corrupts the file system and the disk images", change)
 }
 

@@ -3,12 +3,14 @@
 //! A write is in the wrong place at the moment of a fence only by chance, so the hosts take turns for many rounds. [`super::late_writes`]
 //! has the I/O of a round.
 //!
-//! Invariant: the victim registers again only after its last write has completed. The LUN would be right to accept that write afterwards.
+//! Invariants, without which the LUN would be right to accept a write of the victim:
+//! - The victim registers again only after its last write has completed.
+//! - A host that leaves during a round keeps the LUN reserved.
 
 use super::faults::{ask, operator, own_paths, run_manual_step, wait_for_paths};
 use super::keys::{LATE_WRITE, Method, OTHER_FENCE, own_key, register_new_key};
 use super::late_writes::{LateWrite, Markers, WRITERS, Writers, wait_for_writers};
-use crate::control::silence_limit;
+use crate::control::{MAX_SILENCE, silence_limit};
 use crate::error::{CertifyError, Result};
 use crate::finding::{Advice, Check, FENCES, Finding, ONLY_SAN, counted, format_duration};
 use crate::host::{Host, read};
@@ -34,6 +36,9 @@ const ERASE_BYTES: u64 = 4 << 20;
 const FENCE_TIMEOUT: Duration = Duration::from_secs(60);
 /// A longer fence delays the recovery noticeably.
 const SLOW_FENCE: Duration = Duration::from_secs(5);
+/// A write that fails only after this time has got no reply. The kernel gives up a SCSI command after 30 s.
+const MIN_STALL: Duration = Duration::from_secs(20);
+const WITHOUT_ABORT: &str = "mount with -o preempt_abort=no on every host, and repeat this test with --preempt-abort no";
 const PAUSE: Duration = Duration::from_millis(50);
 const CHECKS: [Check; 4] = [Check::FENCE, Check::LATE_WRITES, Check::STAYS_OUT, Check::ERRORS];
 
@@ -47,6 +52,8 @@ struct Round<'a> {
     by: usize,
     /// Whether the victim loses all its paths before the fence, and regains them afterwards.
     is_cut_off: bool,
+    /// Whether host `by` sends PREEMPT AND ABORT.
+    aborts: bool,
 }
 
 impl Round<'_> {
@@ -75,6 +82,8 @@ enum Outcome {
     Skipped,
     /// The LUN has no way to fence.
     Unable,
+    /// The fencing host has lost its own paths instead of the victim.
+    WrongHost,
     Fenced(Duration),
 }
 
@@ -84,12 +93,14 @@ pub(super) fn run(host: &Host<'_>, method: &Method) -> Result<()> {
         return Ok(());
     }
     let begun = Instant::now();
-    let waits_for_writes = host.registration.held().is_some_and(|(_, reservation)| reservation.no_abort().is_some());
+    let waits_for_writes = !host.registration.write_time().is_zero();
+    let aborts = host.team.exchange(&host.registration.aborts())?;
     let mut fences = 0;
     let mut has_late_write = false;
     for number in 1..=MAX_FENCES {
-        let round = Round { method, number, victim: (number - 1) % host.count(), by: number % host.count(), is_cut_off: false };
-        let own = fence(host, round)?;
+        let by = number % host.count();
+        let round = Round { method, number, victim: (number - 1) % host.count(), by, is_cut_off: false, aborts: aborts[by] };
+        let own = if round.aborts { fence_with_abort(host, round)? } else { fence(host, round)? };
         if own.outcome == Outcome::Unable {
             let means = "recovery waits for the lease to expire, and a write that the server delays for over 5 s overwrites newer data";
             host.record(Check::FENCE.warns(
@@ -100,7 +111,8 @@ pub(super) fn run(host: &Host<'_>, method: &Method) -> Result<()> {
             CHECKS[1..].iter().for_each(|check| host.record(check.skipped("needs a LUN that can fence")));
             return Ok(());
         }
-        let is_enough = begun.elapsed() >= host.share(SHARE) && (number >= MIN_FENCES || waits_for_writes);
+        let is_time_over = begun.elapsed() >= host.share(SHARE) && (number >= MIN_FENCES || waits_for_writes);
+        let is_enough = own.is_enough || is_time_over;
         let all = host.team.exchange(&Observation { is_enough, ..own })?;
         fences += usize::from(all[round.victim].was_writing);
         has_late_write |= all[round.by].has_late_write;
@@ -112,6 +124,21 @@ pub(super) fn run(host: &Host<'_>, method: &Method) -> Result<()> {
         host.record(not_observed(fences));
     }
     Ok(())
+}
+
+/// A target may drop the aborted commands without a reply. The victim is then silent until its kernel gives them up.
+fn fence_with_abort(host: &Host<'_>, round: Round<'_>) -> Result<Observation> {
+    let result = host.control.tolerating_silence(MAX_SILENCE, || fence(host, round));
+    if matches!(result, Err(CertifyError::NoHeartbeat { host: silent, .. }) if silent == round.victim + 1) {
+        let found = "the fenced host has not returned; unless it has failed, PREEMPT AND ABORT has stalled it";
+        host.record(stalled_by_abort(found.into()));
+    }
+    result
+}
+
+fn stalled_by_abort(found: String) -> Finding {
+    let means = "an evicted host hangs and loses its paths; SCST behaves like this, and the command can also crash it";
+    Check::FENCE.warns(found, means, WITHOUT_ABORT).advise(Advice { avoids_abort: true, ..Advice::default() })
 }
 
 /// `fences` counts only those that have interrupted the victim's writes.
@@ -129,10 +156,12 @@ pub(super) fn cut_off(host: &Host<'_>, method: &Method) -> Result<()> {
         (Some(why), _) | (_, Err(why)) => why,
         _ if *method != Method::Reservation => ONLY_SAN,
         (_, Ok(by)) => {
-            let round = Round { method, number: 1, victim: (by + 1) % host.count(), by, is_cut_off: true };
+            let aborts = host.team.exchange(&host.registration.aborts())?[by];
+            let round = Round { method, number: 1, victim: (by + 1) % host.count(), by, is_cut_off: true, aborts };
             match run_manual_step(host, || fence(host, round))?.outcome {
                 Outcome::Fenced(_) => return Ok(()),
-                _ => "skipped by the administrator",
+                Outcome::WrongHost => "the wrong host has lost its paths",
+                Outcome::Skipped | Outcome::Unable => "skipped by the administrator",
             }
         }
     };
@@ -152,17 +181,24 @@ fn fence(host: &Host<'_>, round: Round<'_>) -> Result<Observation> {
     host.registration.expect_conflicts(is_victim);
     // `luna serve` stores each client name that it has fenced, so a host keeps its name, and each round is a new incarnation.
     let own_id = host.team.members[host.me()].slot.id;
+    // The fence can begin as soon as this host has entered the exchange.
+    host.registration.has_fenced.store(true, SeqCst);
     let key = host.team.exchange(&host.registration.held().map_or(own_id, |(key, _)| key))?[round.victim];
-    host.registration.has_fenced.store(round.is_cut_off, SeqCst);
     let observation = if host.me() == round.by {
         fence_victim(host, round, key)?
     } else {
         let writers = Writers::default();
-        let (outcome, found) = if is_victim { be_fenced(host, round, key, &writers)? } else { (host.team.peek(round.by)?, Vec::new()) };
+        let (outcome, mut found) = if is_victim { be_fenced(host, round, key, &writers)? } else { (host.team.peek(round.by)?, Vec::new()) };
         host.registration.expect_conflicts(false);
+        let stall = writers.slowest_rejection();
+        let has_stalled = round.aborts && !round.is_cut_off && stall >= MIN_STALL;
+        if has_stalled {
+            let what = format!("after PREEMPT AND ABORT, writes of the fenced host got no reply for {}", format_duration(stall));
+            found.push(stalled_by_abort(what).time("longest_ms", stall));
+        }
         host.team.exchange(&outcome)?;
         host.share_findings(found)?;
-        Observation { outcome, was_writing: writers.was_rejected(), ..Observation::default() }
+        Observation { outcome, was_writing: writers.was_rejected(), is_enough: has_stalled, ..Observation::default() }
     };
     host.registration.has_fenced.store(false, SeqCst);
     Ok(observation)
@@ -181,7 +217,9 @@ fn fence_victim(host: &Host<'_>, round: Round<'_>, key: u64) -> Result<Observati
     let markers = Markers::write_after(&*disk, start, || {
         wait_for_writers(host, start)?;
         is_cut = round.is_cut_off && ask(host, &Action::CutHost(name.clone()))?;
-        if is_cut || !round.is_cut_off {
+        if is_cut && !reaches_lun(host)? {
+            outcome = Outcome::WrongHost;
+        } else if is_cut || !round.is_cut_off {
             outcome = fence_until_confirmed(host, round, key)?;
         }
         Ok(matches!(outcome, Outcome::Fenced(_)))
@@ -208,9 +246,21 @@ fn fence_victim(host: &Host<'_>, round: Round<'_>, key: u64) -> Result<Observati
     Ok(Observation { outcome, has_late_write: late_write.is_some(), ..Observation::default() })
 }
 
+/// Whether this host still has a path. Without one, its fence would hang through no fault of the LUN.
+fn reaches_lun(host: &Host<'_>) -> Result<bool> {
+    // A busy path can miss one probe.
+    for _ in 0..5 {
+        if !own_paths(host).is_empty() {
+            return Ok(true);
+        }
+        host.control.sleep(PAUSE * 10)?;
+    }
+    Ok(false)
+}
+
 /// Repeats the fence until it is confirmed, as a recovery does.
 fn fence_until_confirmed(host: &Host<'_>, round: Round<'_>, key: u64) -> Result<Outcome> {
-    let begun = Instant::now();
+    let mut begun = Instant::now();
     loop {
         let outcome = match host.registration.held().filter(|_| *round.method == Method::Reservation) {
             Some((_, reservation)) => reservation.fence(key),
@@ -219,9 +269,13 @@ fn fence_until_confirmed(host: &Host<'_>, round: Round<'_>, key: u64) -> Result<
         match outcome {
             FenceOutcome::Fenced => return Ok(Outcome::Fenced(begun.elapsed())),
             FenceOutcome::CannotFence(_) => return Ok(Outcome::Unable),
+            FenceOutcome::MayStillRun(_) if host.control.was_suspended_since(begun) => {
+                host.control.sleep(PAUSE * 10)?;
+                begun = Instant::now();
+            }
             FenceOutcome::MayStillRun(why) if begun.elapsed() > FENCE_TIMEOUT.min(silence_limit(host.share(100)) / 2) => {
                 let check = if round.is_cut_off { Check::CUT_OFF } else { Check::FENCE };
-                let change = "mount with -o preempt_abort=no, and contact the vendor";
+                let change = if round.aborts { WITHOUT_ABORT } else { "contact the vendor" };
                 host.record(check.fails(format!("the fence hangs: {why}"), "one failed host stalls the VMs on all hosts", change));
                 return Err(CertifyError::FenceHangs);
             }
@@ -239,11 +293,16 @@ fn judge_fence(host: &Host<'_>, round: Round<'_>, took: Duration, late_write: Op
     let no_abort = if *round.method == Method::Server { None } else { own_key(host)?.reservation.no_abort() };
     let found = format!("a host is fenced in {}", format_duration(took));
     let slower = "after a host failure, its images stay locked this much longer";
+    let stuck = "a write that the array itself delays for over 5 s after the fence can overwrite newer data";
+    let wait = host.registration.write_time();
     let fence = match no_abort {
-        Some(why @ NoAbort::Refused) => Check::FENCE.warns(format!("{found}: {why}"), slower, "ask the vendor to support it"),
-        Some(why) => Check::FENCE.warns(format!("{found}: Luna sends PREEMPT without ABORT, because {why}"), slower, "none"),
-        _ if took > SLOW_FENCE => Check::FENCE.warns(found, slower, "contact the vendor"),
-        _ => Check::FENCE.ok(found),
+        Some(why @ NoAbort::Refused) => Check::FENCE.warns(format!("{found}: {why}"), stuck, "ask the vendor to support it"),
+        Some(why) => Check::FENCE
+            .warns(format!("{found}: Luna sends PREEMPT without ABORT, because {why}"), stuck, "none")
+            .advise(Advice { avoids_abort: why == NoAbort::Disabled, ..Advice::default() }),
+        None if took > SLOW_FENCE + wait => Check::FENCE.warns(found, slower, "contact the vendor"),
+        None if wait.is_zero() => Check::FENCE.ok(found),
+        None => Check::FENCE.ok(format!("{found}, including a wait of {} s for writes on other controllers", wait.as_secs())),
     };
     Ok([fence.time("longest_ms", took)].into_iter().chain(late).collect())
 }

@@ -19,7 +19,7 @@ pub(super) fn run(host: &Host<'_>) -> Result<()> {
 
 /// Turns the findings of the `luna doctor` checks in `names` into one finding. With `loses_data`, a bad one is `unsafe`.
 pub(super) fn remark(host: &Host<'_>, check: Check, names: &[&str], loses_data: bool) -> Option<Finding> {
-    let all: Vec<_> = host.options.remarks.iter().filter(|remark| names.contains(&remark.check)).collect();
+    let all: Vec<_> = host.remarks.iter().filter(|remark| names.contains(&remark.check)).collect();
     let worst = all.iter().max_by_key(|remark| remark.is_bad)?;
     let found = all.iter().map(|remark| remark.found.as_str()).collect::<Vec<_>>().join("; ");
     let change = all.iter().map(|remark| remark.change.as_str()).collect::<Vec<_>>().join("; ");

@@ -10,7 +10,7 @@ use crate::registration::is_certify_key;
 use crate::sealed::BLOCK;
 use luna_lun::{LunSpec, Reservation, device, inquiry};
 use serde::{Deserialize, Serialize};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 pub(super) const LATE_WRITE: &str = "a failed host can silently overwrite newer VM data";
@@ -162,14 +162,18 @@ pub(super) fn register_new_key(host: &Host<'_>, stale: Vec<u64>) -> Result<()> {
     })
 }
 
-/// For each reachable path, whether it accepts a write.
-fn accepting(host: &Host<'_>) -> Result<Vec<bool>> {
+/// Whether this path accepts a write.
+fn accepts_write(host: &Host<'_>, path: &Path) -> Result<bool> {
     let region = Region::block(host.part(host.me()).start);
-    let accepts = |path: &Arc<dyn luna_lun::Disk>| match write(&**path, host.stamp(3), region, 1) {
-        Err(error) if !is_conflict(&error) => read(&**path, region.at, BLOCK).map(|_| false),
+    let disk = host.open_path(path)?;
+    match write(&*disk, host.stamp(3), region, 1) {
+        Err(error) if !is_conflict(&error) => Ok(read(&*disk, region.at, BLOCK).map(|_| false)?),
         result => Ok(result.is_ok()),
-    };
-    Ok(host.open_paths()?.iter().map(accepts).collect::<luna_lun::Result<_>>()?)
+    }
+}
+
+fn count_accepting(host: &Host<'_>, paths: &[PathBuf]) -> Result<usize> {
+    paths.iter().map(|path| accepts_write(host, path).map(usize::from)).sum()
 }
 
 fn write_exclusive(host: &Host<'_>) -> Result<Finding> {
@@ -185,7 +189,9 @@ fn write_exclusive(host: &Host<'_>) -> Result<Finding> {
         reservation.check();
         return Ok(Check::WRITE_EXCLUSIVE.skipped("the LUN did not remove this host's key"));
     }
-    let accepted = accepting(host)?.into_iter().skip(kept).any(|accepts| accepts);
+    // A path that was too slow to be listed above still has its key, and is right to accept a write.
+    let accepted = count_accepting(host, &paths[kept..])? > 0;
+    host.control.require_running()?;
     let reads = host.open_paths()?.iter().all(|path| read(&**path, 0, BLOCK).is_ok());
     reservation.check();
     let advice = Advice { needs_fence_option: true, ..Advice::default() };
@@ -205,7 +211,8 @@ fn new_path(host: &Host<'_>) -> Result<Finding> {
     let OwnKey { paths, reservation, .. } = own_key(host)?;
     paths.last().into_iter().for_each(|path| _ = reservation.unregister_path(path));
     reservation.check();
-    Ok(match accepting(host)?.into_iter().filter(|accepts| !accepts).count() {
+    Ok(match paths.len() - count_accepting(host, &paths)? {
+        0 if paths.is_empty() => Check::NEW_PATH.skipped("no path has answered in time"),
         0 => Check::NEW_PATH.ok("an unregistered path is detected and registered"),
         refusing => Check::NEW_PATH.warns(
             format!("{} cannot be registered later", counted(refusing, "path")),

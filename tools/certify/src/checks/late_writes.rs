@@ -2,7 +2,7 @@
 //!
 //! A marker stands for the first write of a recovery, so a lost marker is lost data.
 //!
-//! Invariant: markers are written only after Luna regards the fence as complete, which includes its wait on a LUN that aborts nothing.
+//! Invariant: markers are written only after Luna regards the fence as complete, which includes its wait for writes that were not aborted.
 //! An honest LUN may overwrite an earlier marker.
 
 use crate::error::{CertifyError, Result};
@@ -10,6 +10,7 @@ use crate::host::{Host, read};
 use crate::layout::Region;
 use crate::sealed::BLOCK;
 use luna_lun::{AlignedBuf, Disk, Durability};
+use parking_lot::Mutex;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
 use std::time::{Duration, Instant};
@@ -39,6 +40,7 @@ pub(super) struct Writers {
     /// How many of them have completed a write.
     running: AtomicUsize,
     was_rejected: AtomicBool,
+    slowest_rejection: Mutex<Duration>,
     is_over: AtomicBool,
 }
 
@@ -66,7 +68,9 @@ impl Writers {
         let mut has_written = false;
         while !self.is_over() {
             data.bytes_mut().chunks_exact_mut(BLOCK).for_each(|block| fastrand::fill(&mut block[..8]));
+            let begun = Instant::now();
             if disk.write_at(data.bytes(), range.at, Durability::Plain).is_err() {
+                self.note_rejection(begun.elapsed());
                 self.was_rejected.fetch_or(has_written, SeqCst);
                 std::thread::sleep(RETRY_DELAY);
             } else if !has_written {
@@ -74,6 +78,16 @@ impl Writers {
                 self.running.fetch_add(1, SeqCst);
             }
         }
+    }
+
+    fn note_rejection(&self, took: Duration) {
+        let mut slowest = self.slowest_rejection.lock();
+        *slowest = took.max(*slowest);
+    }
+
+    /// The longest time that a writer has waited for an error.
+    pub(super) fn slowest_rejection(&self) -> Duration {
+        *self.slowest_rejection.lock()
     }
 
     pub(super) fn is_over(&self) -> bool {

@@ -33,7 +33,7 @@ const MAX_LEASE_S: u32 = 300;
 /// A host stops writing after two thirds of the lease, within which two heartbeats must complete. The factor also allows for heartbeats
 /// twice as slow as the slowest one in a run of a few minutes.
 const LEASE_PER_BEAT: f64 = 6.0;
-/// Without ABORT, fencing assumes that every write completes within this time.
+/// A fence that waits assumes that every write that was not aborted completes within this time.
 const MAX_WRITE_TIME: Duration = Duration::from_secs(5);
 
 /// Fills this host's test area for at most `time`, and returns the written range. Reads elsewhere would not reach a thin LUN's drives.
@@ -146,11 +146,13 @@ pub(super) fn full_load(host: &Host<'_>, method: &Method) -> Result<()> {
     let times = measure(host, &range, &FULL_LOAD, host.share(LOAD_SHARE) * 9 / 10)?;
     host.team.sync()?;
     let repeated = refused().zip(before).map(|(after, before)| after.saturating_sub(before));
-    let relies_on_time =
-        *method == Method::Reservation && host.registration.held().is_some_and(|(_, reservation)| !reservation.write_time().is_zero());
+    let relies_on_time = *method == Method::Reservation && !host.registration.write_time().is_zero();
     let mut found = vec![heartbeat(host.team.take_longest_beat(), times.longest), busy(&times, repeated)];
     if relies_on_time && times.longest > MAX_WRITE_TIME {
-        let what = format!("an I/O took {} under load, but fencing without ABORT waits only 5 s", format_duration(times.longest));
+        let what = format!(
+            "an I/O took {} under load, but a fence waits only 5 s for writes that are not aborted",
+            format_duration(times.longest)
+        );
         let means = "a write that the array itself delays this long can overwrite newer data";
         found.push(Check::LATE_WRITES.warns(what, means, "lower queue_depth on the paths, or throttle VMs with luna limit"));
     }

@@ -86,7 +86,7 @@ fn observe_certify(facts: &mut Facts) {
         means: String::new(),
         change: String::new(),
         figures: Default::default(),
-        advice: Advice { lease_s: Some(30), failover_s: Some(90), ..Advice::default() },
+        advice: Advice { lease_s: Some(30), failover_s: Some(90), avoids_abort: true, ..Advice::default() },
     };
     let host = HostFacts { queue_depth: Some(32), multipath: [("*".to_owned(), String::new())].into(), ..HostFacts::default() };
     let report = json!(Report {

@@ -93,6 +93,9 @@ pub struct CertifyArgs {
     /// Program that performs the manual steps; see below
     #[arg(long, value_name = "PROGRAM")]
     pub step_cmd: Option<PathBuf>,
+    /// Fence as a mount with this value of the option preempt_abort does; give it on every host
+    #[arg(long, value_name = "WHEN", default_value = "auto", value_parser = ["auto", "yes", "no"])]
+    pub preempt_abort: String,
     /// Name of this host in messages [default: the hostname]
     #[arg(long, value_name = "HOST")]
     pub name: Option<String>,
@@ -121,8 +124,10 @@ pub fn run(args: &CertifyArgs) -> Result<u8> {
         None => (!args.yes && std::io::stdin().is_terminal()).then(|| Tracked::new(Arc::clone(&terminal) as _)),
     };
     let hosts = args.hosts;
-    let remarks = crate::cmd::doctor::remarks(&lun);
-    let options = Options { lun: spec, name, hosts, time: args.time, operator: operator.clone().map(|one| one as _), remarks };
+    let preempt_abort = luna_client::switch::parse(&args.preempt_abort);
+    let examine = crate::cmd::doctor::remarks;
+    let options =
+        Options { lun: spec, name, hosts, time: args.time, operator: operator.clone().map(|one| one as _), preempt_abort, examine };
     let erase = |disk: &dyn Disk| luna_label::superblock::erase_old_superblocks(disk, &[]);
     eprintln!("luna: this test slows down the array's other LUNs; press Ctrl-C to stop it");
     let mut run = Run::start(options, has_content.then(|| Box::new(erase) as _));

@@ -80,6 +80,9 @@ impl Preset {
         if advice.needs_fence_option {
             println!("the LUN cannot fence: mount with -o fence_cmd=PROGRAM or -o fence=watchdog");
         }
+        if advice.avoids_abort {
+            println!("from luna certify: mount with -o preempt_abort=no on every host");
+        }
     }
 }
 
@@ -91,7 +94,10 @@ mod tests {
     fn a_volume_gets_the_most_careful_advice() {
         let mut preset = Preset::default();
         let certified = |lease_s, failover_s| {
-            Some(Certificate { advice: Advice { lease_s, failover_s, discard: true, needs_fence_option: true }, ..Certificate::default() })
+            Some(Certificate {
+                advice: Advice { lease_s, failover_s, discard: true, needs_fence_option: true, avoids_abort: true },
+                ..Certificate::default()
+            })
         };
         preset.add("a", certified(None, None));
         assert_eq!(preset.for_volume(false), (COMPAT_NEWEST_LEVEL | COMPAT_DISCARD, Settings::default()));

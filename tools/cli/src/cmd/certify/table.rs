@@ -88,6 +88,10 @@ fn verdict(report: &Report, lun: &str) -> Vec<String> {
         (true, format!("Settings: {}.", or(report.settings.join(" "), "the defaults are suitable"))),
         (true, format!("Mount options: {}.", or(report.mount_options.join(","), "none"))),
         (
+            report.checks.iter().any(|one| one.advice.avoids_abort),
+            "The volume does not store preempt_abort=no, so give that option with every mount.".into(),
+        ),
+        (
             report.verdict != Verdict::Unsafe,
             "Next, create the volume on one host. It gets these settings and options automatically:".into(),
         ),
