@@ -159,7 +159,10 @@ pub(super) fn flushes(scene: &Scene) -> Vec<Finding> {
         return vec![finding(State::Bad, &lun.name, found, "a power failure on the array would lose acknowledged writes", advice)];
     }
     let why = "if the array loses its cache in a restart, data may be lost without any error";
-    let advice = format!("check that the battery of the array's write cache works, or disable the cache ({})", page("san.md"));
+    let advice = format!(
+        "check that the battery of the array's write cache works, or disable the cache, on ZFS with sync=always ({})",
+        page("san.md")
+    );
     vec![finding(State::Warn, &lun.name, "the array reports a volatile write cache", why, advice)]
 }
 
