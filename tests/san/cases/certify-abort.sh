@@ -54,6 +54,7 @@ found stays-out skipped "not confirmed, because a host has left the run: the LUN
 says "Verdict: none.*exit 1"
 
 echo "        the only registered host gives up while the other one tries to write without a key"
+clear_keys
 start alone slow-unregister; await_lie
 sleep 3; h2_gives_up; touch /run/continue; wait $run
 found write-exclusive skipped "not confirmed, because a host has left the run"
