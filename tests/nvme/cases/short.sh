@@ -18,6 +18,7 @@ is "the other host recovers it" "^first" get /mnt/h2/f
 is "and has all acknowledged writes" "\[0\]" load check /mnt/h2/disk /run/state
 is "  the same check fails for another file" "acknowledged.*\[1\]" load check /mnt/h2/f /run/state
 echo "        after $(($(now) - t)) ms"
+is "the fence ends with the reply, without a wait" "reports that it has aborted its writes" grep -h 'key of the host' /run/luna/*.log
 is "the killed host is fenced" "EBADE" pr /dev/san/h1 write 1048576 1
 umount -l /mnt/h1
 is "it mounts again" "\[0\]" timeout 120 luna mount /dev/san/h1 /mnt/h1 --name h1

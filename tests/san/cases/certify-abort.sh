@@ -46,7 +46,9 @@ clear_keys
 
 echo "        the fencing host gives up before the victim returns"
 start gives-up silent-abort --preempt-abort yes --force --yes; await_lie
-sleep 6; h2_gives_up
+is "  the fence is complete" "\[0\]" timeout 120 bash -c \
+    'until dd if=/dev/san/h2 bs=1M skip=2 count=4 iflag=direct status=none | grep -aq Fenced; do sleep 1; done'
+h2_gives_up
 is "  the LUN stays reserved" "all registrants" san reservation h2
 echo "        and its administrator clears the reservation"
 clear_keys; resume_h1; wait $run

@@ -409,6 +409,8 @@ fn a_host_that_wakes_up_leaves_a_new_volume_alone() -> Result {
 fn a_host_that_wakes_up_leaves_a_new_run_alone() -> Result {
     let c = empty_lun("certify-again", Kind::Luna)?;
     let [mut sleeper, mut second] = long_run(&c)?;
+    // In the middle of the step, it does not look at the other host.
+    std::thread::sleep(Duration::from_secs(2));
     kill_process(Pid::from_child(&sleeper), Signal::STOP)?;
     kill_process(Pid::from_child(&second), Signal::TERM)?;
     second.wait()?;
