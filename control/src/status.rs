@@ -66,6 +66,9 @@ pub struct Status {
     /// The images that were deleted while VMs use them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub deleted_in_use: Vec<DeletedInUse>,
+    /// The volume had files with lost writes when this host last knew. Listing them takes I/O, so `luna status` does that separately.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_lost_writes: bool,
     /// The hosts that have failed and not returned.
     pub lost: Vec<LostHost>,
     /// The LUNs that do not answer this host.

@@ -613,6 +613,11 @@ impl Filesystem for FuseHandler {
         if is_acl_name(&name) {
             return request.run_acl_change(req, ino, name, None, reply);
         }
+        if name == luna_format::attribute::LOST_WRITES.as_bytes() {
+            let fs = Arc::clone(&self.fs);
+            let pending = fs.io.losses.mark_request(ino);
+            return request.run_empty(request.checked([ino], move |tx| fs.unmark(tx, ino, pending)), reply);
+        }
         request.run_empty(request.checked([ino], move |tx| xattr::remove(tx, ino, &name)), reply);
     }
 

@@ -24,6 +24,8 @@ const SEGMENTS_PER_WORD: u64 = 32;
 pub(crate) enum MetaUse {
     /// New files, names, attributes, snapshots and extents.
     Growth,
+    /// Recording data whose write has returned already, or else its loss.
+    BufferedData,
     /// A discard or a truncation, which may split a leaf, copy shared nodes or extend a deadlist. A guest can send any number of them.
     Unmapping,
     /// A deletion, which may extend the orphan directory until the file is freed.
@@ -35,7 +37,7 @@ impl MetaUse {
     pub(crate) const fn blocks_to_leave(self) -> u64 {
         match self {
             Self::Growth => 64,
-            Self::Unmapping => 8,
+            Self::BufferedData | Self::Unmapping => 8,
             Self::Deletion => 0,
         }
     }

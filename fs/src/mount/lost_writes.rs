@@ -9,7 +9,8 @@
 
 use super::Fs;
 use crate::error::{FsError, Step, Stop};
-use crate::file::open::losses::MarkingState;
+use crate::file::open::losses::{MarkRequest, MarkingState};
+use crate::metadata::reserve::MetaUse;
 use crate::metadata::transaction::Tx;
 use crate::metadata::{inode, xattr};
 use luna_format::Ino;
@@ -37,12 +38,17 @@ fn has_mark(tx: &mut Tx<'_>, ino: Ino) -> Step<bool> {
 }
 
 impl Fs {
-    /// The value of [`luna_format::attribute::FILES_WITH_LOST_WRITES`]. May wait for other hosts.
+    /// Whether the volume had files with lost writes when this host last knew. Never waits.
+    pub fn knows_lost_writes(&self) -> bool {
+        self.io.losses.knows_marks()
+    }
+
+    /// The value of [`luna_format::attribute::FILES_WITH_LOST_WRITES`]. It includes the files that cannot be examined. May wait for other hosts.
     pub(crate) fn describe_lost_writes(&self) -> Result<Vec<u8>, FsError> {
         let mut files = BTreeSet::new();
         // These come first, because a file leaves them only after it has entered the index.
-        for (ino, generation) in self.io.losses.unmarked() {
-            if files.len() < MAX_NAMED_FILES && self.generation_if_named(ino)? == Some(generation) {
+        for (ino, request) in self.io.losses.unmarked() {
+            if files.len() < MAX_NAMED_FILES && !self.generation_if_named(ino).is_ok_and(|found| found != Some(request.generation)) {
                 files.insert(ino);
             }
         }
@@ -50,12 +56,15 @@ impl Fs {
             if files.len() == MAX_NAMED_FILES {
                 break;
             }
-            if self.generation_if_named(ino)?.is_some() && self.run_reading([ino], |tx| has_mark(tx, ino))? {
+            if !matches!(self.is_marked(ino), Ok(false)) {
                 files.insert(ino);
-            } else if let state @ MarkingState::Idle = &mut *self.marking.lock() {
+            } else if let state @ MarkingState::Idle = &mut *self.marking.lock()
+                && !self.volume.is_read_only()
+            {
                 *state = MarkingState::HasObsoleteEntries;
             }
         }
+        self.io.losses.note_listing(files.len());
         let paths = self.find_paths(&files);
         let path_of = |ino| paths.get(ino).filter(|path| path.len() <= MAX_PATH_BYTES).map_or("", String::as_str);
         Ok(files.iter().flat_map(|ino| format!("{ino}:{}\0", path_of(ino)).into_bytes()).collect())
@@ -98,30 +107,59 @@ impl Fs {
         }
     }
 
-    fn update_marks(&self) -> Result<(), FsError> {
-        let root = self.volume.sb().root_ino;
-        for ino in self.indexed_files()? {
-            let has_name = self.generation_if_named(ino)?.is_some();
-            self.run(|tx| if has_name && has_mark(tx, ino)? { Ok(()) } else { xattr::remove_if_present(tx, root, &index_entry(ino)) })?;
+    /// Puts an undeleted file back into the index, if it has a mark.
+    pub(super) fn index_if_marked(&self, ino: Ino, generation: u64) {
+        if matches!(self.is_marked(ino), Ok(true)) {
+            self.io.losses.request_mark(ino, generation);
         }
-        for (ino, generation) in self.io.losses.unmarked() {
-            if self.generation_if_named(ino)? == Some(generation) {
-                self.run(|tx| self.mark(tx, ino))?;
-                self.forget_attributes([ino, root]);
-                self.volume.sync_all()?;
-            }
-            self.io.losses.note_marked(ino);
-        }
+    }
+
+    /// removexattr(2) of [`LOST_WRITES`]. It also ends a request whose mark could not be stored yet.
+    pub(crate) fn unmark(&self, tx: &mut Tx<'_>, ino: Ino, request: Option<MarkRequest>) -> Step<()> {
+        let Some(request) = request else { return xattr::remove(tx, ino, LOST_WRITES.as_bytes()) };
+        xattr::remove_if_present(tx, ino, LOST_WRITES.as_bytes())?;
+        self.io.losses.end_request(ino, request);
         Ok(())
     }
 
-    fn mark(&self, tx: &mut Tx<'_>, ino: Ino) -> Step<()> {
-        // The file may have been truncated and written anew while this waited for its lock.
-        if !self.io.losses.unmarked().contains_key(&ino) {
-            return Ok(());
+    /// Returns the first error, but a file that fails does not keep the others from their marks.
+    fn update_marks(&self) -> Result<(), FsError> {
+        let mut results = Vec::new();
+        for (ino, request) in self.io.losses.unmarked() {
+            results.push(self.store_mark(ino, request));
         }
-        xattr::set_unchecked(tx, ino, LOST_WRITES.as_bytes(), b"1", 0)?;
-        xattr::set_unchecked(tx, tx.sb.root_ino, &index_entry(ino), b"", 0)
+        for ino in self.indexed_files()? {
+            results.push(self.remove_entry_if_obsolete(ino));
+        }
+        results.into_iter().collect()
+    }
+
+    fn store_mark(&self, ino: Ino, request: MarkRequest) -> Result<(), FsError> {
+        let root = self.volume.sb().root_ino;
+        if self.generation_if_named(ino)? == Some(request.generation) {
+            self.run(|tx| {
+                // The file may have been replaced, or truncated and written anew, while this waited for its lock.
+                if inode::get(tx, ino)?.generation != request.generation || self.io.losses.mark_request(ino).is_none() {
+                    return Ok(());
+                }
+                tx.meta_use = MetaUse::BufferedData;
+                xattr::set_unchecked(tx, ino, LOST_WRITES.as_bytes(), b"1", 0)?;
+                xattr::set_unchecked(tx, root, &index_entry(ino), b"", 0)
+            })?;
+            self.forget_attributes([ino, root]);
+            self.volume.sync_all()?;
+        }
+        self.io.losses.end_request(ino, request);
+        Ok(())
+    }
+
+    fn remove_entry_if_obsolete(&self, ino: Ino) -> Result<(), FsError> {
+        let has_name = self.generation_if_named(ino)?.is_some();
+        self.run(|tx| if has_name && has_mark(tx, ino)? { Ok(()) } else { xattr::remove_if_present(tx, tx.sb.root_ino, &index_entry(ino)) })
+    }
+
+    fn is_marked(&self, ino: Ino) -> Result<bool, FsError> {
+        Ok(self.generation_if_named(ino)?.is_some() && self.run_reading([ino], |tx| has_mark(tx, ino))?)
     }
 
     fn indexed_files(&self) -> Result<Vec<Ino>, FsError> {

@@ -188,6 +188,7 @@ impl Undelete<'_> {
         };
         let ((), sequence) = self.fs.volume.run_seq(restore).map_err(explain)?;
         self.fs.volume.retention().forget(ino);
+        self.fs.index_if_marked(ino, generation);
         self.fs.review_open_file(ino)?;
         Ok(self.fs.finish(changed, sequence)?)
     }

@@ -153,6 +153,7 @@ pub(super) fn status(mount: &MountState) -> Status {
         lost,
         silent_luns: silent_luns(mount),
         full_luns: all_full_luns(mount),
+        has_lost_writes: mount.fs().is_some_and(|fs| fs.knows_lost_writes()),
         unwritten_bytes: mount.fs().map_or(0, |fs| fs.unwritten_bytes()),
         discard: Some(mount.volume().map_or_else(|| mount.options.discards(sb), |volume| volume.discards())),
         discard_is_unsafe: mount.has_unsafe_discards.load(std::sync::atomic::Ordering::Relaxed),

@@ -262,9 +262,25 @@ fn each_kind_of_write_gets_an_error_or_a_pause() -> Result {
     cluster.finish()
 }
 
+fn undelete_keeps_the_problem(cluster: &Cluster, image: &Path) -> Result {
+    let root = cluster.path(0, "").to_string_lossy().into_owned();
+    let is_indexed = || rustix::fs::listxattr(&root, &mut [0; 1024][..]) != Ok(0);
+    wait_until("the mark is stored", TIMEOUT, is_indexed)?;
+    fs::remove_file(image)?;
+    wait_until("the index is empty", TIMEOUT, || matches!(is_named(cluster, 0, image), Ok(false)) && !is_indexed())?;
+    cluster.luna(&["undelete", &image.to_string_lossy()])?.ok("luna undelete")?;
+    ensure!(is_named(cluster, 0, image)?, "the status does not name the undeleted image");
+
+    // Nobody reads a frozen volume.
+    let frozen = cluster.luna(&["freeze", &root, "--", &luna_bin().to_string_lossy(), "status", &root])?;
+    ensure!(frozen.out.contains("a file is incomplete"), "{frozen:?}");
+    Ok(())
+}
+
 #[test]
 fn an_import_fails_if_the_lun_rejects_a_block() -> Result {
     let (device, cluster) = mounted("write-import")?;
+    cluster.luna(&["tune", &cluster.path(0, "").to_string_lossy(), "undelete=24h"])?.ok("luna tune")?;
     let source = cluster.dir.join("source.raw");
     let mut content = vec![7; 64 << 20];
     content[4 << 20..][..8].copy_from_slice(&tag(b'a'));
@@ -276,6 +292,9 @@ fn an_import_fails_if_the_lun_rejects_a_block() -> Result {
         ensure!(!convert()?.success(), "qemu-img takes an incomplete {format} image for complete");
         device.repair();
         ensure!(is_named(&cluster, 0, &image)?, "the status does not name the {format} image");
+        if format == "raw" {
+            undelete_keeps_the_problem(&cluster, &image)?;
+        }
         ensure!(convert()?.success() && !is_named(&cluster, 0, &image)?, "a second import does not end the problem");
         tool("qemu-img", &["compare", &source.to_string_lossy(), &image.to_string_lossy()])?;
     }

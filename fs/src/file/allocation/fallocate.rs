@@ -39,6 +39,8 @@ const MAX_UNDONE_HOLES: usize = 1 << 16;
 /// With fewer free blocks, a hole is punched only after its partial blocks have been copied, so that a lack of space changes nothing.
 const MIN_FREE_BLOCKS_TO_DEFER: u64 = 4096;
 
+const MAX_ZEROED_BLOCKS_PER_WRITE: u64 = 256;
+
 /// Receives the parts of blocks that the caller must zero after it has released its locks.
 type DeferredParts = RefCell<Vec<Range<u64>>>;
 
@@ -336,15 +338,20 @@ impl FileIo {
             at = runs.last().map_or(blocks.end, |run| run.logical + run.len);
             for run in runs.iter().filter_map(|run| clip(run, blocks.start, blocks.end)) {
                 match run.kind {
-                    RunKind::Written(start) => {
-                        let zeroed = self.volume.disk.write_zeroes(start * BLOCK_U64, run.len * BLOCK_U64);
-                        self.volume.note_data_write_of(inode.ino);
-                        zeroed?;
-                    }
+                    RunKind::Written(start) => self.overwrite_with_zeroes(inode.ino, start..start + run.len)?,
                     kind if kind.data().is_some() => return Err(FsError::NoSpace),
                     _ => {}
                 }
             }
+        }
+        Ok(())
+    }
+
+    /// Unlike the LUN's own command for that, this fails on a full LUN instead of waiting with the locks of the file.
+    fn overwrite_with_zeroes(&self, ino: Ino, addresses: Range<u64>) -> Result<(), FsError> {
+        for start in addresses.clone().step_by(MAX_ZEROED_BLOCKS_PER_WRITE as usize) {
+            let zeroes = AlignedBuf::new(((addresses.end - start).min(MAX_ZEROED_BLOCKS_PER_WRITE) * BLOCK_U64) as usize);
+            self.write_at(ino, start * BLOCK_U64, zeroes.bytes(), luna_lun::Durability::Plain)?;
         }
         Ok(())
     }

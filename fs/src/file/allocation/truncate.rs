@@ -34,6 +34,16 @@ struct NewSize {
     is_set: Cell<bool>,
 }
 
+/// A truncation succeeds even if the deadlist has no room for the blocks that a snapshot shares. They are hidden already, and each last close
+/// tries again to give them up.
+fn leave_if_no_space(inode: &OpenInode, has_freed: Result<bool, FsError>) -> Result<bool, FsError> {
+    if matches!(has_freed, Err(FsError::NoSpace)) {
+        inode.allocated_ahead.store(true, Ordering::Release);
+        return Ok(true);
+    }
+    has_freed
+}
+
 impl FileIo {
     /// Runs `f` with EX, without cached pages, and with the exclusive I/O lock. `None`: it would have to wait, but `wait` is [`Wait::No`]. Fails
     /// after the end of the mount (see [`Self::has_ended`]), and if appended data of the file waits for space on the LUN: other hosts need the lock
@@ -165,7 +175,7 @@ impl FileIo {
     fn truncate_exclusive(&self, inode: &Arc<OpenInode>, access: &InodeAccess, new: &NewSize, wait: Wait) -> Result<Option<()>, FsError> {
         let NewSize { size, kill_priv, .. } = *new;
         if new.is_set.get() {
-            return Ok(self.free_rest(inode, access, wait)?.then_some(()));
+            return Ok(leave_if_no_space(inode, self.free_rest(inode, access, wait))?.then_some(()));
         }
         if size > MAX_SIZE {
             return Err(FsError::TooBig);
@@ -193,12 +203,8 @@ impl FileIo {
             self.losses.forget(inode.ino);
         }
         if size <= old.size && !old.is_inline {
-            match self.free_past_end(inode, access, wait) {
-                Ok(true) => {}
-                Ok(false) => return Ok(None),
-                // The deadlist has no room for the blocks that a snapshot shares. They are hidden already, and each last close tries again.
-                Err(FsError::NoSpace) => inode.allocated_ahead.store(true, Ordering::Release),
-                Err(error) => return Err(error),
+            if !leave_if_no_space(inode, self.free_past_end(inode, access, wait))? {
+                return Ok(None);
             }
             inode.ahead.note_truncation(size.div_ceil(BLOCK_U64));
         }

@@ -30,9 +30,21 @@ pub(in crate::file) struct Files {
     /// Number of losses since the mount.
     count: u64,
     lost: BTreeMap<Ino, Loss>,
-    /// The generations of the files whose mark is not stored yet.
+    /// The files whose mark is not stored yet.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    unmarked: BTreeMap<Ino, u64>,
+    unmarked: BTreeMap<Ino, MarkRequest>,
+    /// A mark was requested since the files were last listed, or that list had some.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    knows_marks: bool,
+}
+
+/// Asks for a file to be marked.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Deserialize, serde::Serialize)]
+pub(crate) struct MarkRequest {
+    /// That of the inode.
+    pub(crate) generation: u64,
+    /// Tells it from the request for a later loss of the same file.
+    losses_so_far: u64,
 }
 
 /// The state of the background job that stores the marks, and removes obsolete entries from their index.
@@ -96,17 +108,38 @@ impl Losses {
 
     /// Asks for the file to be marked on the volume.
     pub(crate) fn request_mark(&self, ino: Ino, generation: u64) {
-        self.0.lock().unmarked.insert(ino, generation);
+        let mut files = self.0.lock();
+        let request = MarkRequest { generation, losses_so_far: files.count };
+        files.unmarked.insert(ino, request);
+        files.knows_marks = true;
     }
 
-    /// The numbers and generations of the files that wait for their mark.
-    pub(crate) fn unmarked(&self) -> BTreeMap<Ino, u64> {
+    /// The files that wait for their mark.
+    pub(crate) fn unmarked(&self) -> BTreeMap<Ino, MarkRequest> {
         self.0.lock().unmarked.clone()
     }
 
-    /// The file has its mark, or needs none any more.
-    pub(crate) fn note_marked(&self, ino: Ino) {
-        self.0.lock().unmarked.remove(&ino);
+    pub(crate) fn mark_request(&self, ino: Ino) -> Option<MarkRequest> {
+        self.0.lock().unmarked.get(&ino).copied()
+    }
+
+    /// The file has its mark, or needs none any more. A later request stays.
+    pub(crate) fn end_request(&self, ino: Ino, request: MarkRequest) {
+        let unmarked = &mut self.0.lock().unmarked;
+        if unmarked.get(&ino) == Some(&request) {
+            unmarked.remove(&ino);
+        }
+    }
+
+    /// Notes how many marked files a listing has found.
+    pub(crate) fn note_listing(&self, count: usize) {
+        let mut files = self.0.lock();
+        files.knows_marks = count > 0 || !files.unmarked.is_empty();
+    }
+
+    /// Whether the volume had marked files when this host last knew.
+    pub(crate) fn knows_marks(&self) -> bool {
+        self.0.lock().knows_marks
     }
 
     /// Forgets the losses of earlier files that had this inode number.

@@ -30,6 +30,7 @@ use crate::file::open::open_inode::OpenInode;
 use crate::file::pages::InodeAccess;
 use crate::file::write::append_buffer::{Chunk, Suspension, Writer};
 use crate::metadata::extent::{self, RunKind};
+use crate::metadata::reserve::MetaUse;
 use crate::metadata::transaction::Tx;
 use crate::metadata::{inode, lock_names};
 use crate::volume::{SPACE_RETRY_INTERVAL, Wait};
@@ -232,6 +233,7 @@ impl FileIo {
         let mut rest = &runs[..];
         while !rest.is_empty() {
             let ran = self.transact(inode, &access, wait, |tx| {
+                tx.meta_use = MetaUse::BufferedData;
                 let mut count = 0;
                 while count < rest.len().min(MAX_RUNS_PER_STEP) && (count == 0 || tx.changed() < limit) {
                     convert_runs(tx, ino, &rest[count..=count])?;

@@ -140,7 +140,7 @@ pub fn judged_with(dir: &Path, status: &Reply<Status>, readings: &Readings) -> (
 
 /// The problems that the daemon knows nothing of.
 pub(crate) fn problems_in(readings: &Readings, dir: &Path) -> Vec<Problem> {
-    let mut problems = Vec::from_iter(readings.lost_writes.iter().flatten().map(|file| file.problem(dir)));
+    let mut problems = readings.lost_writes.problems(dir);
     problems.extend(readings.ha.problems(dir));
     problems.extend(readings.protection.problems(dir));
     problems.extend(replication::problems::find(&readings.replication));

@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 
 /// The kernel's limit for the value of an attribute.
 const XATTR_SIZE_MAX: usize = 64 << 10;
+const CAUSE: &str = "the LUN rejected data whose write had already succeeded";
 
 /// A file that lacks data whose write had succeeded.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
@@ -17,6 +18,40 @@ pub struct IncompleteFile {
     inode: u64,
     /// `None` if the daemon has not found its name.
     path: Option<PathBuf>,
+}
+
+/// What is known about the files with lost writes.
+#[derive(Debug, Default)]
+pub enum LostWrites {
+    /// They were not listed, and the daemon knows of none.
+    #[default]
+    Unknown,
+    /// They could not be listed, but the daemon knows that there were some.
+    Unlisted,
+    /// The first few of them.
+    Listed(Vec<IncompleteFile>),
+}
+
+impl LostWrites {
+    pub(crate) fn count(&self) -> Option<usize> {
+        match self {
+            Self::Unknown => None,
+            Self::Unlisted => Some(1),
+            Self::Listed(files) => Some(files.len()),
+        }
+    }
+
+    pub(crate) fn problems(&self, dir: &Path) -> Vec<Problem> {
+        match self {
+            Self::Unknown => Vec::new(),
+            Self::Unlisted => {
+                let why = format!("a file is incomplete, because {CAUSE}; the volume cannot be read now to find its name");
+                let action = "keep the sources of recent copies and imports, and run this command again later".to_owned();
+                vec![Problem { kind: Kind::LostWrites, health: Health::Degraded, why, action }]
+            }
+            Self::Listed(files) => files.iter().map(|file| file.problem(dir)).collect(),
+        }
+    }
 }
 
 /// Asks the daemon of the volume whose root directory is `root`. This can block.
@@ -39,12 +74,12 @@ fn parse(value: &str, root: &Path) -> Vec<IncompleteFile> {
 }
 
 impl IncompleteFile {
-    pub(crate) fn problem(&self, dir: &Path) -> Problem {
+    fn problem(&self, dir: &Path) -> Problem {
         let (subject, argument) = match &self.path {
             Some(path) => (paste::path(path), paste::path(path)),
             None => (format!("the file with inode {}", self.inode), format!("\"$(find {} -inum {})\"", paste::path(dir), self.inode)),
         };
-        let why = format!("{subject} is incomplete, because the LUN rejected data whose write had already succeeded");
+        let why = format!("{subject} is incomplete, because {CAUSE}");
         let action = format!("copy it again from its source, or delete it. To keep it as it is, run: setfattr -x {LOST_WRITES} {argument}");
         Problem { kind: Kind::LostWrites, health: Health::Degraded, why, action }
     }

@@ -40,7 +40,7 @@ pub(super) const LOST_WRITES: Explanation = Explanation {
     impact: "The file is incomplete, even if the tool that wrote it has reported success. The missing parts read as zeroes, or the file \
         ends early.",
     response: "All further writes through the handles that were open fail, and so does their next fsync. Luna marks the file, and reports \
-        it on every host until it is deleted, overwritten from the start or unmarked.",
+        it on every host until it is deleted, truncated to 0 bytes or unmarked.",
     steps: &[
         "Keep the source of the copy, and check the array for failing disks.",
         "Copy or import the file again, or delete it.",

@@ -42,7 +42,7 @@ struct Reply {
 
 /// The metrics as text. `health` is the state: 0 OK, 1 RECOVERING, 2 DEGRADED, 3 STOPPED.
 pub fn text(status: Status, disks: Disks, Readings { replication, protection, ha, lost_writes }: Readings, health: u8) -> String {
-    let files_with_lost_writes = lost_writes.map(|files| files.len());
+    let files_with_lost_writes = lost_writes.count();
     let mut registry = Registry::default();
     registry.register_collector(Box::new(Reply { status, disks, replication, protection, ha, files_with_lost_writes, health }));
     let mut out = String::new();

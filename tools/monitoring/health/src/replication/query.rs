@@ -9,7 +9,7 @@
 use super::reader::Message;
 use super::sets::{Reading, Replication, Set};
 use crate::ha::Ha;
-use crate::lost_writes::IncompleteFile;
+use crate::lost_writes::LostWrites;
 use crate::protection::Protection;
 use crate::replication::reader_lock::{self, TIME_LIMIT};
 use anyhow::{Context, Result, bail};
@@ -37,8 +37,8 @@ pub struct Readings {
     pub protection: Protection,
     /// The VMs that are restarted after a failure.
     pub ha: Ha,
-    /// The first few files that have lost buffered data. `None` if they could not be read.
-    pub lost_writes: Option<Vec<IncompleteFile>>,
+    /// The files that have lost buffered data.
+    pub lost_writes: LostWrites,
 }
 
 impl Readings {
@@ -51,7 +51,7 @@ impl Readings {
             replication: parse(&output, dir)?,
             protection: Protection { report, ..Protection::default() },
             ha: ha_in(Ok(&output), false),
-            lost_writes: lost_writes_in(&output),
+            lost_writes: lost_writes_in(&output).unwrap_or_default(),
         })
     }
 }
@@ -70,13 +70,14 @@ pub fn of(dir: &Path, status: &Status) -> Readings {
     let output = result.as_ref().map(|(output, _)| output);
     let protection = remembering(&memory.with_extension("jobs"), status, |was_used| protection_in(output, was_used), Protection::is_unused);
     let ha = remembering(&memory.with_extension("ha"), status, |was_used| ha_in(output, was_used), Ha::is_unused);
-    let lost_writes = output.ok().and_then(lost_writes_in);
+    let unlisted = if status.has_lost_writes { LostWrites::Unlisted } else { LostWrites::Unknown };
+    let lost_writes = output.ok().and_then(lost_writes_in).unwrap_or(unlisted);
     let replication = remember_sets(result.and_then(|(output, dir)| parse(&output, &dir)), &memory, status);
     Readings { replication, protection, ha, lost_writes }
 }
 
-fn lost_writes_in(output: &limited::Output) -> Option<Vec<IncompleteFile>> {
-    messages(output).find_map(|message| if let Message::LostWrites(files) = message { Some(files) } else { None })
+fn lost_writes_in(output: &limited::Output) -> Option<LostWrites> {
+    messages(output).find_map(|message| if let Message::LostWrites(files) = message { Some(LostWrites::Listed(files)) } else { None })
 }
 
 fn messages(output: &limited::Output) -> impl Iterator<Item = Message> {
