@@ -73,6 +73,9 @@ pub struct Status {
     pub lost: Vec<LostHost>,
     /// The LUNs that do not answer this host.
     pub silent_luns: Vec<SilentLun>,
+    /// The LUNs to which this host has fewer working paths than it should.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub lacking_paths: Vec<LackingPaths>,
     /// The LUNs without space for a write of some host.
     pub full_luns: Vec<String>,
     /// The membership records say that the storage below a LUN is full.
@@ -236,6 +239,9 @@ pub struct Member {
     pub version: Option<String>,
     /// The commit that its binary was built from. `None` before release 0.2.0, or if there was no connection.
     pub commit: Option<String>,
+    /// Its mount point. `None` before release 0.7.0, or if there was no connection.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub dir: Option<String>,
     /// Data that its programs have written waits for space on a full LUN. `None`: unknown.
     pub data_waits: Option<bool>,
     /// The network loses messages to this host, so they go through the LUN although a connection is possible.
@@ -275,6 +281,29 @@ pub struct LunPath {
     pub name: String,
     /// Why it is not used. `None` if it is up.
     pub failure: Option<String>,
+}
+
+/// A LUN with paths that have failed, or that this host has had and no longer has.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[serde(default)]
+pub struct LackingPaths {
+    /// Its address on this host.
+    pub lun: String,
+    /// The number of paths that are up.
+    pub working: usize,
+    /// The number of paths that the kernel has, or the most that have ever been up together.
+    pub expected: usize,
+    /// The names of the paths that the kernel has, but cannot use.
+    pub failed: Vec<String>,
+    /// For how long paths have been lacking without a break.
+    pub ms: u64,
+}
+
+impl LackingPaths {
+    /// The number of paths that the kernel no longer has. It does not try to reconnect them.
+    pub fn missing(&self) -> usize {
+        self.expected.saturating_sub(self.working + self.failed.len())
+    }
 }
 
 /// The time for which a host may use the LUN.

@@ -68,7 +68,7 @@ if [ "$1" = 1 ] && [ -S /run/udev/control ]; then udevadm trigger --subsystem-ma
 %preun
 if [ "$1" = 0 ]; then
     if [ -d /run/systemd/system ]; then systemctl stop luna-ha.service luna-protect.service luna-web.service || :; fi
-    systemctl --quiet disable luna-ha.service || :
+    systemctl --quiet disable luna-ha.service luna-protect.service luna-web.service || :
     mounts=$(awk '$3 == "fuse.luna" || $3 == "fuse.luna.standalone" { print "  " $2 }' /proc/self/mounts)
     [ -z "$mounts" ] || printf 'luna: these volumes are still mounted. Stop the processes that use them, and run umount:\n%%s\n' "$mounts" >&2
 fi
@@ -79,10 +79,10 @@ if [ -d /run/systemd/system ]; then systemctl daemon-reload || :; fi
 %files
 %dir /etc/luna
 /etc/libvirt/hooks/qemu.d/luna
+%config(noreplace) /etc/firewalld/services/luna.xml
 %config(noreplace) /etc/ufw/applications.d/luna
 /usr/sbin/*luna
 /usr/libexec/luna
-/usr/lib/firewalld/services/luna.xml
 /usr/lib/systemd/system/*
 %exclude /usr/lib/systemd/system/luna-sr-gc@.service
 /usr/lib/systemd/system-generators/luna-generator

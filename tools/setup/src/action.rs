@@ -4,18 +4,22 @@
 
 use anyhow::{Context, Result, ensure};
 use luna_client::escape::escaped;
+use luna_client::hidden_files;
 use luna_client::paste::word;
 use rustix::fs::{FlockOperation, XattrFlags, flock, fsetxattr, getxattr};
 use serde::ser::{Serialize, SerializeMap, Serializer};
 use std::fs::{self, File, Permissions};
 use std::io::{self, ErrorKind, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
+use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::time::Duration;
 
 const KEPT_ATTRIBUTES: [&str; 2] = ["security.selinux", "system.posix_acl_access"];
 /// su and cron may leave out the directories for root.
 const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
+const LOG_TIMEOUT: Duration = Duration::from_secs(2);
 const MAX_ATTRIBUTE_BYTES: usize = 65536;
 
 /// One step of a remedy.
@@ -32,6 +36,8 @@ pub enum Action {
     },
     /// Runs a program with its arguments.
     Run(Vec<String>),
+    /// Makes the directory below this mount point immutable.
+    Seal(PathBuf),
 }
 
 /// A missing file counts as empty.
@@ -51,14 +57,26 @@ impl Action {
     pub fn lines(&self) -> Vec<String> {
         match self {
             Self::Run(words) => vec![words.iter().map(|text| word(text).to_string()).collect::<Vec<_>>().join(" ")],
+            Self::Seal(dir) => vec![format!("chattr +i {}  # below the mount", luna_client::paste::path(dir))],
             Self::Write { path, before, after } => [vec![format!("{}:", escaped(path))], changed_lines(before, after)].concat(),
         }
     }
 
-    /// Makes the change. The output of a program goes to stderr.
-    pub fn apply(&self) -> Result<()> {
+    /// Makes the change, and records it in the system log. The output of a program goes to stderr.
+    pub fn apply_and_log(&self) -> Result<()> {
+        let result = self.apply();
+        let verdict = if result.is_ok() { "done" } else { "failed" };
+        // The change does not depend on a log, which a container may lack.
+        let _ = log(&format!("{verdict}: {}", self.lines().join(" ")));
+        result
+    }
+
+    pub(crate) fn apply(&self) -> Result<()> {
         match self {
             Self::Write { path, before, after } => replace(path, before, after).with_context(|| format!("cannot change {}", escaped(path))),
+            Self::Seal(dir) => {
+                hidden_files::seal_below(dir).with_context(|| format!("cannot make the directory below {} immutable", escaped(dir)))
+            }
             Self::Run(words) => {
                 let shown = self.lines().concat();
                 let (program, arguments) = words.split_first().context("the command is empty")?;
@@ -77,6 +95,7 @@ impl Serialize for Action {
         let mut map = serializer.serialize_map(None)?;
         match self {
             Self::Run(words) => map.serialize_entry("run", words)?,
+            Self::Seal(dir) => map.serialize_entry("immutable", &dir.to_string_lossy())?,
             Self::Write { path, before, after } => {
                 map.serialize_entry("write", &path.to_string_lossy())?;
                 map.serialize_entry("diff", &changed_lines(before, after))?;
@@ -84,6 +103,13 @@ impl Serialize for Action {
         }
         map.end()
     }
+}
+
+/// Both journald and the syslog daemons listen on this socket. 13 stands for the facility `user` with the level `notice`.
+fn log(message: &str) -> io::Result<usize> {
+    let socket = UnixDatagram::unbound()?;
+    socket.set_write_timeout(Some(LOG_TIMEOUT))?;
+    socket.send_to(format!("<13>luna-setup[{}]: {message}", std::process::id()).as_bytes(), "/dev/log")
 }
 
 /// Each edit changes only adjacent lines.

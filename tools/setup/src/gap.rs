@@ -47,6 +47,11 @@ impl Goal {
         self.running_options().iter().map(String::as_str).find(|option| option.starts_with("on_evict="))
     }
 
+    /// The option for a line that says nothing about resuming. It does not weaken the `resume` of a running mount.
+    pub(crate) fn default_resume(&self) -> &'static str {
+        if self.running_options().iter().any(|option| option == "resume") { "resume" } else { "resume=auto" }
+    }
+
     /// The name of its storage pool in libvirt, or of its storage in Proxmox VE, whose rules for names are the stricter ones.
     pub(crate) fn storage_name(&self) -> String {
         let last = self.dir.file_name().unwrap_or_default().to_string_lossy();
@@ -101,6 +106,25 @@ impl Gap {
             Remedy::Conflict(_) => &[],
         }
     }
+}
+
+/// What one part of the host needs.
+pub(crate) enum Need {
+    Nothing,
+    Now(Gap),
+    /// This is left to do, because setup cannot do it now.
+    Later(String),
+}
+
+/// One LUN may be listed under two names, and two logins may share a portal.
+pub(crate) fn distinct(gaps: impl IntoIterator<Item = Gap>) -> Vec<Gap> {
+    let mut distinct = Vec::new();
+    for gap in gaps {
+        if !distinct.contains(&gap) {
+            distinct.push(gap);
+        }
+    }
+    distinct
 }
 
 #[cfg(test)]

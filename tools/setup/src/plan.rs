@@ -1,13 +1,12 @@
 //! Collects the gaps of a host, in the order in which they must be closed.
 
 use crate::action::Action;
-use crate::firewall::{self, Ports};
+use crate::firewall::{self, Needs, Ports};
 use crate::fstab::{self, BOOT_OPTIONS, Edit};
-use crate::gap::{Gap, Goal};
+use crate::gap::{Gap, Goal, Need};
 use crate::host::Host;
-use crate::proxmox::{self, Need};
 use crate::systemd::{self, Needed};
-use crate::{libvirt, mounting, storage};
+use crate::{libvirt, login, mounting, proxmox, storage};
 use anyhow::{Result, ensure};
 use luna_client::address;
 use luna_client::luns::find;
@@ -15,6 +14,7 @@ use luna_client::manual::page;
 use luna_control::names::PORTS;
 use std::net::Ipv4Addr;
 use std::ops::RangeInclusive;
+use std::path::Path;
 
 /// The default of `net.ipv4.ip_local_port_range`.
 const RANDOM_PORTS: RangeInclusive<u16> = 32768..=60999;
@@ -26,9 +26,11 @@ pub struct Plan {
     pub gaps: Vec<Gap>,
     /// What only the administrator can decide.
     pub todo: Vec<String>,
+    /// The options of the volume's line in fstab, as it will be. Empty if there is no such line.
+    pub options: Vec<String>,
 }
 
-fn firewall_gaps(host: &Host, options: &[String]) -> Vec<Gap> {
+fn firewall_needs(host: &Host, options: &[String]) -> Needs {
     let why = "the hosts send their messages through the LUN, which is much slower";
     let address = options.iter().rev().find_map(|option| option.strip_prefix("listen="));
     let port = address.and_then(|text| address::parse_without_dns(text, (Ipv4Addr::UNSPECIFIED, 0)).ok()).map(|address| address.port());
@@ -36,23 +38,34 @@ fn firewall_gaps(host: &Host, options: &[String]) -> Vec<Gap> {
         Vec::from_iter(host.has_libvirt().then_some(Ports { range: libvirt::MIGRATION_PORTS, why: "no VM can migrate to this host" }));
     if port != Some(0) {
         ports.insert(0, Ports { range: port.map_or(PORTS, |port| port..=port), why });
-        return firewall::gaps(host, &ports);
+        return firewall::needs(host, &ports);
     }
-    let mut gaps = firewall::gaps(host, &ports);
-    if !firewall::gaps(host, &[Ports { range: RANDOM_PORTS, why }]).is_empty() {
+    let mut needs = firewall::needs(host, &ports);
+    if !firewall::needs(host, &[Ports { range: RANDOM_PORTS, why }]).gaps.is_empty() {
         let advice = format!("give the mount option listen= a port, such as {}", PORTS.start());
-        gaps.push(Gap::conflict("firewall", "the mount takes a random port, which the firewall blocks", why, advice));
+        needs.gaps.push(Gap::conflict("firewall", "the mount takes a random port, which the firewall blocks", why, advice));
     }
-    gaps
+    needs
 }
 
-/// The gaps that would keep a mounted volume from working after a reboot, or its VMs from migrating. `goal` describes its line in fstab.
+/// The logins to these LUNs that would not return after a reboot.
+pub fn lacking_logins(host: &Host, luns: &[String]) -> Vec<Gap> {
+    login::gaps(host, &login::paths_of(&Vec::from_iter(luns.iter().map(Path::new))))
+}
+
+/// The gaps of a mounted volume that neither [`lacking_logins`] nor another check of the doctor finds. `goal` describes its line in fstab.
 pub fn drift(host: &Host, goal: &Goal) -> Vec<Gap> {
-    let mut gaps = storage::iscsi_logins(host, goal);
+    let mut gaps = Vec::from_iter(login::discovery_default(host, &login::paths_of(&goal.luns())).ok().flatten());
     if goal.mounted.as_ref().is_some_and(|mounted| mounted.members.len() > 1) && host.has_libvirt() {
         gaps.extend(libvirt::shared_filesystems(host, goal).ok().flatten());
     }
     gaps.extend(storage::label_link(host, &goal.source, &goal.lun));
+    // Only a host with a hypervisor creates images by itself.
+    if (host.has_libvirt() || host.has_proxmox())
+        && let Need::Now(gap) = mounting::writable_mount_point(goal)
+    {
+        gaps.push(gap);
+    }
     gaps
 }
 
@@ -67,7 +80,10 @@ impl Plan {
         }
         let mut plan = Self::default();
         plan.gaps.extend(storage::multipath(host, goal)?);
-        plan.gaps.extend(storage::iscsi_logins(host, goal));
+        let paths = login::paths_of(&goal.luns());
+        plan.gaps.extend(login::gaps(host, &paths));
+        plan.gaps.extend(login::discovery_default(host, &paths)?);
+        plan.todo.extend(login::nvme_doubt(host, &paths));
         match host.mounting_unit(&goal.dir) {
             Some((unit, _)) => plan.mount_by_unit(host, goal, &unit)?,
             None => plan.mount_by_fstab(host, goal, lacking)?,
@@ -76,24 +92,35 @@ impl Plan {
             plan.use_libvirt(host, goal)?;
         }
         if host.has_proxmox() {
-            plan.gaps.extend(proxmox::writable_mount_point(goal));
-            match proxmox::storage(host, goal) {
-                Need::Nothing => {}
-                Need::Now(gap) => plan.gaps.push(gap),
-                Need::Later(text) => plan.todo.push(text),
-            }
+            plan.add(proxmox::storage(host, goal));
         }
         if host.has_systemd() {
             plan.gaps.extend(systemd::service(host, "luna-protect.service", Needed::Always, "this host's VMs would get no backups"));
         } else {
             plan.todo.push("This host has no systemd. Have its init system mount the volume and run 'luna protect --serve'.".into());
         }
+        // This comes last, because a file system may refuse the flag.
+        plan.add(mounting::writable_mount_point(goal));
         Ok(plan)
+    }
+
+    fn add(&mut self, need: Need) {
+        match need {
+            Need::Nothing => {}
+            Need::Now(gap) => self.gaps.push(gap),
+            Need::Later(text) => self.todo.push(text),
+        }
+    }
+
+    fn open_firewall(&mut self, host: &Host, options: &[String]) {
+        let Needs { gaps, todo } = firewall_needs(host, options);
+        self.gaps.extend(gaps);
+        self.todo.extend(todo);
     }
 
     fn mount_by_unit(&mut self, host: &Host, goal: &Goal, unit: &str) -> Result<()> {
         ensure!(goal.options.is_empty(), "the unit {unit} mounts the volume, so set its options with 'systemctl edit'");
-        self.gaps.extend(firewall_gaps(host, goal.running_options()));
+        self.open_firewall(host, goal.running_options());
         if goal.mounted.is_none() {
             self.gaps.push(mounting::first_mount(goal, Action::run(&["systemctl", "start", unit]))?);
         }
@@ -107,17 +134,18 @@ impl Plan {
         let on_evict = goal.running_on_evict().map_or_else(default_program, String::from);
         // Without systemd, nothing would mount a line with noauto.
         let boot_options = if host.has_systemd() { &BOOT_OPTIONS[..] } else { &["_netdev"] };
-        let needed = Vec::from_iter(boot_options.iter().map(ToString::to_string).chain([on_evict]));
+        let needed = Vec::from_iter(boot_options.iter().map(ToString::to_string).chain([on_evict, goal.default_resume().into()]));
         let is_volume = |source: &str| source == goal.source || find::lun(source).is_ok_and(|lun| find::is_same_volume(&lun, &goal.lun));
         let Edit { text: after, source, options } = fstab::edit(&before, goal, &needed, &is_volume)?;
         let lacking = lacking(&options)?;
-        self.gaps.extend(firewall_gaps(host, &options));
+        self.open_firewall(host, &options);
+        self.options = options;
         if after == before {
             self.gaps.extend(systemd::outdated_units(host));
         } else {
             let write = Action::Write { path: luna_client::fstab::path(), before, after };
             let actions = [write].into_iter().chain(host.has_systemd().then(systemd::reload)).collect();
-            let why = "the volume must be mounted at boot, and its VMs must stop if this host loses it";
+            let why = "with it, each boot waits for the volume before it starts any VM, and the VMs stop if this host loses the volume";
             self.gaps.push(Gap::new("fstab", "/etc/fstab lacks the volume's line or some of its options", why, actions));
         }
         self.gaps.extend(storage::label_link(host, &source, &goal.lun));

@@ -1,24 +1,28 @@
-//! The way to the LUN: its multipath map, its iSCSI logins, and the links by which mount(8) finds its volume.
+//! The way to the LUN: its multipath map, and the links by which mount(8) finds its volume.
 
 use crate::action::{self, Action};
-use crate::gap::{Gap, Goal};
+use crate::gap::{Gap, Goal, distinct};
 use crate::host::Host;
-use crate::systemd::{self, Needed};
 use anyhow::Result;
-use luna_lun::path_state::{Transport, transport};
 use luna_lun::{device, multipathd};
+use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 const DROP_INS: &str = "etc/multipath/conf.d";
 const WITHOUT_QUEUEING: &str = "while all paths are down, attached images would get I/O errors instead of waiting";
-const WITHOUT_LOGIN: &str = "the LUN would be missing after a reboot";
 
-/// Whether these devices are several paths to one LUN, which multipath has not combined.
-pub fn lacks_map(host: &Host, devices: &[PathBuf]) -> bool {
-    let wwid = |device: &PathBuf| host.text(Path::new("sys/block").join(device.file_name().unwrap_or_default()).join("device/wwid"));
-    let is_scsi = |device: &PathBuf| device.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"sd"));
-    devices.len() > 1 && devices.iter().all(|device| is_scsi(device) && !wwid(device).is_empty() && wwid(device) == wwid(&devices[0]))
+/// One of these devices for each LUN that has several paths among them, which multipath has not combined.
+pub fn unmapped(host: &Host, devices: &[PathBuf]) -> Vec<PathBuf> {
+    let mut by_wwid = BTreeMap::<String, Vec<&PathBuf>>::new();
+    for device in devices {
+        let name = device.file_name().unwrap_or_default();
+        let wwid = host.text(Path::new("sys/block").join(name).join("device/wwid"));
+        if name.as_encoded_bytes().starts_with(b"sd") && !wwid.is_empty() {
+            by_wwid.entry(wwid).or_default().push(device);
+        }
+    }
+    by_wwid.into_values().filter(|paths| paths.len() > 1).map(|paths| paths[0].clone()).collect()
 }
 
 /// By default, multipath-tools combines only the LUNs that it has been told about.
@@ -42,38 +46,56 @@ fn own_retry_setting<'a>(config: &'a str, wwid: &str) -> Option<&'a str> {
     entries.filter(|entry| value(entry, "wwid") == Some(wwid)).filter_map(|entry| value(entry, "no_path_retry")).next_back()
 }
 
-/// The drop-in names only this LUN, so the host's other LUNs keep their settings.
+/// Adds the setting to the entry for this WWID, if `config` has one. multipath would warn of a second entry with each command.
+fn with_queueing(config: &[u8], wwid: &str) -> Option<Vec<u8>> {
+    let mut section = String::new();
+    let mut end = 0;
+    for line in config.split_inclusive(|byte| *byte == b'\n') {
+        end += line.len();
+        let text = String::from_utf8_lossy(line);
+        let words = Vec::from_iter(text.split(['#', '!']).next().unwrap_or_default().split_whitespace());
+        match words[..] {
+            [name, "{"] => name.clone_into(&mut section),
+            ["}"] => section.clear(),
+            ["wwid", own] if section == "multipath" && own.trim_matches('"') == wwid && line.ends_with(b"\n") => {
+                let indentation = &line[..line.len() - line.trim_ascii_start().len()];
+                return Some([&config[..end], indentation, b"no_path_retry queue\n", &config[end..]].concat());
+            }
+            _ => {}
+        }
+    }
+    None
+}
+
+/// The setting is only for this LUN, so the host's other LUNs keep their settings.
 fn queueing(host: &Host, wwid: &str) -> Result<Gap> {
     let found = "multipath does not queue I/O for this LUN";
     let reconfigure = Action::run(&["multipathd", "reconfigure"]);
     let drop_ins = host.files_in(DROP_INS).into_iter().filter(|file| file.extension().is_some_and(|end| end == "conf"));
-    let files = [host.path("etc/multipath.conf")].into_iter().chain(drop_ins);
-    let setting = files.filter_map(|file| Some((own_retry_setting(&host.text(&file), wwid)?.to_owned(), file))).next_back();
+    let files = Vec::from_iter([host.path("etc/multipath.conf")].into_iter().chain(drop_ins));
+    let setting = files.iter().filter_map(|file| Some((own_retry_setting(&host.text(file), wwid)?.to_owned(), file))).next_back();
     Ok(match setting {
         Some((value, _)) if value == "queue" => Gap::new("multipath", found, WITHOUT_QUEUEING, vec![reconfigure]),
         Some((value, file)) => {
             let found = format!("{} sets no_path_retry {value} for this LUN", file.display());
             Gap::conflict("multipath", found, WITHOUT_QUEUEING, "change it to 'queue', then run: multipathd reconfigure")
         }
-        None => {
-            let path = host.path(DROP_INS).join(format!("luna-{}.conf", wwid.replace('/', "_")));
-            let before = action::read(&path)?;
-            let entry = format!("multipaths {{\n    multipath {{\n        wwid \"{wwid}\"\n        no_path_retry queue\n    }}\n}}\n");
-            let after = [&before[..], b"# Added by luna setup.\n", entry.as_bytes()].concat();
-            Gap::new("multipath", found, WITHOUT_QUEUEING, vec![Action::Write { path, before, after }, reconfigure])
-        }
+        None => Gap::new("multipath", found, WITHOUT_QUEUEING, vec![new_retry_setting(host, &files, wwid)?, reconfigure]),
     })
 }
 
-/// One LUN may be listed under two names, and two logins may share a portal.
-fn distinct(gaps: impl IntoIterator<Item = Gap>) -> Vec<Gap> {
-    let mut distinct = Vec::new();
-    for gap in gaps {
-        if !distinct.contains(&gap) {
-            distinct.push(gap);
+fn new_retry_setting(host: &Host, files: &[PathBuf], wwid: &str) -> Result<Action> {
+    for path in files {
+        let before = action::read(path)?;
+        if let Some(after) = with_queueing(&before, wwid) {
+            return Ok(Action::Write { path: path.clone(), before, after });
         }
     }
-    distinct
+    let path = host.path(DROP_INS).join(format!("luna-{}.conf", wwid.replace('/', "_")));
+    let before = action::read(&path)?;
+    let entry = format!("multipaths {{\n    multipath {{\n        wwid \"{wwid}\"\n        no_path_retry queue\n    }}\n}}\n");
+    let after = [&before[..], b"# Added by luna setup.\n", entry.as_bytes()].concat();
+    Ok(Action::Write { path, before, after })
 }
 
 pub(crate) fn multipath(host: &Host, goal: &Goal) -> Result<Vec<Gap>> {
@@ -88,34 +110,6 @@ fn multipath_of(host: &Host, lun: &Path) -> Result<Option<Gap>> {
     let rdev = lun.metadata()?.rdev();
     let gives_up = luna_lun::path_state::fails_without_paths((rustix::fs::major(rdev), rustix::fs::minor(rdev)));
     (gives_up || multipathd::gives_up_at(lun)).then(|| queueing(host, wwid)).transpose()
-}
-
-/// Changes only the portals that are in use, because a login to an unreachable one would delay each boot.
-fn session_login(host: &Host, session: &str) -> Option<Gap> {
-    let target = host.text(format!("sys/class/iscsi_session/{session}/targetname"));
-    let connection = format!("sys/class/iscsi_connection/{}:0", session.replace("session", "connection"));
-    let address = host.text(format!("{connection}/persistent_address"));
-    let address = if address.contains(':') { format!("[{address}]") } else { address };
-    let portal = format!("{address}:{}", host.text(format!("{connection}/persistent_port")));
-    let node = ["iscsiadm", "--mode", "node", "--targetname", &target, "--portal", &portal];
-    let is_manual = host.ask(&node)?.lines().any(|line| line == "node.startup = manual");
-    let update = [&node[..], &["--op", "update", "--name", "node.startup", "--value", "automatic"]].concat();
-    let found = format!("this host does not log in to {portal} at boot");
-    is_manual.then(|| Gap::new("iscsi-login", found, WITHOUT_LOGIN, vec![Action::run(&update)]))
-}
-
-pub(crate) fn iscsi_logins(host: &Host, goal: &Goal) -> Vec<Gap> {
-    let paths = Vec::from_iter(goal.luns().into_iter().filter_map(|lun| device::sysfs_dirs(lun).ok()).flat_map(|(_, paths)| paths));
-    let sessions = Vec::from_iter(paths.iter().filter_map(|path| match transport(path)? {
-        Transport::Iscsi(session) => Some(session),
-        Transport::FibreChannel(_) => None,
-    }));
-    let mut gaps = distinct(sessions.iter().filter_map(|session| session_login(host, session)));
-    if !sessions.is_empty() {
-        let unit = if host.has("lib/systemd/system/open-iscsi.service") { "open-iscsi.service" } else { "iscsi.service" };
-        gaps.extend(systemd::service(host, unit, Needed::AtBoot, WITHOUT_LOGIN).map(|gap| Gap { check: "iscsi-login", ..gap }));
-    }
-    gaps
 }
 
 /// mount(8) resolves a tag through the links of udev, which never learns that another host has written to the LUN.
@@ -136,6 +130,18 @@ mod tests {
     use luna_client::temporary::Scratch;
 
     #[test]
+    fn each_lun_with_several_paths_needs_a_map() {
+        let scratch = Scratch::create().unwrap();
+        let host = Host { root: scratch.path().into() };
+        for (disk, wwid) in [("sda", "1"), ("sdb", "2"), ("sdc", "1"), ("sdd", "3"), ("sde", "3"), ("sdf", ""), ("sdg", "")] {
+            std::fs::create_dir_all(host.path(format!("sys/block/{disk}/device"))).unwrap();
+            std::fs::write(host.path(format!("sys/block/{disk}/device/wwid")), wwid).unwrap();
+        }
+        let devices = ["mapper/36001", "sda", "sdb", "sdc", "sdd", "sde", "sdf", "sdg"].map(|name| Path::new("/dev").join(name));
+        assert_eq!(unmapped(&host, &devices), [Path::new("/dev/sda"), Path::new("/dev/sdd")]);
+    }
+
+    #[test]
     fn only_a_setting_for_this_lun_is_a_conflict() {
         let scratch = Scratch::create().unwrap();
         let host = Host { root: scratch.path().into() };
@@ -149,6 +155,10 @@ mod tests {
         for config in ["", "overrides {\n no_path_retry fail\n}", &own.replace("36001", "360012"), &own.replace("\tno_", "#no_")] {
             assert!(matches!(gap_with(config).actions(), [Action::Write { .. }, Action::Run(_)]), "{config}");
         }
+        let alias = "blacklist_exceptions {\n wwid 36001\n}\nmultipaths {\n multipath {\n  wwid 36001 # ours\n  alias vms\n }\n}";
+        gap_with(alias).actions()[0].apply().unwrap();
+        assert_eq!(host.text("etc/multipath.conf"), alias.replace("  alias", "  no_path_retry queue\n  alias"));
+        assert!(!host.has(DROP_INS));
         gap_with("").actions()[0].apply().unwrap();
         assert!(matches!(gap_with("").actions(), [Action::Run(_)]), "a run that was killed after the edit only reloads");
     }

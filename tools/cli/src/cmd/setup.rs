@@ -8,7 +8,8 @@ use luna_client::escape::escaped;
 use luna_client::luns::find;
 use luna_client::manual::page;
 use luna_client::{daemon, mounts, paste};
-use luna_control::state::{HostState, MemberState};
+use luna_control::resume::{BOOT_FIXED_KERNEL, ResumeMode, has_resend_fixes};
+use luna_control::state::{HostState, Link, MemberState};
 use luna_health::doctor::{Finding, State, examine_san_lun, line};
 use luna_setup::{Action, Gap, Goal, Host, Mounted, Plan, Remedy};
 use serde::Serialize;
@@ -26,14 +27,18 @@ const HELP: &str = "Run this on every host. It shows each change, asks, makes th
 covers multipath and the iSCSI login for the volume's LUNs, firewalld or ufw, /etc/fstab, the mount, Luna's services, and libvirt or Proxmox VE.
 
 It is safe while VMs run, and can be repeated. It never formats or unmounts, and reports a conflict instead of replacing a value that \
-somebody has set. The former content of each edited FILE stays in FILE.before-luna.N. docs/first-cluster.md says how to undo a setup.
+somebody has set. The former content of each edited FILE stays in FILE.before-luna.N, and 'journalctl -t luna-setup' lists the changes. \
+docs/first-cluster.md says how to undo a setup.
+
+The line in /etc/fstab gets resume=auto, with which VMs survive a crash of Luna's daemon on a recent kernel. To decline that, give \
+-o noresume, which stays in the line.
 
 The exit status is 1 if a change has failed or was declined, if there is a conflict, or if the check finds the host's configuration 'bad'.
 
 Examples:
   luna setup LABEL=vms /srv/vms
   luna setup LABEL=vms /srv/vms --dry-run
-  luna setup nbd://storage/vms /srv/vms -o resume=auto --yes --json";
+  luna setup nbd://storage/vms /srv/vms -o noresume --yes --json";
 
 /// Arguments of `luna setup`.
 #[derive(Debug, clap::Args)]
@@ -69,6 +74,9 @@ struct Outcome {
     conflicts: Vec<Gap>,
     findings: Vec<Finding>,
     todo: Vec<String>,
+    kernel_can_resume: bool,
+    #[serde(skip)]
+    options: Vec<String>,
 }
 
 /// A name of the volume that holds after a reboot, and that mount(8) and systemd read alike.
@@ -120,10 +128,15 @@ fn running_mount(dir: &Path, id: &[u8; 16]) -> Result<Option<(Mounted, Settings)
 
 fn plan(args: &SetupArgs, dir: &Path) -> Result<Plan> {
     let host = Host::this();
-    let devices = find::candidates(&args.lun)?;
-    if luna_setup::lacks_map(&host, &devices) {
-        let todo = vec!["The rest of the host can be examined only when that map exists.".to_owned()];
-        return Ok(Plan { gaps: vec![luna_setup::missing_map(&host, &devices[0])], todo });
+    // multipath cannot take the paths of a LUN that is in use.
+    let devices = if mounts::at(dir)?.is_some() { Vec::new() } else { find::candidates(&args.lun)? };
+    let gaps = Vec::from_iter(luna_setup::unmapped(&host, &devices).iter().map(|path| luna_setup::missing_map(&host, path)));
+    if !gaps.is_empty() {
+        return Ok(Plan {
+            gaps,
+            todo: vec!["The rest of the host can be examined only when each LUN has its map.".to_owned()],
+            ..Plan::default()
+        });
     }
     let lun = find::lun(&args.lun)?;
     let lun = if lun.contains("://") { lun } else { mounts::absolute(Path::new(&lun))?.display().to_string() };
@@ -183,11 +196,11 @@ fn plan_after(applied: &[Gap], args: &SetupArgs, dir: &Path) -> Result<Plan> {
 }
 
 fn close_gaps(args: &SetupArgs, dir: &Path) -> Result<Outcome> {
-    let mut outcome = Outcome::default();
+    let mut outcome = Outcome { kernel_can_resume: has_resend_fixes(&luna_sys::kernel::release()), ..Outcome::default() };
     for _ in 0..MAX_ROUNDS {
-        let Plan { gaps, todo } = plan_after(&outcome.changes, args, dir)?;
+        let Plan { gaps, todo, options } = plan_after(&outcome.changes, args, dir)?;
         let (conflicts, changes): (Vec<Gap>, Vec<Gap>) = gaps.into_iter().partition(|gap| gap.actions().is_empty());
-        outcome = Outcome { conflicts, todo, ..outcome };
+        outcome = Outcome { conflicts, todo, options, ..outcome };
         let text: String = changes.iter().map(describe).collect();
         if args.json {
             eprint!("{text}")
@@ -199,7 +212,7 @@ fn close_gaps(args: &SetupArgs, dir: &Path) -> Result<Outcome> {
             return Ok(outcome);
         }
         confirm(args)?;
-        let applied = changes.iter().flat_map(Gap::actions).try_for_each(Action::apply);
+        let applied = changes.iter().flat_map(Gap::actions).try_for_each(Action::apply_and_log);
         applied.map_err(|error| anyhow::anyhow!("{error:#}; correct that, and run luna setup again to continue"))?;
         outcome.changed = true;
     }
@@ -213,6 +226,19 @@ fn remaining_findings(dir: &Path, patience: Duration) -> Result<Vec<Finding>> {
         findings.retain(|finding| finding.state != State::Ok);
         if Instant::now() >= deadline || !findings.iter().any(|finding| ["network", "state"].contains(&finding.check)) {
             return Ok(findings);
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+}
+
+/// The other hosts and their mount points. Each tells its own within seconds of connecting, unless it runs an earlier release.
+fn other_mount_points(dir: &Path) -> Result<Vec<(String, String)>> {
+    let deadline = Instant::now() + SETTLING_TIME;
+    loop {
+        let status = daemon::status(dir)?.fields;
+        let others = Vec::from_iter(status.members.into_iter().filter(|host| host.link == Link::Tcp));
+        if Instant::now() >= deadline || others.iter().all(|host| host.version.is_some()) {
+            return Ok(others.into_iter().filter_map(|host| Some((host.name, host.dir?))).collect());
         }
         std::thread::sleep(POLL_INTERVAL);
     }
@@ -232,13 +258,30 @@ fn next_steps(dir: &Path) -> Result<Vec<String>> {
     Ok(steps)
 }
 
-fn print(outcome: &Outcome, args: &SetupArgs) {
+/// One line on whether the VMs of this host would survive a crash of the daemon.
+fn resume_line(outcome: &Outcome, dir: &Path) -> String {
+    let kernel = luna_sys::kernel::release();
+    let mode = outcome.options.iter().rev().find_map(|option| ResumeMode::of_option(option));
+    let running = daemon::status(dir).ok().and_then(|status| status.fields.resume);
+    let is_wanted = mode.map_or(running.is_some(), |mode| mode != ResumeMode::Off);
+    let stops = "a crash of Luna's daemon stops the VMs";
+    match running.map(|resume| resume.obstacle) {
+        Some(None) => format!("Linux {kernel} can resume, so VMs survive a crash of Luna's daemon."),
+        _ if !outcome.kernel_can_resume => format!("Linux {kernel} cannot resume safely, so {stops}; to change that, {BOOT_FIXED_KERNEL}."),
+        Some(Some(obstacle)) => format!("Linux {kernel} can resume, but {stops} for now: {obstacle}."),
+        None if is_wanted => format!("Linux {kernel} can resume, so VMs will survive a crash of Luna's daemon."),
+        None => format!("Linux {kernel} can resume, but without the mount option resume=auto, {stops}."),
+    }
+}
+
+fn print(outcome: &Outcome, args: &SetupArgs, dir: &Path) {
     outcome.conflicts.iter().for_each(|conflict| print!("{}", describe(conflict)));
     match outcome.changes.len() {
         0 => println!("Nothing to change."),
         _ if args.dry_run => println!("This was a dry run; nothing was changed."),
         count => println!("Made {count} change{}.", if count == 1 { "" } else { "s" }),
     }
+    println!("{}", resume_line(outcome, dir));
     if !outcome.findings.is_empty() || !outcome.todo.is_empty() {
         println!("\nLeft to do:");
         outcome.findings.iter().map(line).chain(outcome.todo.iter().cloned()).for_each(|text| println!("  {text}"));
@@ -258,12 +301,13 @@ pub fn run(args: &SetupArgs) -> Result<()> {
         // Only now, because the daemon of the mount must not inherit this.
         luna_client::looking::begin();
         outcome.findings = remaining_findings(&dir, if outcome.changed { SETTLING_TIME } else { Duration::ZERO })?;
+        outcome.conflicts.extend(luna_setup::different_mount_point(&Host::this(), &dir, &other_mount_points(&dir)?));
         outcome.todo.extend(next_steps(&dir)?);
     }
     if args.json {
         println!("{}", serde_json::to_string_pretty(&outcome)?);
     } else {
-        print(&outcome, args);
+        print(&outcome, args, &dir);
     }
     // A late backup, for example, is no fault of this host's configuration.
     let has_fault = outcome.findings.iter().any(|finding| finding.state == State::Bad && finding.check != "state");

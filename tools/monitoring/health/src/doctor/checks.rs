@@ -93,6 +93,14 @@ pub const CHECKS: &[Check] = &[
         run: host::dead_mounts,
     },
     Check {
+        name: "not-mounted",
+        group: Group::Host,
+        finding: "a volume that fstab mounts at boot is not mounted",
+        impact: "its VMs cannot run here, and libvirt may be waiting for it",
+        details: "",
+        run: mount_points::absent_volumes,
+    },
+    Check {
         name: "held-volumes",
         group: Group::Host,
         finding: "a bind mount, a container or a process still holds an unmounted volume",
@@ -357,8 +365,9 @@ pub const CHECKS: &[Check] = &[
     Check {
         name: "setup",
         group: Group::Mount,
-        finding: "no iSCSI login at boot, udev has not seen the label, or libvirt's `shared_filesystems` lacks the volume",
-        impact: "the next mount or migration fails; `luna setup` repairs that",
+        finding: "a discovery would turn off the iSCSI login, udev has not seen the label, libvirt's `shared_filesystems` lacks the volume, \
+            or the directory below the mount is writable",
+        impact: "the next mount or migration fails, or images end up on the local disk; `luna setup` repairs that",
         details: "",
         run: boot::drift,
     },
