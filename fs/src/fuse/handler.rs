@@ -588,6 +588,9 @@ impl Filesystem for FuseHandler {
         if name == luna_format::attribute::VOLUME.as_bytes() {
             return reply_xattr(Ok(format!("{:032x}", u128::from_be_bytes(self.fs.volume.id)).into_bytes()), size, reply);
         }
+        if name == luna_format::attribute::FILES_WITH_LOST_WRITES.as_bytes() && ino == self.root && caller == 0 {
+            return request.run_long(ino, |fs| fs.describe_lost_writes(), move |got| reply_xattr(got, size, reply));
+        }
         if name == QUOTA {
             return request.run_long(ino, move |fs| fs.describe_quota(ino), move |got| reply_xattr(got, size, reply));
         }
@@ -609,6 +612,11 @@ impl Filesystem for FuseHandler {
         let name = name.as_bytes().to_vec();
         if is_acl_name(&name) {
             return request.run_acl_change(req, ino, name, None, reply);
+        }
+        if name == luna_format::attribute::LOST_WRITES.as_bytes() {
+            let fs = Arc::clone(&self.fs);
+            let pending = fs.io.losses.mark_request(ino);
+            return request.run_empty(request.checked([ino], move |tx| fs.unmark(tx, ino, pending)), reply);
         }
         request.run_empty(request.checked([ino], move |tx| xattr::remove(tx, ino, &name)), reply);
     }

@@ -39,6 +39,8 @@ const MAX_UNDONE_HOLES: usize = 1 << 16;
 /// With fewer free blocks, a hole is punched only after its partial blocks have been copied, so that a lack of space changes nothing.
 const MIN_FREE_BLOCKS_TO_DEFER: u64 = 4096;
 
+const MAX_ZEROED_BLOCKS_PER_WRITE: u64 = 256;
+
 /// Receives the parts of blocks that the caller must zero after it has released its locks.
 type DeferredParts = RefCell<Vec<Range<u64>>>;
 
@@ -78,10 +80,13 @@ impl FileIo {
         len: u64,
         wait: Wait,
     ) -> Result<Option<()>, FsError> {
+        file.check_no_lost_writes()?;
         let parts = DeferredParts::default();
         let may_defer = wait == Wait::Yes && file.how.direct && (offset | len).is_multiple_of(SECTOR);
         let done = self.change_blocks(ticket, &file.inode, mode, (offset, len), may_defer.then_some(&parts), wait)?;
         self.zero_deferred_parts(&file.inode, &parts.take())?;
+        // The change has written the buffer first, which may have failed.
+        file.check_no_lost_writes()?;
         // Guests use fallocate(2) to write zeroes, so it needs the same durability as their writes.
         done.and(self.awaited_for_guest(&file.inode)).map_or(Ok(()), |seq| self.volume.sync_records_to(seq))?;
         Ok(done)
@@ -312,13 +317,43 @@ impl FileIo {
         };
         let is_zeroed = match (from < to, keeps_space) {
             (false, _) => true,
-            (true, false) => run(extent::punch)?,
+            (true, false) => match run(extent::punch) {
+                Err(FsError::NoSpace) => self.zero_in_place(inode, access, from..to).map(|()| true)?,
+                punched => punched?,
+            },
             (true, true) => run(extent::blank)? && run(extent::blank_inherited)?,
         };
         if !is_zeroed {
             return Ok(None);
         }
         self.update_times(inode, access, 0, wait)
+    }
+
+    /// Stands in for a hole that cannot be recorded, because the volume has no block left to split a leaf. The blocks stay allocated.
+    /// Fails if some of them are shared, since only new metadata could hide those.
+    fn zero_in_place(&self, inode: &OpenInode, access: &InodeAccess, blocks: Range<u64>) -> Result<(), FsError> {
+        let mut at = blocks.start;
+        while at < blocks.end {
+            let runs = self.map_from(inode, access, at)?.runs();
+            at = runs.last().map_or(blocks.end, |run| run.logical + run.len);
+            for run in runs.iter().filter_map(|run| clip(run, blocks.start, blocks.end)) {
+                match run.kind {
+                    RunKind::Written(start) => self.overwrite_with_zeroes(inode.ino, start..start + run.len)?,
+                    kind if kind.data().is_some() => return Err(FsError::NoSpace),
+                    _ => {}
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Unlike the LUN's own command for that, this fails on a full LUN instead of waiting with the locks of the file.
+    fn overwrite_with_zeroes(&self, ino: Ino, addresses: Range<u64>) -> Result<(), FsError> {
+        for start in addresses.clone().step_by(MAX_ZEROED_BLOCKS_PER_WRITE as usize) {
+            let zeroes = AlignedBuf::new(((addresses.end - start).min(MAX_ZEROED_BLOCKS_PER_WRITE) * BLOCK_U64) as usize);
+            self.write_at(ino, start * BLOCK_U64, zeroes.bytes(), luna_lun::Durability::Plain)?;
+        }
+        Ok(())
     }
 
     /// Whether a few copy-on-writes will find space. Only the transaction that allocates them could tell that for a quota.

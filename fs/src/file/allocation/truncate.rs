@@ -14,14 +14,16 @@ use crate::metadata::change_time::stamp;
 use crate::metadata::lock_names;
 use crate::metadata::transaction::{Effect, Tx};
 use crate::metadata::version::Version;
-use crate::metadata::{extent, inode};
+use crate::metadata::{extent, inode, xattr};
 use crate::volume::{LOCK_BACKOFF_TIMEOUT, Needs, Wait};
 use luna_dlm::{Hold, Mode, Name};
 use luna_format::BLOCK_U64;
+use luna_format::attribute::LOST_WRITES;
 use luna_format::inode::{FLAG_PREALLOCATED, Layout, MAX_SIZE};
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 /// The arguments and progress of a truncation.
 struct NewSize {
@@ -30,6 +32,16 @@ struct NewSize {
     kill_priv: bool,
     /// The size is set, but the LUN had no space to free the blocks beyond it. Another host may have written there since.
     is_set: Cell<bool>,
+}
+
+/// A truncation succeeds even if the deadlist has no room for the blocks that a snapshot shares. They are hidden already, and each last close
+/// tries again to give them up.
+fn leave_if_no_space(inode: &OpenInode, has_freed: Result<bool, FsError>) -> Result<bool, FsError> {
+    if matches!(has_freed, Err(FsError::NoSpace)) {
+        inode.allocated_ahead.store(true, Ordering::Release);
+        return Ok(true);
+    }
+    has_freed
 }
 
 impl FileIo {
@@ -163,7 +175,7 @@ impl FileIo {
     fn truncate_exclusive(&self, inode: &Arc<OpenInode>, access: &InodeAccess, new: &NewSize, wait: Wait) -> Result<Option<()>, FsError> {
         let NewSize { size, kill_priv, .. } = *new;
         if new.is_set.get() {
-            return Ok(self.free_rest(inode, access, wait)?.then_some(()));
+            return Ok(leave_if_no_space(inode, self.free_rest(inode, access, wait))?.then_some(()));
         }
         if size > MAX_SIZE {
             return Err(FsError::TooBig);
@@ -187,8 +199,11 @@ impl FileIo {
             return Ok(None);
         }
         new.is_set.set(true);
+        if size == 0 {
+            self.losses.forget(inode.ino);
+        }
         if size <= old.size && !old.is_inline {
-            if !self.free_past_end(inode, access, wait)? {
+            if !leave_if_no_space(inode, self.free_past_end(inode, access, wait))? {
                 return Ok(None);
             }
             inode.ahead.note_truncation(size.div_ceil(BLOCK_U64));
@@ -280,6 +295,9 @@ impl FileIo {
                 inode::update(tx, ino, |i| i.inline_len = size as u32)?;
             }
             Privileges::of(tx, ino, &i)?.lost_to_writer(kill_priv).remove(tx, ino)?;
+            if size == 0 {
+                xattr::remove_if_present(tx, ino, LOST_WRITES.as_bytes())?;
+            }
             let now = tx.now_ns;
             inode::update(tx, ino, |i| {
                 i.flags &= if size <= i.size { !FLAG_PREALLOCATED } else { !0 };

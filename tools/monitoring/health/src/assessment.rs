@@ -161,7 +161,8 @@ pub fn judged_with(dir: &Path, status: &Reply<Status>, readings: &Readings) -> (
 
 /// The problems that the daemon knows nothing of.
 pub(crate) fn problems_in(readings: &Readings, dir: &Path, status: &Status) -> Vec<Problem> {
-    let mut problems = boot::lacking_logins(dir, status);
+    let mut problems = readings.lost_writes.problems(dir);
+    problems.extend(boot::lacking_logins(dir, status));
     problems.extend(readings.ha.problems(dir));
     problems.extend(readings.protection.problems(dir));
     problems.extend(replication::problems::find(&readings.replication));

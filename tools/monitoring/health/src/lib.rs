@@ -11,6 +11,7 @@ pub mod boot;
 pub mod doctor;
 pub mod ha;
 pub mod kinds;
+pub mod lost_writes;
 pub mod metrics;
 pub mod protection;
 pub mod replication;
