@@ -77,8 +77,8 @@ pub struct Limits {
 #[derive(Debug)]
 struct Sighting {
     heartbeat_ms: u64,
-    /// When the service first saw that it had been evicted.
-    evicted_ms: Option<u64>,
+    /// The age of that heartbeat when the service last saw the host as a member.
+    silent_ms: u64,
 }
 
 #[derive(Debug)]
@@ -107,13 +107,9 @@ impl Scheduler {
         self.now_ms = monotonic_ms;
         self.joined_ms.get_or_insert(monotonic_ms);
         self.limits = limits;
-        for sighting in self.sightings.values_mut() {
-            sighting.evicted_ms.get_or_insert(monotonic_ms);
-        }
         for peer in peers {
             if let Some(silent_ms) = peer.silent_ms {
-                self.sightings
-                    .insert(peer.name.clone(), Sighting { heartbeat_ms: monotonic_ms.saturating_sub(silent_ms), evicted_ms: None });
+                self.sightings.insert(peer.name.clone(), Sighting { heartbeat_ms: monotonic_ms.saturating_sub(silent_ms), silent_ms });
             }
         }
         let is_justified = has_work && Rule::IgnoreBystander.applies();
@@ -136,12 +132,13 @@ impl Scheduler {
     /// For how long after its last heartbeat a host that can resume keeps its VMs.
     ///
     /// This only spares them a restart. Safety does not depend on it: a host that resumes later finds their images used, and its
-    /// entries gone. So only a host whose daemon has crashed, and which is thus known to be alive, gets more time than any other.
+    /// entries gone. So a host that was seen to be merely silent gets no more time than any other. A service that was busy at the
+    /// eviction cannot tell, and assumes a crash of the daemon.
     fn resume_grace_ms(&self, sighting: &Sighting) -> u64 {
         let rejoin_ms = self.limits.fencing_ms + REJOIN_MS;
-        let has_crashed = sighting.evicted_ms.is_some_and(|evicted_ms| evicted_ms - sighting.heartbeat_ms < MAX_CRASH_NOTICE_MS);
+        let may_have_crashed = sighting.silent_ms < MAX_CRASH_NOTICE_MS;
         match self.limits.quick_restart_ms {
-            Some(patience_ms) if !has_crashed && Rule::NoGraceForSilence.applies() => rejoin_ms.min(patience_ms),
+            Some(patience_ms) if !may_have_crashed && Rule::NoGraceForSilence.applies() => rejoin_ms.min(patience_ms),
             _ => rejoin_ms,
         }
     }

@@ -38,14 +38,18 @@ fn a_dead_host_that_could_resume_loses_its_vms_as_soon_as_any_other() {
 }
 
 fn a_crashed_daemon_gets_the_time_to_rejoin() {
-    let mut world = with_defaults();
-    world.isolate(0);
-    world.pass(1);
-    world.evict(0);
-    world.pass(29);
-    world.connect(0);
-    world.pass(10);
-    assert_eq!((world.runner(0), world.vms[0].attempts), (Some(0), 1));
+    // A round of the other host's service can wait for a lock of the daemon until that is fenced.
+    for blocked_s in [0, 16] {
+        let mut world = with_defaults();
+        world.isolate(0);
+        world.pass(1);
+        world.evict(0);
+        (0..blocked_s).for_each(|_| world.tick());
+        world.pass(29 - blocked_s);
+        world.connect(0);
+        world.pass(10);
+        assert_eq!((world.runner(0), world.vms[0].attempts), (Some(0), 1), "with a service that was blocked for {blocked_s} s");
+    }
 }
 
 /// Lets host 0 return after each step that host 1 takes. `check` sees every state from then on.
