@@ -114,6 +114,14 @@ impl Fs {
         }
     }
 
+    /// At the first open: spares a file that was repaired in the meantime the error of its earlier content.
+    pub(super) fn settle_repaired_loss(&self, tx: &mut Tx<'_>, ino: Ino) -> Step<()> {
+        if self.io.losses.was_marked(ino) && !has_mark(tx, ino)? {
+            self.io.losses.settle(ino);
+        }
+        Ok(())
+    }
+
     /// removexattr(2) of [`LOST_WRITES`]. It also ends a request whose mark could not be stored yet.
     pub(crate) fn unmark(&self, tx: &mut Tx<'_>, ino: Ino, request: Option<MarkRequest>) -> Step<()> {
         let Some(request) = request else { return xattr::remove(tx, ino, LOST_WRITES.as_bytes()) };

@@ -120,6 +120,7 @@ impl Fs {
                 }
                 inode.generation.store(i.generation, Ordering::Release);
                 self.io.losses.forget_earlier(inode.ino, i.generation);
+                self.settle_repaired_loss(tx, inode.ino)?;
                 inode.is_snapshot.store(i.flags & FLAG_SNAPSHOT != 0, Ordering::Release);
                 inode.is_unnamed.store(false, Ordering::Release);
                 inode.must_sweep.fetch_or(i.flags & FLAG_SWEEP != 0, Ordering::AcqRel);

@@ -301,6 +301,23 @@ fn an_import_fails_if_the_lun_rejects_a_block() -> Result {
     cluster.finish()
 }
 
+/// Otherwise the first flush of a VM would fail on an image that is whole again.
+#[test]
+fn a_repaired_file_gives_no_error_any_more() -> Result {
+    let (device, cluster) = mounted("write-repair")?;
+    let [damaged, repaired] = ["damaged", "repaired"].map(|name| cluster.path(0, name));
+    device.fail(Victims::Tagged, libc::ENODATA);
+    for path in [&damaged, &repaired] {
+        fs::write(path, tag(b'a').repeat(1024))?;
+        wait_until("the file is marked", TIMEOUT, || rustix::fs::getxattr(path, "user.luna.lost_writes", &mut [0; 8][..]).is_ok())?;
+    }
+    device.repair();
+    rustix::fs::removexattr(&repaired, "user.luna.lost_writes")?;
+    ensure!(File::open(&damaged)?.sync_all().is_err(), "no fsync reports the loss");
+    File::open(&repaired)?.sync_all().context("the repaired file")?;
+    cluster.finish()
+}
+
 /// The writer has exited before the loss, so only the status can tell.
 #[test]
 fn a_file_with_lost_writes_is_named_until_somebody_has_dealt_with_it() -> Result {

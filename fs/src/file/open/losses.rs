@@ -23,6 +23,9 @@ struct Loss {
     reported: u64,
     /// Whether the last error was a lack of space.
     no_space: bool,
+    /// The file got a mark for its last loss. If that is gone, somebody has dealt with the loss, perhaps on another host.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    was_marked: bool,
 }
 
 #[derive(Clone, Default, serde::Deserialize, serde::Serialize)]
@@ -104,6 +107,7 @@ impl Losses {
         loss.generation = generation;
         loss.last = last;
         loss.no_space = e.errno() == libc::ENOSPC;
+        loss.was_marked = false;
     }
 
     /// Asks for the file to be marked on the volume.
@@ -125,9 +129,22 @@ impl Losses {
 
     /// The file has its mark, or needs none any more. A later request stays.
     pub(crate) fn end_request(&self, ino: Ino, request: MarkRequest) {
-        let unmarked = &mut self.0.lock().unmarked;
-        if unmarked.get(&ino) == Some(&request) {
-            unmarked.remove(&ino);
+        let mut files = self.0.lock();
+        if files.unmarked.get(&ino) == Some(&request) {
+            files.unmarked.remove(&ino);
+            files.lost.entry(ino).and_modify(|loss| loss.was_marked = loss.last <= request.losses_so_far);
+        }
+    }
+
+    /// Whether the file got a mark for a loss that this host still remembers.
+    pub(crate) fn was_marked(&self, ino: Ino) -> bool {
+        self.0.lock().lost.get(&ino).is_some_and(|loss| loss.was_marked)
+    }
+
+    /// The file has no mark any more, so new handles need not learn of the loss for which it got one.
+    pub(crate) fn settle(&self, ino: Ino) {
+        if let Some(loss) = self.0.lock().lost.get_mut(&ino).filter(|loss| loss.was_marked) {
+            loss.reported = loss.last;
         }
     }
 

@@ -43,7 +43,9 @@ pub(super) const LOST_WRITES: Explanation = Explanation {
         it on every host until it is deleted, truncated to 0 bytes or unmarked.",
     steps: &[
         "Keep the source of the copy, and check the array for failing disks.",
-        "Copy or import the file again, or delete it.",
+        "Copy or import the file again, or delete it. `cp`, `mv` and `qemu-img convert` do not wait for their last writes, so only \
+         `sync FILE` confirms a copy. `luna import` and `qemu-img convert -t none` need no such step.",
+        "Do not use the snapshots, clones or backups that were made of the incomplete file. They have no mark.",
         "If you have repaired the file or want to keep it as it is, remove the mark with `setfattr -x user.luna.lost_writes FILE`.",
     ],
     pages: &["reference/semantics.md"],
