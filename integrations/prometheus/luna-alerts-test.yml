@@ -39,6 +39,8 @@ tests:
     input_series:
       - {series: 'luna_health{instance="a", volume="vms"}', values: '3x30'}
       - {series: 'luna_health{instance="b", volume="vms"}', values: '0x9 _x20'}
+      - {series: 'luna_health{instance="late", volume="UUID=1"}', values: '3x2 _x28'}
+      - {series: 'luna_health{instance="late", volume="vms"}', values: '_x3 0x27'}
     alert_rule_test:
       - eval_time: 10m
         alertname: LunaStopped

@@ -9,8 +9,8 @@ groups:
           summary: "{{ $labels.instance }} has stopped using the volume {{ $labels.volume }}"
           description: "VMs on this host that use the volume get I/O errors, or the volume is not mounted. Run 'luna status' on the host for the recommended action."
       - alert: LunaNoMetrics
-        # Fires for one day. Silence it after a planned unmount.
-        expr: last_over_time(luna_health[1d]) unless luna_health
+        # Fires for one day. Silence it after a planned unmount. Without a daemon, a volume has another name and is only ever stopped.
+        expr: min_over_time(luna_health[1d]) < 3 unless luna_health
         for: 5m
         labels: {severity: critical}
         annotations:
