@@ -28,7 +28,8 @@ install -D integrations/systemd-generator.sh "$lib/systemd/system-generators/lun
 # The profiles open the default ports. ufw looks for them only in /etc. A file in firewalld's own directory would make dpkg reload it, which
 # drops its runtime rules.
 if [ -d integrations/firewall ]; then
-    install -D -m 644 integrations/firewall/luna.xml "$root/etc/firewalld/services/luna.xml"
+    service=$root/etc/firewalld/services/luna.xml
+    [ -e "$service" ] || install -D -m 644 integrations/firewall/luna.xml "$service"
     install -D -m 644 integrations/firewall/luna.ufw "$root/etc/ufw/applications.d/luna"
 fi
 

@@ -66,7 +66,7 @@ status=0
 timeout 60 mount '/srv/vm disks' || status=$?
 [ $status = 32 ]
 systemctl stop 'luna-wait@srv-gone\x2dlun.service'
-luna status /srv/gone-lun | grep 'nothing is trying to mount it'
+luna status /srv/gone-lun | grep 'otherwise run: mount /srv/gone-lun'
 for unit; do [ "$(systemctl is-active "$unit")" = inactive ]; done
 
 systemd-run luna serve /shared/nbd.lun --listen 127.0.0.1:10809 --export vms

@@ -46,7 +46,8 @@ grep -qx "Nothing to change." /shared/out
 # Another node has mistyped the directory.
 mkdir /srv/vm
 luna mount /shared/lun /srv/vm --name other
-soon fails "other mounts the volume on /srv/vm, but this host on /srv/vms" luna setup /shared/lun /srv/vms
+setup_says() { luna setup /shared/lun /srv/vms >/shared/out && grep -qF -- "$1" /shared/out; }
+soon setup_says "other mounts the volume on /srv/vm, but this host on /srv/vms"
 luna umount /srv/vm
 
 # A guest comes back from its backup, with its configuration.

@@ -121,7 +121,7 @@ fn await_commit(channel: &Channel) -> io::Result<()> {
 fn mount_first(channel: &Channel, mut options: MountOptions, more_luns: &[String]) -> Result<MountedHost> {
     let _ = REPORTS.set(Channel(channel.0.try_clone()?));
     options.report = |reason| REPORTS.get().into_iter().for_each(|channel| drop(channel.send(&Message::Waits(reason.to_owned()))));
-    options.more_luns = more_luns.iter().map(|lun| Ok(find::lun(lun)?.parse()?)).collect::<Result<_>>()?;
+    options.more_luns = more_luns.iter().map(|lun| find::further_lun(lun)).collect::<Result<_>>()?;
     let host = luna_node::mount(options)?;
     channel.send(&Message::Mounted { device: host.file_system().device().into(), lun: host.lun().to_string() })?;
     await_commit(channel)?;

@@ -14,6 +14,7 @@ use crate::mount_options::{self, Settings, UnknownOption};
 use anyhow::{Context, Result, anyhow, bail};
 use clap::Parser;
 use luna_client::{daemon, fstab, mounts};
+use luna_control::state::HostState;
 use rustix::mount::UnmountFlags;
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use std::ffi::{OsStr, OsString};
@@ -123,18 +124,21 @@ fn run_mount(MountCall { mut args, fake, sloppy, namespace }: MountCall) -> Resu
         return args.settings().map(drop);
     }
     namespace.as_deref().map(enter_namespace).transpose()?;
-    if is_mounted_by_lasting_name(&args) && !args.settings()?.remount {
+    if is_mounted_by_lasting_name(&args)? {
         return Ok(());
     }
     cmd::mount::run(args)
 }
 
 /// `mount -a` skips a line only if the mount table has its device under the name in `/dev/mapper`, and must not fail for the others.
-fn is_mounted_by_lasting_name(args: &MountArgs) -> bool {
+fn is_mounted_by_lasting_name(args: &MountArgs) -> Result<bool> {
     let device = Path::new(&args.lun);
     let lasting = luna_lun::multipathd::lasting_name(device);
-    let is_same = |mount: mounts::Mount| mount.is_luna() && Path::new(&mount.source) == lasting && !daemon::has_exited(&mount.dir);
-    lasting != device && mounts::at(&args.dir).ok().flatten().is_some_and(is_same)
+    let is_same = |mount: &mounts::Mount| lasting != device && mount.is_luna() && Path::new(&mount.source) == lasting;
+    let Some(mount) = mounts::at(&args.dir).ok().flatten().filter(is_same) else { return Ok(false) };
+    let wanted = args.settings()?;
+    let is_as_wanted = !wanted.remount && wanted.standalone == mount.is_standalone() && (mount.is_read_only || !wanted.read_only);
+    Ok(is_as_wanted && daemon::prompt_status(&mount.dir).is_ok_and(|status| status.state != HostState::Withdrawn))
 }
 
 /// mount(8) does not pass on `suid`, `dev`, `exec` and `symfollow`, because they are the kernel's defaults. This restores them.

@@ -94,7 +94,7 @@ impl<'a> Zone<'a> {
         let covers = |rule: &str| match (quoted(rule, " port port="), quoted(rule, " service name=")) {
             (Some(range), _) => ports.are_within(&ranges(range)),
             (None, Some(service)) => service == "luna" && ports.are_within(&[PORTS]),
-            (None, None) => true,
+            (None, None) => quoted(rule, " protocol value=").is_none_or(|protocol| protocol == "tcp") && !rule.contains(" icmp-type "),
         };
         self.allows(ports) || self.selective_rules().any(covers)
     }
@@ -256,6 +256,7 @@ mod tests {
             ("\n\ntrusted (active)\n  target: ACCEPT\n  sources: 192.0.2.0/24", Outcome::Listed),
             (&rich("reject"), Outcome::Changed),
             (&rich("service name=\"ssh\" accept"), Outcome::ListedAndBlocked),
+            (&rich("protocol value=\"icmp\" accept"), Outcome::ListedAndBlocked),
             (&rich("port port=\"7450-7469\" protocol=\"tcp\" accept"), Outcome::Open),
         ] {
             let listing = format!("public (default, active)\n  {lines}\n");

@@ -59,7 +59,8 @@ fn session_login(host: &Host, session: &str) -> Option<Gap> {
     let node = ["iscsiadm", "--mode", "node", "--targetname", &target, "--portal", &portal];
     let update = Action::run(&[&node[..], &["--op", "update", "--name", STARTUP, "--value", "automatic"]].concat());
     let records = records(host, &target, &address, &port);
-    let is_manual = |record: &String| record.lines().any(|line| value(line, STARTUP) == Some("manual"));
+    let has = |record: &str, key: &str, mode: &str| record.lines().any(|line| value(line, key) == Some(mode));
+    let is_manual = |record: &String| has(record, STARTUP, "manual") && !has(record, "node.conn[0].startup", "automatic");
     let is_for_session =
         |record: &&String| record.lines().filter_map(|line| value(line, "iface.iscsi_ifacename")).all(|own| own == interface);
     // The firmware and offloading adapters log in without a record.
@@ -187,6 +188,8 @@ mod tests {
         write(&host, "etc/iscsi/nodes/iqn.a/192.0.2.1,3260,1/default", "node.startup = automatic\nnode.conn[0].startup = manual");
         write(&host, "etc/iscsi/nodes/iqn.a/192.0.2.1,3260,1/spare", "iface.iscsi_ifacename = spare\nnode.startup = manual");
         assert_eq!(steps(), 0);
+        write(&host, "etc/iscsi/nodes/iqn.a/192.0.2.1,3260,1/default", "node.startup = manual\nnode.conn[0].startup = automatic");
+        assert_eq!(steps(), 0, "open-iscsi accepts either key");
 
         assert_eq!(discovery_default(&host, &[]).unwrap(), None);
         discovery_default(&host, &paths).unwrap().unwrap().actions()[0].apply().unwrap();

@@ -67,14 +67,20 @@ pub(crate) fn writable_mount_point(goal: &Goal) -> Need {
     }
 }
 
-/// `others` are the names and the mount points of the other hosts. One that agrees is enough, because another may only make backups.
-pub fn different_mount_point(host: &Host, dir: &Path, others: &[(String, String)]) -> Option<Gap> {
+/// What is left to do if no other host uses `dir`. `others` are their names and mount points. This is no conflict, because they may only
+/// make backups.
+pub fn different_mount_point(host: &Host, dir: &Path, others: &[(String, String)]) -> Option<String> {
     let runs_vms = host.has_libvirt() || host.has_proxmox();
     if !runs_vms || others.iter().any(|(_, theirs)| Path::new(theirs) == dir) {
         return None;
     }
     let (name, theirs) = others.first()?;
-    let found = format!("{} mounts the volume on {}, but this host on {}", escaped(name), escaped(theirs), escaped(dir));
-    let advice = format!("undo the setup of the host with the wrong directory as {} says, and repeat it", page("first-cluster.md"));
-    Some(Gap::conflict("mount-point", found, "no VM can migrate or restart between them, because its definition contains the path", advice))
+    Some(format!(
+        "{} mounts the volume on {}, but this host on {}, so no VM can migrate or restart between them. If both are to run VMs, undo the \
+         setup of the host with the wrong directory as {} says, and repeat it.",
+        escaped(name),
+        escaped(theirs),
+        escaped(dir),
+        page("first-cluster.md")
+    ))
 }

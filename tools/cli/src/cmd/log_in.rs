@@ -1,6 +1,7 @@
 //! `luna log-in`: the hidden command of `luna-login@.service`. open-iscsi and nvme-cli give up on a port that is down at boot.
 //!
-//! Invariant: it ends for good once the volume is mounted with all its paths, so it undoes no later logout of the administrator.
+//! Invariant: it ends for good once the volume is mounted with all its paths, or is unmounted again, so it undoes no later logout of the
+//! administrator.
 
 use anyhow::Result;
 use luna_client::{daemon, limited, mounts};
@@ -40,11 +41,13 @@ pub fn run(dir: &Path) -> Result<()> {
     loop {
         std::thread::sleep(INTERVAL);
         let current = state(dir)?;
+        let was_mounted = previous.is_some_and(|earlier| earlier != State::NotMounted);
         let is_new = previous.replace(current) != Some(current);
         let reason = match current {
             // A new daemon needs a moment to count its paths.
             State::Complete if !is_new => return Ok(()),
             State::Complete | State::Unknown => continue,
+            State::NotMounted if was_mounted => return Ok(()),
             State::NotMounted => "is not mounted",
             State::PathsMissing => "lacks paths",
         };

@@ -317,7 +317,7 @@ fn mount_options(args: &MountArgs, settings: &Settings, report: fn(&str)) -> Res
     options.quick_evict = settings.quick_evict;
     options.preempt_abort = settings.preempt_abort;
     options.fence_qmp.clone_from(&settings.fence_qmp);
-    options.more_luns = settings.more_luns.iter().map(|lun| Ok(luna_client::luns::find::lun(lun)?.parse()?)).collect::<Result<_>>()?;
+    options.more_luns = settings.more_luns.iter().map(|lun| luna_client::luns::find::further_lun(lun)).collect::<Result<_>>()?;
     Ok(options)
 }
 

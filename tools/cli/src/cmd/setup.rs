@@ -301,7 +301,7 @@ pub fn run(args: &SetupArgs) -> Result<()> {
         // Only now, because the daemon of the mount must not inherit this.
         luna_client::looking::begin();
         outcome.findings = remaining_findings(&dir, if outcome.changed { SETTLING_TIME } else { Duration::ZERO })?;
-        outcome.conflicts.extend(luna_setup::different_mount_point(&Host::this(), &dir, &other_mount_points(&dir)?));
+        outcome.todo.extend(luna_setup::different_mount_point(&Host::this(), &dir, &other_mount_points(&dir)?));
         outcome.todo.extend(next_steps(&dir)?);
     }
     if args.json {

@@ -83,6 +83,14 @@ pub fn lun(text: &str) -> Result<String> {
     Ok(lun)
 }
 
+/// The LUN of a mount option `lun=`, by a name that outlasts the renaming of its multipath map.
+pub fn further_lun(text: &str) -> Result<LunSpec> {
+    Ok(match lun(text)?.parse()? {
+        LunSpec::Path(device) => LunSpec::Path(luna_lun::multipathd::lasting_name(&device)),
+        other => other,
+    })
+}
+
 /// Keeps of each volume the devices that are most likely its originals. If there are only copies they stay, so that the error can say so.
 fn without_copies(found: Vec<(PathBuf, Volume)>, origin: &dyn Fn(&Path) -> Origin) -> Vec<(PathBuf, Volume)> {
     let doubt = |path: &Path| match origin(path) {

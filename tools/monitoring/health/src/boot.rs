@@ -27,7 +27,7 @@ pub fn not_mounted(entry: &FstabEntry) -> Problem {
         Mounting::Background => ("this host keeps trying, and cannot run its VMs until then".to_owned(), restore.to_owned()),
         Mounting::Nobody => {
             let action = format!("if this host no longer needs the volume, remove its line from /etc/fstab; otherwise run: mount {dir}");
-            ("this host cannot run its VMs, and nothing is trying to mount it".to_owned(), action)
+            ("this host cannot run its VMs".to_owned(), action)
         }
     };
     Problem { kind: Kind::NotMounted, health: Health::Stopped, why: format!("{source} is not mounted on {dir}; {state}"), action }

@@ -246,7 +246,7 @@ fn lacking_paths(status: &Status, target: &str) -> Vec<Problem> {
 fn is_paused_for_space(status: &Status) -> bool {
     let is_full = |silent: &SilentLun| status.full_luns.iter().any(|full| silent.lun.as_ref().is_none_or(|lun| lun == full));
     let has_paths = status.lacking_paths.iter().all(|paths| paths.working > 0);
-    status.state == HostState::Paused && !status.full_luns.is_empty() && has_paths && status.silent_luns.iter().all(is_full)
+    status.state == HostState::Paused && !status.silent_luns.is_empty() && has_paths && status.silent_luns.iter().all(is_full)
 }
 
 fn paused(r: &Status) -> Vec<Problem> {
