@@ -270,6 +270,7 @@ fn resume_line(outcome: &Outcome, dir: &Path) -> String {
         _ if !outcome.kernel_can_resume => format!("Linux {kernel} cannot resume safely, so {stops}; to change that, {BOOT_FIXED_KERNEL}."),
         Some(Some(obstacle)) => format!("Linux {kernel} can resume, but {stops} for now: {obstacle}."),
         None if is_wanted => format!("Linux {kernel} can resume, so VMs will survive a crash of Luna's daemon."),
+        None if outcome.options.is_empty() => format!("Linux {kernel} can resume, which takes the mount option resume=auto."),
         None => format!("Linux {kernel} can resume, but without the mount option resume=auto, {stops}."),
     }
 }
