@@ -30,6 +30,7 @@ const CASES: &[(Effect, &str)] = &[
     (Deletes, "backup prune SHARE ledger --keep-weekly 1"),
     (Deletes, "backup prune SHARE ledger --keep-monthly 1"),
     (Deletes, "backup prune SHARE ledger --keep-yearly 1"),
+    (Keeps, "backup prune SHARE retired --removed-vms"),
     (Deletes, "backup prune SHARE images/100 --keep 3"),
     (Deletes, "backup prune SHARE --keep 2"),
     (Deletes, "backup run VOLUME/images/103 --to SHARE --full --keep 1"),
@@ -62,7 +63,8 @@ const CASES: &[(Effect, &str)] = &[
 ];
 
 /// The cases in which this release deletes more than the previous one on purpose, each with the reason.
-const CORRECTIONS: &[(&str, &str)] = &[];
+const CORRECTIONS: &[(&str, &str)] =
+    &[("backup prune SHARE retired --removed-vms", "a single yearly backup has kept all the expired ones of a removed VM")];
 
 /// A command or a flag with one of these in its name is taken to delete something.
 const DELETING_WORDS: [&str; 12] =
@@ -129,7 +131,7 @@ impl History {
         Ok(history)
     }
 
-    /// Adds the VM `ledger`, with a backup that only its year keeps, one for its month, and one for its week.
+    /// Adds the VM `ledger`, with a backup that only its year keeps, one for its month, and one for its week, and the removed VM `retired`.
     fn with_long_term_backups(self) -> Result<Self> {
         /// Monday, 2021-03-15, in days since 1970. The dates are fixed, so that their periods do not depend on today.
         const LAST_MONDAY: i64 = 18_701;
@@ -140,6 +142,14 @@ impl History {
         for offset_days in [-365, -70, -42, -14, -7, 0, 1] {
             self.run_at(self.today - (LAST_MONDAY + offset_days), 12, policy)?.ok("a long-term backup")?;
         }
+        fs::create_dir(self.lab.path("retired"))?;
+        scribble(&self.lab.path("retired/disk.raw"), 0, 4096, 1)?;
+        for offset_days in [0, 1] {
+            let policy = "protect VOLUME/retired --backup SHARE --backup-chain 1 --backup-keep-yearly 99 --now";
+            self.run_at(self.today - (LAST_MONDAY + offset_days), 12, policy)?.ok("a backup of the retired VM")?;
+        }
+        fs::remove_file(self.lab.path("retired/disk.raw"))?;
+        self.run("protect VOLUME/retired --forget")?.ok("forgetting it")?;
         Ok(self)
     }
 

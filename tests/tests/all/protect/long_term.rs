@@ -51,9 +51,9 @@ fn keep_monthly_backups_beside(earlier: &Path) -> Result {
     fs::remove_dir_all(lab.path("images/100"))?;
     lab.ok("protect VOLUME --forget")?;
     lab.day.set(200);
-    lab.ok("backup prune SHARE --removed-vms")?;
-    expect_backups(&lab, &[4, 5, 6])?;
-    ensure!(lab.json("backup prune SHARE --removed-vms --keep-monthly 0")?[0]["deleted"][2].is_string());
+    lab.ok("backup prune SHARE --removed-vms --keep-monthly 4")?;
+    expect_backups(&lab, &[4, 6])?;
+    ensure!(lab.json("backup prune SHARE --removed-vms --keep-monthly 0")?[0]["deleted"][1].is_string());
     lab.finish()
 }
 

@@ -47,7 +47,13 @@ fn an_exclusion_does_not_pass_to_a_new_domain_with_the_same_name() -> Result {
     host.run("protect VOLUME/images --backup SHARE")?.ok("the policy")?;
     // This host does not know the domain.
     lab.ok("protect VOLUME/images/a --exclude")?;
-    host.write("live/a.xml", &fs::read_to_string(host.root.join("live/a.xml"))?.replace("uuid-a", "uuid-new"))?;
+    let change_uuid = |old, new| host.write("live/a.xml", &fs::read_to_string(host.root.join("live/a.xml"))?.replace(old, new));
+    // On its own disk, it is still the same guest.
+    change_uuid("uuid-a", "uuid-anew")?;
+    host.protect("VOLUME --run", &["images/b protected", "images/a excluded"])?;
+    fs::remove_file(lab.path("images/a.raw"))?;
+    create_images(&lab, &["images/a.raw"])?;
+    change_uuid("uuid-anew", "uuid-other")?;
     host.protect("VOLUME --run", &["images/a protected", "images/b protected"])?;
     lab.finish()
 }

@@ -236,6 +236,8 @@ fn a_proxmox_guest_is_set_back_only_under_its_own_identity() -> Result {
         create_images(&lab, &image)?;
         host.write(PATH, &[VM, "lock: suspended\nvmstate: vms:100/vm-100-state-suspend.raw\n"].concat())?;
         refused(&host, line, "--delete vmstate")?;
+        fs::remove_file(lab.path(image[0]))?;
+        create_images(&lab, &image)?;
         host.write(PATH, &VM.replace("1-1", "3-3"))?;
         refused(&host, line, "another")?;
         host.write(PATH, &[VM, "[old]\nvmstate: kept\n"].concat())?;

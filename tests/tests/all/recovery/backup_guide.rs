@@ -68,6 +68,7 @@ fn a_reader_tests_a_backup_undoes_a_change_and_brings_back_a_vm() -> Result {
 
         reader.follow("Test a backup")?;
         reader.follow("Test a backup")?;
+        reader.follow("Test a backup")?;
         boot(Judge { host, domain: "web-test" }, &good)?;
         reader.follow("Test a backup")?;
 

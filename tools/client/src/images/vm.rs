@@ -3,6 +3,7 @@
 use super::defect::Defect;
 use crate::snapshots::attribute::token;
 use crate::snapshots::names::dir_of;
+use crate::vms::GuestNumber;
 use anyhow::{Context, Result};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -76,6 +77,10 @@ pub struct VmFiles {
     pub links: BTreeMap<PathBuf, PathBuf>,
     /// Its saved definition. `None` if only the directory rule makes it a VM.
     pub definition: Option<PathBuf>,
+    /// The number in its description.
+    pub owner: Option<GuestNumber>,
+    /// See [`Description::is_vacated`](crate::vms::Description::is_vacated).
+    pub is_vacated: bool,
     /// Changes when its definition calls for other files than disks, or names other things that are missing.
     pub outline: Option<String>,
     /// The directories whose files go with it, unless another VM claims them.

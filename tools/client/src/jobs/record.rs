@@ -111,6 +111,9 @@ pub struct Coverage {
     /// The name that the VM had as a Kubernetes claim. Releases before 0.5.0 do not record it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub claim: Option<String>,
+    /// See [`VmFiles::is_vacated`](crate::images::vm::VmFiles::is_vacated).
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_vacated: bool,
 }
 
 /// The backups that the repository should have, by their times.
@@ -220,6 +223,13 @@ impl Record {
         self.newest = Some(coverage);
         self.error = None;
         self.attempt_ms = Some(now_ms);
+    }
+
+    /// Whether a disk that may be incomplete in the newest copy is no longer among those of `now`.
+    pub fn has_advanced(&self, now: &Filling) -> bool {
+        let Some(Coverage { filling: then, .. }) = &self.newest else { return false };
+        then.first_writers.iter().any(|writer| !now.first_writers.contains(writer))
+            || then.empty_disks.iter().any(|path| !now.empty_disks.contains(path))
     }
 
     /// Notes a failed run.

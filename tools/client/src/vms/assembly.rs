@@ -88,14 +88,21 @@ impl<'a> Assembly<'a> {
     }
 
     pub(super) fn add_description(&mut self, description: &Description) -> Result<()> {
-        self.vm.names.clone_from(&description.names);
-        self.vm.definition = Some(self.catalog.absolute(&description.definition));
         self.vm.defects.extend(description.missing.iter().map(|error| Cause::Unsaved(error.clone()).affecting([])));
         self.vm.notes.clone_from(&description.notes);
         description.disks.iter().try_for_each(|disk| self.add_disk(description, disk))?;
         let saved: Vec<PathBuf> = description.firmware.iter().cloned().chain(description.saved_files()).collect();
         // All releases must arrive at the same hash, or they would keep repeating each other's copies.
         self.vm.outline = Some(crate::jobs::short_hash(&[&serde_json::to_string(&(&saved, sentences(&self.vm.defects)))?]));
+        if description.is_vacated {
+            self.vm.is_vacated = true;
+            self.vm.defects.clear();
+            self.vm.notes.clear();
+            return Ok(());
+        }
+        self.vm.owner = description.owner;
+        self.vm.names.clone_from(&description.names);
+        self.vm.definition = Some(self.catalog.absolute(&description.definition));
         let examined = if self.depth == Depth::Full { &saved } else { &description.firmware };
         for relative in examined {
             let path = self.catalog.absolute(relative);
@@ -257,7 +264,8 @@ impl<'a> Assembly<'a> {
     /// This comes last, so that no medium takes the place of a file that a disk needs.
     pub(super) fn add_media(&mut self, kind: JobKind) -> Result<()> {
         let catalog = self.catalog;
-        for medium in self.source.and_then(|source| catalog.descriptions().get(source)).into_iter().flat_map(|guest| &guest.media) {
+        let guest = self.source.and_then(|source| catalog.descriptions().get(source)).filter(|guest| !guest.is_vacated);
+        for medium in guest.into_iter().flat_map(|guest| &guest.media) {
             if let Some(obstacle) = self.add_medium(medium, kind)? {
                 self.vm.notes.push(format!("the medium {} {obstacle}; if it is lost, eject it to start the VM", escaped(&medium.name)));
             }

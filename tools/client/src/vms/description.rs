@@ -5,6 +5,7 @@
 //! Invariant: only a description that root has written, and that lies where it says, is believed. A copy of a VM in another directory
 //! thus never claims the disks of its original.
 
+use super::GuestNumber;
 use crate::images::Format;
 use crate::jobs::{STORE_DIRECTORY, read_trusted};
 use serde::{Deserialize, Serialize};
@@ -29,6 +30,12 @@ pub struct Description {
     pub names: Vec<String>,
     /// Stays the same when a libvirt domain is renamed.
     pub uuid: Option<String>,
+    /// Which guest it is. Releases before 0.7.0 do not record that.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub owner: Option<GuestNumber>,
+    /// No platform has the guest any more, and its images are gone. Any that are in their place count as a VM without a definition.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_vacated: bool,
     /// Those of the definition, and those that were attached while it runs.
     pub disks: Vec<DescribedDisk>,
     /// The images that it leaves to another guest, because that one had them first, or because no host defines this one any more.
@@ -137,6 +144,12 @@ impl Description {
     /// The first of its names.
     pub fn name(&self) -> &str {
         self.names.first().map_or("", String::as_str)
+    }
+
+    /// The name of a libvirt domain, or that of a Proxmox VE guest, which follows its ID.
+    pub fn title(&self) -> &str {
+        let is_proxmox = self.definition.extension().is_some_and(|extension| extension == "conf");
+        if is_proxmox { self.names.last().map_or("", String::as_str) } else { self.name() }
     }
 
     /// The files that Luna has saved for it.

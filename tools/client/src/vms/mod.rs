@@ -13,7 +13,7 @@ mod catalog;
 pub mod description;
 mod inventory;
 mod media;
-pub mod owner;
+mod owner;
 mod resolver;
 pub mod selection;
 #[cfg(test)]
@@ -22,5 +22,5 @@ mod tests;
 pub use catalog::{Catalog, POLICIES_FILE};
 pub use description::Description;
 pub use inventory::{Inventory, Vms};
-pub use owner::Owner;
+pub use owner::GuestNumber;
 pub use resolver::{Place, Resolved, Resolver};

@@ -1,6 +1,7 @@
 //! Everything that a repository holds: the sets of all volumes, and how those volumes are related.
 
 use super::inventory::{Inventory, Predecessor, Presence};
+use super::owners::Names;
 use super::repository::Repository;
 use super::set::{BackupSet, Placement};
 use anyhow::Result;
@@ -107,7 +108,7 @@ impl Catalog {
         volumes.iter().copied().filter(|volume| !volumes.iter().any(|other| self.succeeds(other, volume))).collect()
     }
 
-    /// The other sets that have the disks of a VM, the most recent first. Those of other VMs are reduced to its files.
+    /// The other sets that have the guest or the disks of a VM, the most recent first. Each is reduced to that guest, or to those files.
     pub fn earlier_history(&self, set: &BackupSet) -> Vec<BackupSet> {
         let Some(volume) = set.volume().filter(|_| set.placement == Placement::Original) else { return Vec::new() };
         let lineage = self.lineage(volume);
@@ -123,6 +124,8 @@ impl Catalog {
                     history.push(other.clone());
                 } else if other.has_moved_to(set) {
                     history.push(other.moved_to(set));
+                } else if other.owners().contains(&set.owner()) {
+                    history.push(BackupSet { backups: other.backups_of(set.owner()).cloned().collect(), ..other.clone() });
                 } else {
                     history.extend(other.narrowed(&set.source, &paths));
                 }
@@ -130,9 +133,9 @@ impl Catalog {
         }
         for earlier in &mut history {
             if let Some(name) = &set.selected_name {
-                let namesakes = earlier.series_called(name);
-                let owner = set.owner();
-                earlier.backups.retain(|backup| namesakes.contains(&backup.series.number) || backup.series.owner.is_same(&owner));
+                let mut owners = earlier.owners_called(name, Names::Last);
+                owners.insert(set.owner());
+                earlier.backups.retain(|backup| owners.contains(&backup.owner) || !backup.sighting.is_defined());
             }
             earlier.backups.retain(|backup| backup.files.iter().any(|file| !backup.media.contains_key(&file.path)));
         }
@@ -151,6 +154,14 @@ impl Catalog {
     pub(crate) fn has_moved(&self, set: &BackupSet, sets: &[BackupSet]) -> bool {
         let successors = sets.iter().filter(|other| set.has_moved_to(other));
         successors.filter_map(|other| other.volume().zip(set.volume())).any(|(later, earlier)| self.lineage(later).contains(&earlier))
+    }
+
+    /// Whether the guest of `set` has left its path, and one of `sets` has later backups of it under another one.
+    pub(crate) fn is_continued_elsewhere(&self, set: &BackupSet, sets: &[BackupSet]) -> bool {
+        let Some(last) = set.backups.last().filter(|_| self.presence(set) != Presence::Current) else { return false };
+        let mut others = sets.iter().filter(|other| other.source != set.source).filter_map(|other| other.backups.last());
+        others
+            .any(|later| later.owner == last.owner && later.time_ms > last.time_ms && self.lineage(&later.volume).contains(&&*last.volume))
     }
 
     /// What helps an administrator to recognize a volume. It is not escaped.

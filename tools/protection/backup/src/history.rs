@@ -4,20 +4,20 @@
 //! retention of the set would have kept it.
 
 use super::holds;
-use super::manifest::{DAY_MS, time_in_name};
+use super::manifest::{DAY_MS, Manifest, time_in_name};
 use super::set::BackupSet;
 use luna_client::jobs::Record;
 use std::collections::BTreeSet;
 
-/// The times of the backups whose files all exist, oldest first.
-fn present(set: &BackupSet) -> Vec<i64> {
-    let whole = set.backups.iter().filter(|backup| backup.exports().all(|export| set.names.contains(&export.file)));
+/// The times of those of the backups whose files all exist.
+fn present<'a>(set: &BackupSet, backups: impl Iterator<Item = &'a Manifest>) -> Vec<i64> {
+    let whole = backups.filter(|backup| backup.exports().all(|export| set.names.contains(&export.file)));
     whole.map(|backup| backup.time_ms).collect()
 }
 
 /// Updates the record. A backup that has come back is no longer lost.
 pub(crate) fn compare(record: &mut Record, set: &BackupSet) {
-    let present = present(set);
+    let present = present(set, set.backups.iter());
     let mut expected = std::mem::take(&mut record.history.stored_ms);
     if expected.is_empty() && record.error.is_none() {
         // An earlier release has written the record.
@@ -44,7 +44,8 @@ pub(crate) fn compare(record: &mut Record, set: &BackupSet) {
 
 /// Takes the present state of the set as the expected one.
 pub(crate) fn remember(record: &mut Record, set: &BackupSet) {
-    record.history.stored_ms = present(set);
+    // The backups of an earlier guest may be pruned at any time, like those of any removed VM.
+    record.history.stored_ms = present(set, set.backups_of(set.owner()));
     record.history.damaged = set
         .backups
         .iter()

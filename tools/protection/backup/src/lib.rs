@@ -16,6 +16,7 @@ pub mod inventory;
 pub mod long_term;
 pub mod manifest;
 pub mod mounted;
+mod owners;
 mod pending_marks;
 pub mod prune;
 mod qemu_img;

@@ -1,12 +1,11 @@
-//! Which weekly, monthly and yearly backups stay after their daily retention. No I/O, and no clock.
+//! Which weekly, monthly and yearly backups of one guest stay after their daily retention. No I/O, and no clock.
 //!
 //! Invariants:
 //! - A backup displaces an older one only after it has left the daily retention. By then, the later backups have exposed a wrong date.
-//! - A period counts only if it has a backup that is intact.
-//! - Each of the last guests that have had the path counts its own periods.
+//! - A period counts only if it has a backup that is intact and not premature.
 //! - Release 0.5.0 has kept the first full backup of each period. Those that it has made stay for as long as they would have.
 
-use super::manifest::{DAY_MS, Manifest, SavedFile, last_guests};
+use super::manifest::{DAY_MS, Manifest, SavedFile};
 use jiff::{Timestamp, tz::Offset};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -43,9 +42,18 @@ impl Period {
     }
 
     fn number(self, backup: &Manifest) -> i64 {
-        let date = Offset::UTC.to_datetime(Timestamp::from_millisecond(backup.time_ms).unwrap_or_default());
+        self.number_at(backup.time_ms)
+    }
+
+    /// Whether more than `count` periods have begun since that of a backup.
+    pub(crate) fn has_expired_at(self, count: u16, backup: &Manifest, time_ms: i64) -> bool {
+        self.number_at(time_ms) - self.number(backup) > count.into()
+    }
+
+    fn number_at(self, time_ms: i64) -> i64 {
+        let date = Offset::UTC.to_datetime(Timestamp::from_millisecond(time_ms).unwrap_or_default());
         match self {
-            Self::Weekly => (backup.time_ms.div_euclid(DAY_MS) + EPOCH_WEEKDAY).div_euclid(7),
+            Self::Weekly => (time_ms.div_euclid(DAY_MS) + EPOCH_WEEKDAY).div_euclid(7),
             Self::Monthly => i64::from(date.year()) * 12 + i64::from(date.month()),
             Self::Yearly => date.year().into(),
         }
@@ -65,17 +73,7 @@ impl Period {
 
     /// The backups that stand for `count` periods before the last `days` days, and for the periods since. They are given oldest first.
     pub(crate) fn kept(self, count: u16, days: u32, backups: &[Manifest], is_intact: impl Fn(&Manifest) -> bool) -> Vec<&Manifest> {
-        let mut kept = self.kept_among(count, days, &Vec::from_iter(backups), &is_intact);
-        for guest in last_guests(backups) {
-            let own = Vec::from_iter(backups.iter().filter(|backup| backup.series.number == guest));
-            if own.len() < backups.len() {
-                kept.extend(self.kept_among(count, days, &own, &is_intact));
-            }
-        }
-        kept
-    }
-
-    fn kept_among<'a>(self, count: u16, days: u32, backups: &[&'a Manifest], is_intact: impl Fn(&Manifest) -> bool) -> Vec<&'a Manifest> {
+        let backups = &Vec::from_iter(backups.iter().filter(|backup| !backup.is_premature));
         let mut seen_days = BTreeSet::new();
         let is_within_days = |backup: &&&Manifest| {
             seen_days.insert(backup.time_ms.div_euclid(DAY_MS));
@@ -130,7 +128,7 @@ impl Rule {
         // A VM that is created late in a period may have no other full backup in it than that of its blank disk.
         let is_outgrown = |full: &Manifest| {
             let later = period.iter().skip_while(|other| other.name != full.name);
-            let mut increments = later.filter(|later| !later.is_full() && later.series.number == full.series.number);
+            let mut increments = later.filter(|later| !later.is_full());
             increments.any(|increment| outgrows(increment, full))
         };
         let newest_ms = all.last().map_or(0, |newest| newest.time_ms);

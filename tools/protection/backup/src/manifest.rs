@@ -5,8 +5,9 @@ use anyhow::{Result, ensure};
 use luna_client::escape::escaped;
 use luna_client::images::links;
 use luna_client::images::vm::{FileId, Role, Usage};
+use luna_client::vms::GuestNumber;
 use luna_client::vms::description::DESCRIPTION_SUFFIX;
-use luna_client::vms::owner::{Owner, Series};
+use luna_guests::owners::Sighting;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{File, Permissions};
@@ -54,10 +55,16 @@ pub struct Manifest {
     pub names: Vec<String>,
     /// What its definition said about its guest. Releases before 0.6.0 do not record it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub guest: Option<Owner>,
-    /// Whose backup it is, among the guests that have had its path. That follows from all backups of its set.
+    pub guest: Option<GuestFacts>,
+    /// Whose backup it is. Releases before 0.7.0 do not record it, so reading a set fills it in.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub owner: Option<GuestNumber>,
+    /// Its VM, as the other fields describe it.
     #[serde(skip)]
-    pub series: Series,
+    pub sighting: Sighting,
+    /// It was made while a disk was being filled, and a later backup has the result. It never stands for a period.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_premature: bool,
     /// The symbolic links that the VM needs, each with its content.
     #[serde(default)]
     pub links: BTreeMap<String, String>,
@@ -86,11 +93,16 @@ pub struct SavedFile {
     pub chain: Vec<Export>,
 }
 
-/// The series that have a retention of their own, the latest first. Without a limit, a VM that is created anew every night would fill the share.
-pub(crate) fn last_guests(backups: &[Manifest]) -> Vec<usize> {
-    const MAX_GUESTS: usize = 5;
-    let mut seen = BTreeSet::new();
-    backups.iter().rev().map(|backup| backup.series.number).filter(|number| seen.insert(*number)).take(MAX_GUESTS).collect()
+/// What a definition said about its guest. Release 0.6.0 tells guests apart by this, whenever it reads their backups.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct GuestFacts {
+    pub(crate) uuids: BTreeSet<String>,
+    pub(crate) is_container: Option<bool>,
+    pub(crate) addresses: BTreeSet<String>,
+    pub(crate) names: BTreeSet<String>,
+    /// See [`Sighting::first_copy`].
+    pub(crate) first_copy: u64,
 }
 
 /// The owner, the group and the permissions.
@@ -151,19 +163,13 @@ impl Manifest {
     }
 
     fn is_from_proxmox(&self) -> bool {
-        self.files.iter().any(|file| file.path.strip_suffix(DESCRIPTION_SUFFIX).is_some_and(|saved| saved.ends_with(".conf")))
+        self.definition().is_some_and(|definition| definition.ends_with(".conf"))
     }
 
-    /// What this backup alone says about its guest.
-    pub(crate) fn owner(&self) -> Owner {
-        let mut names = self.names.iter().cloned();
-        let first = names.next().into_iter().collect();
-        let of_earlier_release = if self.is_from_proxmox() {
-            Owner { names: names.collect(), ..Owner::default() }
-        } else {
-            Owner { names: first, uuids: names.collect(), ..Owner::default() }
-        };
-        self.guest.clone().unwrap_or(of_earlier_release).with_images(&self.volume, self.disks().map(|disk| disk.id))
+    /// The path of its saved definition, if that has a description.
+    pub(crate) fn definition(&self) -> Option<&str> {
+        let mut described = self.files.iter().filter_map(|file| file.path.strip_suffix(DESCRIPTION_SUFFIX));
+        described.next().filter(|_| !self.names.is_empty())
     }
 
     /// The files with [`Role::Disk`].

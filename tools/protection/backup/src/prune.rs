@@ -1,12 +1,14 @@
 //! Deletes the expired backups of a set, and the exports that no backup needs.
+//!
+//! Invariant: each guest of a set has its own retention. One whose path a later guest has taken is a removed VM like any other.
 
 use super::catalog::Catalog;
 use super::holds;
 use super::inventory::Presence;
 use super::long_term::{Counts, Period};
-use super::manifest::{Manifest, SavedFile, sequence_of};
+use super::manifest::{DAY_MS, Manifest, SavedFile, sequence_of};
 use super::pending_marks;
-use super::retention::Retention;
+use super::retention::{Retention, with_bases};
 use super::set::{self, BackupSet, DAMAGED_SUFFIX, MANIFEST_SUFFIX};
 use super::share_files::sync_directory;
 use anyhow::{Context, Result, bail, ensure};
@@ -16,6 +18,7 @@ use luna_client::failure::one_line;
 use luna_client::held_locks;
 use luna_client::local_time::now_ms;
 use luna_client::progress;
+use luna_client::vms::GuestNumber;
 use serde::Serialize;
 use std::cell::LazyCell;
 use std::collections::BTreeSet;
@@ -29,7 +32,8 @@ pub struct PruneOptions {
     pub keep_periods: Counts,
     /// The last backups of disks that have left the VM expire like the others.
     pub drops_departed_disks: bool,
-    /// A VM that is gone, or that other sets continue, loses all its backups once the newest one has expired.
+    /// A VM that is gone, or that other sets continue, loses its backups once the newest one has expired, apart from those for
+    /// the periods that have not expired by the calendar.
     pub drops_removed_vms: bool,
     /// Only report.
     pub is_dry_run: bool,
@@ -44,8 +48,32 @@ pub struct Pruned {
     pub freed_bytes: u64,
 }
 
+/// What a pruning does with the backups of one guest.
+#[derive(Clone, Copy)]
+pub(crate) enum Fate {
+    /// They all stay.
+    Untouched,
+    /// Those stay that the retention or a period keeps.
+    Retained(Retention),
+    /// Only those stay that a period keeps.
+    Expired,
+    /// Likewise, and the periods are counted by the calendar, up to this time.
+    Removed { now_ms: i64 },
+}
+
+/// The weekly, monthly and yearly retention.
+#[derive(Clone, Copy)]
+pub(crate) struct Periods<'a> {
+    pub counts: &'a Counts,
+    /// The daily retention, before which they are counted.
+    pub days: u32,
+}
+
 /// Prunes a set that the selector has returned.
 pub fn prune(catalog: &Catalog, selected: &BackupSet, options: &PruneOptions) -> Result<Pruned> {
+    if let Some(name) = selected.selected_name.as_ref().filter(|_| !options.drops_removed_vms) {
+        bail!("{} is an earlier guest of {}; to delete its expired backups, add --removed-vms", escaped(name), escaped(&selected.source));
+    }
     let _lock = set::lock(&selected.directory)?;
     let mut set = BackupSet::read(&selected.directory)?;
     // A set that was unreadable when it was selected may turn out to belong to another volume.
@@ -55,37 +83,57 @@ pub fn prune(catalog: &Catalog, selected: &BackupSet, options: &PruneOptions) ->
         Err(error) if daemon::may_be_serving(&error) => return Err(error.context("cannot look on the volume for known damage")),
         Err(error) => progress::warn(format!("cannot look on the volume for known damage: {}", one_line(&error))),
     }
+    set.describe_orphans(set.owner()).into_iter().for_each(progress::warn);
     let days = options.keep_days.or(set.backups.last().map(|newest| newest.keep_days)).unwrap_or(u32::MAX);
     let mut counts = set.long_term_counts()?;
     counts.extend(&options.keep_periods);
-    let long_term = long_term_backups(&set, &counts, days);
-    if let Some(newest) = set.backups.last().filter(|_| options.drops_removed_vms && !set.is_from_script && set.unreadable.is_empty())
-        && (Manifest { keep_days: days, ..newest.clone() }).has_expired_at(now_ms())
-        && !set.backups.iter().any(|backup| holds::is_held(&set, backup))
-        && long_term.is_empty()
-        && has_ended(catalog, &set, newest, options.drops_departed_disks)
-    {
-        return delete_all(&set, options.is_dry_run);
+    let fate_of = |owner| {
+        let is_selected = !selected.is_former || selected.owners().contains(&owner) && owner != set.owner();
+        if is_selected { decide_fate(catalog, &set, owner, days, options) } else { Fate::Untouched }
+    };
+    let pruned = apply(&set, Periods { counts: &counts, days }, fate_of, options.is_dry_run)?;
+    // The stored retention is that of the last guest. It is written last, because a full share has no room for it before.
+    let Some(newest) = set.backups.iter().rfind(|backup| !pruned.deleted.contains(&backup.name)) else { return Ok(pruned) };
+    if selected.is_former || options.is_dry_run {
+        return Ok(pruned);
     }
-    let keeps_departed_disks = !options.drops_departed_disks;
-    let retention = Retention { days, keeps_departed_disks, keeps_former_guests: keeps_departed_disks && !options.drops_removed_vms };
-    let pruned = apply(&set, retention, &long_term, options.is_dry_run)?;
-    // This comes last, because a full share has no room for it before.
-    if let Some(newest) = set.backups.last().filter(|newest| newest.keep_days != days && !options.is_dry_run) {
+    if newest.keep_days != days {
         set.write(&Manifest { keep_days: days, ..newest.clone() })?;
     }
-    if !options.keep_periods.is_empty() && !options.is_dry_run {
+    if !options.keep_periods.is_empty() {
         set.store_long_term_counts(&counts)?;
     }
     Ok(pruned)
 }
 
-/// The names of the backups that stay for a period. Without a count for it, those stay that are marked.
-pub(crate) fn long_term_backups<'a>(set: &'a BackupSet, counts: &Counts, days: u32) -> BTreeSet<(&'a str, Period)> {
+fn decide_fate(catalog: &Catalog, set: &BackupSet, owner: Option<GuestNumber>, days: u32, options: &PruneOptions) -> Fate {
+    let retained = Fate::Retained(Retention { days, keeps_departed_disks: !options.drops_departed_disks });
+    let Some(newest) = set.backups_of(owner).next_back() else { return retained };
+    let now_ms = now_ms();
+    let is_former = set.is_of_former_guest(newest);
+    let is_removed = || is_former || has_ended(catalog, set, newest, options.drops_departed_disks);
+    if options.drops_removed_vms && (Manifest { keep_days: days, ..newest.clone() }).has_expired_at(now_ms) && is_removed() {
+        return Fate::Removed { now_ms };
+    }
+    // All disks of an earlier guest have left the path.
+    let later = set.backups.iter().rev().take_while(|backup| backup.owner != owner).filter(|backup| set.check(backup).is_ok());
+    let count_days = || BTreeSet::from_iter(later.map(|backup| backup.time_ms.div_euclid(DAY_MS))).len();
+    if options.drops_departed_disks && is_former && count_days() >= days as usize { Fate::Expired } else { retained }
+}
+
+/// The names of the backups of one guest that stay for a period. Without a count for it, those stay that are marked.
+fn long_term_backups<'a>(set: &'a BackupSet, own: &'a [Manifest], periods: Periods<'_>, fate: Fate) -> BTreeSet<(&'a str, Period)> {
     let mut kept = holds::long_term_marks(set);
-    kept.retain(|(_, period)| !counts.contains_key(period));
-    for (period, count) in counts {
-        let backups = period.kept(*count, days, &set.backups, |backup| set.check(backup).is_ok());
+    kept.retain(|(name, _)| own.iter().any(|backup| backup.name == *name));
+    if matches!(fate, Fate::Untouched) {
+        return kept;
+    }
+    kept.retain(|(_, period)| !periods.counts.contains_key(period));
+    for (period, count) in periods.counts {
+        let mut backups = period.kept(*count, periods.days, own, |backup| set.check(backup).is_ok());
+        if let Fate::Removed { now_ms } = fate {
+            backups.retain(|backup| !period.has_expired_at(*count, backup, now_ms));
+        }
         kept.extend(backups.into_iter().map(|backup| (backup.name.as_str(), *period)));
     }
     kept
@@ -102,39 +150,47 @@ fn has_ended(catalog: &Catalog, set: &BackupSet, newest: &Manifest, drops_depart
         })
     };
     let has_departed = |old: &&SavedFile| !drops_departed_disks && newest.disks().all(|disk| disk.id != old.id);
-    let last_copies = set.backups.iter().flat_map(Manifest::disks).filter(has_departed).chain(newest.essential_files());
+    let last_copies = set.backups_of(newest.owner).flat_map(Manifest::disks).filter(has_departed).chain(newest.essential_files());
     let paths: BTreeSet<&str> = last_copies.map(|disk| disk.path.as_str()).collect();
     presence == Presence::Forgotten || !paths.is_empty() && paths.iter().all(|disk| catalog.sets.iter().any(|other| continues(other, disk)))
 }
 
-fn delete_all(set: &BackupSet, is_dry_run: bool) -> Result<Pruned> {
-    let mut pruned = Pruned::default();
-    for backup in &set.backups {
-        pruned.freed_bytes += delete(set, &format!("{}{MANIFEST_SUFFIX}", backup.name), is_dry_run)?;
-        pruned.deleted.push(backup.name.clone());
-    }
-    sync_directory(&set.directory)?;
-    for name in set.names.iter().filter(|name| sequence_of(name).is_some() && !name.ends_with(MANIFEST_SUFFIX)) {
-        pruned.freed_bytes += delete(set, name, is_dry_run)?;
-    }
-    Ok(pruned)
-}
-
 /// The caller has the lock of the set.
-pub(crate) fn apply(set: &BackupSet, retention: Retention, long_term: &BTreeSet<(&str, Period)>, is_dry_run: bool) -> Result<Pruned> {
+pub(crate) fn apply(
+    set: &BackupSet,
+    periods: Periods<'_>,
+    fate_of: impl Fn(Option<GuestNumber>) -> Fate,
+    is_dry_run: bool,
+) -> Result<Pruned> {
     if set.is_from_script {
         bail!("{} was made by the backup script; delete its chains with rm -r", escaped(&set.directory));
     }
     if let Some(unreadable) = set.unreadable.first() {
         bail!("{unreadable}; nothing is pruned until you repair or delete that file");
     }
+    let guests = Vec::from_iter(set.owners().into_iter().map(|owner| (Vec::from_iter(set.backups_of(owner).cloned()), fate_of(owner))));
+    let long_term = BTreeSet::from_iter(guests.iter().flat_map(|(own, fate)| long_term_backups(set, own, periods, *fate)));
     if !is_dry_run {
-        holds::set_long_term_marks(set, long_term)?;
+        // A full share has room only after the pruning.
+        set.store_owners().unwrap_or_else(|error| progress::warn(one_line(&error)));
+        holds::set_long_term_marks(set, &long_term)?;
     }
     let is_long_term = |backup: &Manifest| long_term.iter().any(|(name, _)| *name == backup.name);
     let current_names = LazyCell::new(|| set::names_in(&set.directory).ok());
     let is_held = |backup: &Manifest| current_names.as_ref().is_none_or(|names| holds::among(names, backup).next().is_some());
-    let kept = retention.kept(&set.backups, |backup| set.check(backup).is_ok(), |backup| is_long_term(backup) || is_held(backup));
+    let must_stay = |backup: &Manifest| is_long_term(backup) || is_held(backup);
+    let mut kept = BTreeSet::new();
+    for (own, fate) in &guests {
+        kept.extend(match fate {
+            Fate::Untouched => with_bases(own, own),
+            Fate::Retained(retention) => retention.kept(own, |backup| set.check(backup).is_ok(), must_stay),
+            Fate::Expired | Fate::Removed { .. } => with_bases(own, own.iter().filter(|backup| must_stay(backup))),
+        });
+    }
+    delete_all_but(set, &kept, is_dry_run)
+}
+
+fn delete_all_but(set: &BackupSet, kept: &BTreeSet<&str>, is_dry_run: bool) -> Result<Pruned> {
     let (staying, expired): (Vec<_>, Vec<_>) = set.backups.iter().partition(|backup| kept.contains(backup.name.as_str()));
     let mut pruned = Pruned::default();
     for backup in expired {
@@ -144,10 +200,13 @@ pub(crate) fn apply(set: &BackupSet, retention: Retention, long_term: &BTreeSet<
     sync_directory(&set.directory)?;
     let needed: BTreeSet<&str> = staying.iter().flat_map(|backup| backup.exports()).map(|export| export.file.as_str()).collect();
     // On a share without locks, later files may belong to a backup in progress.
-    let newest = staying.last().and_then(|backup| sequence_of(&backup.name));
-    for name in set.names.iter().filter(|name| sequence_of(name).is_some_and(|sequence| Some(sequence) < newest)) {
+    let newest = set.backups.last().and_then(|backup| sequence_of(&backup.name));
+    let is_emptied = staying.is_empty() && newest.is_some();
+    for name in set.names.iter().filter(|name| sequence_of(name).is_some_and(|sequence| is_emptied || Some(sequence) <= newest)) {
         let export = name.strip_suffix(DAMAGED_SUFFIX).unwrap_or(name);
-        if export.ends_with(".qcow2") && !needed.contains(export) {
+        let is_unused =
+            if is_emptied { set.directory.join(name).exists() && !name.ends_with(MANIFEST_SUFFIX) } else { export.ends_with(".qcow2") };
+        if is_unused && !needed.contains(export) {
             pruned.freed_bytes += delete(set, name, is_dry_run)?;
         }
     }

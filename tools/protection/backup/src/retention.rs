@@ -1,11 +1,10 @@
-//! Which backups of a set stay. No I/O, and no clock.
+//! Which backups of one guest stay. No I/O, and no clock.
 //!
 //! Invariants:
 //! - Only days that have a backup that can be restored count. An outage deletes nothing, and a wrong clock costs one day for each run.
 //! - The newest good backup of each disk stays, even after the disk has left the VM. So does the newest backup that lacks no file.
-//! - The backups of a guest do not expire because a later one with its path gets backups, unless it has had many successors.
 
-use super::manifest::{DAY_MS, Manifest, last_guests};
+use super::manifest::{DAY_MS, Manifest};
 use luna_client::images::vm::Role;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,8 +16,6 @@ const MAX_DISKS_PER_PATH: usize = 4;
 pub(crate) struct Retention {
     pub days: u32,
     pub keeps_departed_disks: bool,
-    /// Each of the last guests that have had the path counts its own days.
-    pub keeps_former_guests: bool,
 }
 
 impl Retention {
@@ -30,14 +27,12 @@ impl Retention {
         is_held: impl Fn(&Manifest) -> bool,
     ) -> BTreeSet<&str> {
         let mut kept = Vec::new();
-        let guests = if self.keeps_former_guests { last_guests(backups) } else { Vec::new() };
-        let mut days_by_guest = BTreeMap::<usize, BTreeSet<i64>>::new();
+        let mut days = BTreeSet::new();
         let mut disks = BTreeSet::new();
         let mut disks_per_path = BTreeMap::<&str, usize>::new();
         let mut has_complete = false;
         for backup in backups.iter().rev() {
             let day = backup.time_ms.div_euclid(DAY_MS);
-            let days = days_by_guest.entry(guests.iter().position(|guest| *guest == backup.series.number).unwrap_or(0)).or_default();
             let is_recent = days.len() < self.days as usize || days.contains(&day);
             let unseen: Vec<_> = backup.files.iter().filter(|file| file.role == Role::Disk && !disks.contains(&file.id)).collect();
             let has_last_copy =
@@ -57,10 +52,14 @@ impl Retention {
         }
         // This comes after the slow checks, because a hold can be added at any time.
         kept.extend(backups.iter().filter(|backup| is_held(backup)));
-        // Deleting a backup would free nothing while later ones build on it.
-        let needed: BTreeSet<_> = kept.iter().flat_map(|backup| backup.exports()).collect();
-        backups.iter().filter(|backup| backup.exports().all(|export| needed.contains(export))).map(|backup| backup.name.as_str()).collect()
+        with_bases(backups, kept)
     }
+}
+
+/// The names of the `kept` backups, and of those that they build on. Deleting one of those would free nothing.
+pub(crate) fn with_bases<'a>(backups: &'a [Manifest], kept: impl IntoIterator<Item = &'a Manifest>) -> BTreeSet<&'a str> {
+    let needed: BTreeSet<_> = kept.into_iter().flat_map(Manifest::exports).collect();
+    backups.iter().filter(|backup| backup.exports().all(|export| needed.contains(export))).map(|backup| backup.name.as_str()).collect()
 }
 
 #[cfg(test)]
@@ -69,7 +68,7 @@ mod tests {
     use crate::long_term::Period;
     use crate::manifest::{Export, Rights, SavedFile};
 
-    const THREE_DAYS: Retention = Retention { days: 3, keeps_departed_disks: true, keeps_former_guests: true };
+    const THREE_DAYS: Retention = Retention { days: 3, keeps_departed_disks: true };
 
     /// Full backups of one disk on these days, named by their positions.
     fn backups(days: &[i64]) -> Vec<Manifest> {
@@ -177,20 +176,10 @@ mod tests {
     }
 
     #[test]
-    fn a_guest_keeps_its_backups_when_another_one_takes_its_path() {
-        let all = daily(100, |day, backup| backup.series.number = usize::from(day >= 42));
-        assert_eq!(long_term_of(Period::Monthly, 9, all, None), [28, 35, 36, 37, 38, 39, 40, 41, 56, 84, 91, 98, 99, 100]);
-        let much_later = daily(400, |day, backup| backup.series.number = usize::from(day >= 42));
-        assert_eq!(long_term_of(Period::Monthly, 2, much_later, None)[..2], [28, 35]);
-    }
-
-    #[test]
-    fn a_guest_that_is_created_anew_every_night_does_not_fill_the_share() {
-        let mut all = daily(100, |day, backup| backup.series.number = day as usize);
-        assert_eq!(THREE_DAYS.kept(&all, |_| true, |_| false).len(), 7);
-        all.truncate(59);
-        let monthly = BTreeSet::from_iter(Period::Monthly.kept(9, 3, &all, |_| true).iter().map(|backup| backup.time_ms / DAY_MS));
-        assert_eq!(Vec::from_iter(monthly), [30, 54, 55, 56, 57, 58]);
+    fn a_premature_backup_stands_for_no_period() {
+        let cloned_on = |clone_day: usize| daily(44, |day, backup| backup.is_premature = day == clone_day as i64)[clone_day..].to_vec();
+        assert_eq!(long_term_of(Period::Monthly, 2, cloned_on(28), None), [28, 29, 30, 35, 42, 43, 44]);
+        assert_eq!(long_term_of(Period::Monthly, 2, cloned_on(30), None), [35, 42, 43, 44]);
     }
 
     #[test]

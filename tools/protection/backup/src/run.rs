@@ -6,8 +6,8 @@
 
 use super::chain_length::ChainLength;
 use super::long_term::{self, Counts};
-use super::manifest::{DAY_MS, Export, FORMAT, Manifest, Rights, SavedFile, sequence_of, time_in_name};
-use super::prune::{self, Pruned};
+use super::manifest::{DAY_MS, Export, FORMAT, GuestFacts, Manifest, Rights, SavedFile, sequence_of, time_in_name};
+use super::prune::{self, Fate, Periods, Pruned};
 use super::repository::{Repository, label};
 use super::retention::Retention;
 use super::set::{self, BackupSet, MANIFEST_SUFFIX};
@@ -24,10 +24,11 @@ use luna_client::images::vm::{Role, VmFile, VmFiles};
 use luna_client::jobs::{Coverage, Disk, Filling, Job, JobKind, JobStore, Record};
 use luna_client::local_time::now_ms;
 use luna_client::snapshots::attribute::volume_of;
-use luna_client::vms::Owner;
+use luna_client::vms::GuestNumber;
 use luna_client::{paste, progress};
 use luna_export::{ExportOptions, Increment, TargetFull};
-use luna_guests::{Host, owner_in};
+use luna_guests::Host;
+use luna_guests::owners::{Kind, Sighting, identify_vm};
 use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder};
 use std::io::{self, ErrorKind};
@@ -151,7 +152,7 @@ impl Backup<'_> {
         let mut record = self.store.record(&job);
         record.interval_seconds = interval_seconds.or(record.interval_seconds).or(Some(DEFAULT_INTERVAL_SECONDS));
         let result = filling(&record).and_then(|filling| {
-            self.run(&mut record).inspect(|finished| record.succeed(Coverage { filling, ..finished.coverage() }, now_ms()))
+            self.run(&mut record, &filling).inspect(|finished| record.succeed(Coverage { filling, ..finished.coverage() }, now_ms()))
         });
         if let Err(error) = &result {
             record.fail(one_line(error), now_ms());
@@ -165,42 +166,47 @@ impl Backup<'_> {
     }
 
     /// Makes the backup, prunes the set, and updates the history in the record. The caller has the lock of the job.
-    pub fn run(&self, record: &mut Record) -> Result<Finished> {
-        let result = self.run_with_history(record);
+    pub fn run(&self, record: &mut Record, filling: &Filling) -> Result<Finished> {
+        let result = self.run_with_history(record, filling);
         if let Err(error) = self.yield_space() {
             progress::warn(one_line(&error));
         }
         result
     }
 
-    fn run_with_history(&self, record: &mut Record) -> Result<Finished> {
+    fn run_with_history(&self, record: &mut Record, filling: &Filling) -> Result<Finished> {
         let directory = self.set_directory()?;
         let created = DirBuilder::new().recursive(true).mode(0o700).create(&directory);
         created.and_then(|()| sync_directory(&self.repository.path)).with_context(|| format!("cannot create {}", escaped(&directory)))?;
         let _lock = set::lock(&directory)?;
-        let set = self.read_set(&directory)?;
+        let mut set = self.read_set(&directory)?;
         history::compare(record, &set);
-        let result = self.run_in_set(&set, record);
+        let result = self.run_in_set(&mut set, record, filling);
         // Even a failed run may have pruned, to make room.
         self.read_set(&directory).iter().for_each(|set| history::remember(record, set));
         result
     }
 
-    fn run_in_set(&self, set: &BackupSet, record: &Record) -> Result<Finished> {
-        let manifest = self.new_manifest(set, record)?;
+    fn run_in_set(&self, set: &mut BackupSet, record: &Record, filling: &Filling) -> Result<Finished> {
+        let manifest = self.new_manifest(set)?;
         let name = manifest.name.clone();
         let working_directory = self.working_directory();
         delete_interrupted(set, &working_directory);
         snapshots::delete(&working_directory, |backup| set.backups.last().is_none_or(|newest| newest.name != backup))?;
-        let saved = snapshots::take(&working_directory, &name, &self.paths).and_then(|vm| self.save_or_make_room(set, &vm, manifest));
+        let saved = snapshots::take(&working_directory, &name, &self.paths).and_then(|vm| {
+            let manifest = self.with_owner(set, record, &vm, manifest)?;
+            self.save_or_make_room(set, &vm, manifest)
+        });
         let released = snapshots::delete(&working_directory, |backup| (backup == name) != saved.is_ok());
         let mut finished = saved?;
         finished.warnings.extend(released.err().as_ref().map(one_line));
         if self.paths[0].is_file() {
             finished.warnings.extend(Host::default().overlay_warnings(self.store, &self.paths).unwrap_or_default());
         }
-        let keep_days = finished.manifest.keep_days;
-        match self.read_set(&set.directory).and_then(|set| self.prune(&set, keep_days, &mut finished.warnings)) {
+        finished.warnings.extend(set.describe_orphans(finished.manifest.owner));
+        finished.warnings.extend(mark_premature(set, &finished.manifest, record.has_advanced(filling)).err().as_ref().map(one_line));
+        let Manifest { keep_days, owner, .. } = finished.manifest;
+        match self.read_set(&set.directory).and_then(|set| self.prune(&set, owner, keep_days, &mut finished.warnings)) {
             Ok(pruned) => {
                 finished.pruned.deleted.extend(pruned.deleted);
                 finished.pruned.freed_bytes += pruned.freed_bytes;
@@ -215,28 +221,28 @@ impl Backup<'_> {
         Ok(finished)
     }
 
-    /// `days` is less than the retention on a full share. That does not shorten the weekly, monthly and yearly retention.
-    fn prune(&self, set: &BackupSet, days: u32, warnings: &mut Vec<String>) -> Result<Pruned> {
+    /// Prunes the backups of one guest. `days` is less than the retention on a full share. That does not shorten the weekly, monthly and
+    /// yearly retention.
+    fn prune(&self, set: &BackupSet, owner: Option<GuestNumber>, days: u32, warnings: &mut Vec<String>) -> Result<Pruned> {
         let stored = set.long_term_counts()?;
         let counts = long_term::union(&stored, &self.keep_periods);
         for (period, count) in self.keep_periods.iter().filter(|(period, count)| stored.get(period) > Some(count)) {
             let command = format!("luna backup prune {} --keep-{} {count}", paste::path(&set.directory), period.name());
             warnings.push(format!("the {} retention stays at {}; to shorten it, run: {command}", period.name(), stored[period]));
         }
-        let long_term = prune::long_term_backups(set, &counts, set.backups.last().map_or(days, |newest| newest.keep_days));
-        let pruned = prune::apply(set, Retention { days, keeps_departed_disks: true, keeps_former_guests: true }, &long_term, false)?;
+        let periods = Periods { counts: &counts, days: set.backups.last().map_or(days, |newest| newest.keep_days) };
+        let retained = Fate::Retained(Retention { days, keeps_departed_disks: true });
+        let pruned = prune::apply(set, periods, |guest| if guest == owner { retained } else { Fate::Untouched }, false)?;
         if counts != stored {
             warnings.extend(set.store_long_term_counts(&counts).err().as_ref().map(one_line));
         }
         Ok(pruned)
     }
 
-    fn new_manifest(&self, set: &BackupSet, record: &Record) -> Result<Manifest> {
+    fn new_manifest(&self, set: &BackupSet) -> Result<Manifest> {
         let now = Timestamp::now();
         let sequence = set.names.iter().filter_map(|name| sequence_of(name)).max().unwrap_or(0).saturating_add(1);
-        let first_copy = if record.newest.is_some() { set.owner().first_copy } else { sequence };
         Ok(Manifest {
-            guest: Some(Owner { first_copy, ..Owner::default() }),
             format: FORMAT,
             name: format!("{sequence:05}-{}", time_in_name(now.as_millisecond())),
             time_ms: now.as_millisecond(),
@@ -245,6 +251,21 @@ impl Backup<'_> {
             keep_days: set.backups.last().map(|newest| newest.keep_days).max(self.keep_days).unwrap_or(DEFAULT_KEEP_DAYS),
             ..Manifest::default()
         })
+    }
+
+    /// Decides whose backup this is. The backups of earlier releases get their owners with it.
+    fn with_owner(&self, set: &mut BackupSet, record: &Record, vm: &VmFiles, manifest: Manifest) -> Result<Manifest> {
+        let first_copy = match record.newest {
+            Some(_) => set.backups.iter().rev().find_map(|backup| backup.guest.as_ref()).map_or(0, |facts| facts.first_copy),
+            None => sequence_of(&manifest.name).unwrap_or_default(),
+        };
+        let kind = if self.paths[0].is_file() { Kind::Images } else { Kind::Directory };
+        let undefined = Sighting { kind, id: manifest.source.clone(), first_copy, ..Sighting::default() };
+        let (number, sighting) = identify_vm(self.store, vm, undefined)?;
+        let manifest =
+            Manifest { guest: Some(GuestFacts::of(&sighting, vm.claim(), first_copy)), owner: Some(number), sighting, ..manifest };
+        set.assign_owners(Some(&manifest));
+        Ok(manifest)
     }
 
     /// On a full share, old backups keep expiring, and an incremental backup takes the place of a full one.
@@ -260,7 +281,7 @@ impl Backup<'_> {
             full_days.insert(manifest.time_ms.div_euclid(DAY_MS));
             self.store.write(&full_days_file, &full_days)?;
             let days = manifest.keep_days.saturating_sub(full_days.len() as u32).max(manifest.keep_days.div_ceil(2));
-            pruned = self.prune(set, days, &mut Vec::new())?;
+            pruned = self.prune(set, manifest.owner, days, &mut Vec::new())?;
             if pruned.freed_bytes > 0 {
                 saved = self.save(set, vm, &manifest, self.chain);
             }
@@ -300,11 +321,8 @@ impl Backup<'_> {
             manifest.directories.extend(Rights::of(directory).map(|rights| (self.store.relative(directory), rights)));
             manifest.quotas.extend(QuotaLimits::of(directory).map(|limits| (self.store.relative(directory), limits)));
         }
-        let guest = manifest.guest.get_or_insert_default();
-        guest.names.extend(vm.claim().cloned());
-        guest.absorb(&vm.definition.as_ref().map(|path| owner_in(path, path)).unwrap_or_default());
-        let continues_series = guest.clone().with_images(&empty.volume, vm.disks().map(|disk| disk.id)).continues(&set.owner());
-        let previous = if continues_series && !chain.is_reached(set, empty.time_ms) { set.backups.last() } else { None };
+        let continues_chain = set.owner() == empty.owner && !chain.is_reached(set, empty.time_ms);
+        let previous = if continues_chain { set.backups.last() } else { None };
         if previous.is_none() && chain.allows_increments() && lacks_room_for_new_chain(set) {
             return Err(io::Error::from(ErrorKind::StorageFull).into());
         }
@@ -355,6 +373,19 @@ impl Backup<'_> {
             chain,
         })
     }
+}
+
+/// Marks the backups of the last day that `complete` repeats: because a disk has been filled since, or because its guest has got its definition.
+fn mark_premature(set: &BackupSet, complete: &Manifest, has_advanced: bool) -> Result<()> {
+    let is_recent = |backup: &&Manifest| (0..DAY_MS).contains(&complete.time_ms.saturating_sub(backup.time_ms));
+    for backup in set.backups_of(complete.owner).rev().take_while(is_recent).filter(|backup| !backup.is_premature) {
+        if has_advanced || complete.sighting.is_defined() && !backup.sighting.is_defined() {
+            let mut marked = Manifest { is_premature: true, ..backup.clone() };
+            marked.notes.push(format!("its disks may have been incomplete, so it was repeated as {}", complete.name));
+            set.write(&marked)?;
+        }
+    }
+    Ok(())
 }
 
 /// Judges by the size of the last full backup. Filling the share to find out would make the backups of other VMs fail too.

@@ -3,12 +3,14 @@
 //! Invariants:
 //! - A VM is identified by its volume and its path, because several clusters may use one repository.
 //! - A name selects only the backups of its own guest, even after another guest has taken its ID or its path.
-//! - Pruning takes only paths, although a path is refused if it is also the name of another VM.
+//! - Pruning takes a VM only by its path, unless a later guest has that path. A path is refused if it is also the name of another VM.
 //! - A selection for pruning has the sets of at most one volume, and a copy of a set only if its directory is named.
 
 use super::catalog::Catalog;
 use super::inventory::Presence;
+use super::manifest::Manifest;
 use super::mounted::Mounted;
+use super::owners::Names;
 use super::set::{BackupSet, Placement};
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use luna_client::escape::escaped;
@@ -16,7 +18,6 @@ use luna_client::failure::one_line;
 use luna_client::images::vm::Role;
 use luna_client::jobs::JobStore;
 use luna_client::kubernetes::Location;
-use luna_client::manual::page;
 use luna_client::snapshots::attribute::volume_of;
 use luna_client::vms::Description;
 use luna_client::vms::selection::{Candidate, Reach, Reading, VmSelector};
@@ -130,7 +131,7 @@ impl Selector<'_> {
         }
         if let Some(vm) = self.vm {
             if purpose != Purpose::Prune {
-                sets.iter_mut().for_each(|set| set.select_guest(&vm.to_string_lossy()));
+                self.select_guests(&mut sets, vm);
             }
             if self.keep_vm(&mut sets, vm, purpose)? == Reading::Directory {
                 return Ok(sets);
@@ -154,13 +155,36 @@ impl Selector<'_> {
         Ok(sets)
     }
 
+    /// Reduces the sets that have guests with this name to those guests. A former name counts if the word means nothing else.
+    fn select_guests(&self, sets: &mut Vec<BackupSet>, word: &Path) {
+        let name = word.to_string_lossy();
+        let has_meaning = |set: &BackupSet| {
+            let path = Path::new(&set.source);
+            path.starts_with(word) || path.ends_with(word) || !set.owners_called(&name, Names::Last).is_empty()
+        };
+        let names = if sets.iter().any(has_meaning) { Names::Last } else { Names::Any };
+        for set in sets.iter_mut() {
+            set.select_guest(&name, names);
+        }
+        let named = Vec::from_iter(sets.iter().filter(|set| set.selected_name.is_some()).cloned());
+        // Those sets are the earlier history of a guest that has moved.
+        sets.retain(|set| set.selected_name.is_none() || !self.catalog.is_continued_elsewhere(set, &named));
+        if names == Names::Any
+            && let [only] = &named[..]
+            && let Some(present) = only.backups.last().and_then(Manifest::guest_name)
+        {
+            progress::notice(format!("{name} is a former name of the guest {present}"));
+        }
+    }
+
     /// Puts the backups that `--at` finds in other sets before each set.
     fn add_earlier_history(&self, sets: &mut Vec<BackupSet>) {
         let selected: BTreeSet<PathBuf> = sets.iter().map(|set| set.directory.clone()).collect();
         for set in std::mem::take(sets) {
             let start_ms = set.backups.first().map(|oldest| oldest.time_ms);
+            let end_ms = set.backups.last().map(|newest| newest.time_ms);
             for mut earlier in self.catalog.earlier_history(&set).into_iter().rev() {
-                earlier.backups.retain(|backup| Some(backup.time_ms) < start_ms);
+                earlier.backups.retain(|backup| Some(backup.time_ms) < if backup.owner == set.owner() { end_ms } else { start_ms });
                 let is_wanted = self.volume.is_none() || earlier.volume() == set.volume();
                 if is_wanted && !earlier.backups.is_empty() && !selected.contains(&earlier.directory) {
                     sets.push(earlier);
@@ -175,9 +199,12 @@ impl Selector<'_> {
             |volume: &str| format!("the volume {volume:.8} {}", self.catalog.label(volume).unwrap_or_default()).trim_end().to_owned();
         // A claim takes its name along when it moves.
         let named = set.backups.last().filter(|_| !self.catalog.has_moved(set, &self.catalog.sets));
+        let names = named
+            .into_iter()
+            .flat_map(|newest| newest.names.iter().chain(set.selected_name.iter().filter(|former| !newest.names.contains(former))));
         Candidate {
             source: set.source.clone().into(),
-            names: named.map(|newest| newest.names.clone()).unwrap_or_default(),
+            names: names.cloned().collect(),
             directory: Some(set.directory.clone()),
             volume: set.volume().filter(|_| shows_volume).map(describe),
             is_discontinued: !matches!(self.catalog.presence(set), Presence::Current | Presence::Removed),
@@ -216,15 +243,10 @@ impl Selector<'_> {
             (Reading::Directory | Reading::Path, _) => *sets = chosen,
             (Reading::Name, _) if word.is_absolute() => self.keep_absolute_path(sets, word, purpose)?,
             (Reading::Name, None) if purpose == Purpose::Prune => {
-                if let Some(set) = sets.iter().find(|set| !set.series_called(&word.to_string_lossy()).is_empty()) {
-                    bail!(
-                        "{} is an earlier guest of {}, and cannot be pruned by itself; see 'Reused IDs and names' in {}",
-                        escaped(word),
-                        escaped(&set.source),
-                        page("reference/protection.md")
-                    );
+                for set in sets.iter_mut() {
+                    set.select_guest(&word.to_string_lossy(), Names::Last);
                 }
-                sets.clear();
+                sets.retain(|set| set.is_former);
             }
             (Reading::Name, None) => keep_named_file(sets, word, purpose)?,
             (Reading::Name, Some(set)) if purpose == Purpose::Prune => {
@@ -239,7 +261,7 @@ impl Selector<'_> {
     fn is_same_vm(&self, one: &BackupSet, other: &BackupSet) -> bool {
         let is_related = |(one, other): (&str, &str)| self.catalog.succeeds(one, other) || self.catalog.succeeds(other, one);
         let has_same_volume = one.volume() == other.volume() || one.volume().zip(other.volume()).is_some_and(is_related);
-        let has_same_guest = one.selected_name == other.selected_name || one.owner().is_same(&other.owner());
+        let has_same_guest = one.selected_name == other.selected_name || one.owner() == other.owner();
         one.source == other.source && has_same_volume && has_same_guest
     }
 

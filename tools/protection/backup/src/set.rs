@@ -7,10 +7,9 @@ use anyhow::{Context, Result, bail, ensure};
 use luna_client::escape::escaped;
 use luna_client::failure::one_line;
 use luna_client::images::vm::{Role, resolve_reference};
-use luna_client::vms::owner::{Owner, series_of};
 use luna_client::{kubernetes, progress};
 use rustix::fs::OFlags;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fs::{File, TryLockError};
 use std::io;
 use std::os::unix::fs::OpenOptionsExt;
@@ -53,6 +52,8 @@ pub struct BackupSet {
     pub(crate) selected_name: Option<String>,
     /// It is reduced to the backups of a guest whose path another one has taken.
     pub(crate) is_former: bool,
+    /// The backups of earlier releases whose owners have not been stored yet.
+    pub(crate) without_stored_owner: BTreeSet<String>,
     pub(crate) names: BTreeSet<String>,
     /// The exports that have failed a verification.
     pub(crate) damaged: BTreeSet<String>,
@@ -106,8 +107,7 @@ impl BackupSet {
             }
         }
         set.backups.sort_by_key(|backup| sequence_of(&backup.name));
-        let series = series_of(set.backups.iter().map(Manifest::owner));
-        set.backups.iter_mut().zip(series).for_each(|(backup, series)| backup.series = series);
+        set.find_owners();
         if set.backups.is_empty() && set.unreadable.is_empty() {
             for found in script_chains::find(directory, &set.names) {
                 set.is_from_script = true;
@@ -125,32 +125,6 @@ impl BackupSet {
     /// The UUID of the VM's volume. `None` if no manifest can be read, or if the script has made the set.
     pub fn volume(&self) -> Option<&str> {
         self.backups.last().filter(|_| !self.is_from_script).map(|newest| newest.volume.as_str())
-    }
-
-    /// The guest of its newest backup.
-    pub(crate) fn owner(&self) -> Owner {
-        self.backups.last().map(|newest| Owner::clone(&newest.series.owner)).unwrap_or_default()
-    }
-
-    /// Whether one of its backups is of a guest whose path another one has taken.
-    pub fn is_of_former_guest(&self, backup: &Manifest) -> bool {
-        self.backups.last().is_some_and(|newest| newest.series.number != backup.series.number)
-    }
-
-    /// The numbers of the series whose guests had this name or ID in their last backups.
-    pub(crate) fn series_called(&self, name: &str) -> BTreeSet<usize> {
-        let last: BTreeMap<usize, &Manifest> = self.backups.iter().map(|backup| (backup.series.number, backup)).collect();
-        last.into_iter().filter(|(_, backup)| backup.names.iter().any(|own| own == name)).map(|(number, _)| number).collect()
-    }
-
-    /// Reduces the set to the guests with this name or ID, if it has any. It is then for reading only.
-    pub(crate) fn select_guest(&mut self, name: &str) {
-        let numbers = self.series_called(name);
-        if !numbers.is_empty() {
-            self.is_former = self.backups.last().is_some_and(|newest| !numbers.contains(&newest.series.number));
-            self.backups.retain(|backup| numbers.contains(&backup.series.number));
-            self.selected_name = Some(name.to_owned());
-        }
     }
 
     /// The backups that have any of these files, as a VM called `source` that has no other files but backing files. It is for reading only.

@@ -46,6 +46,7 @@ pub(crate) fn complete_record(store: &JobStore, paths: &[PathBuf], record: &mut 
     let Some((vm, newest)) = files(paths).ok().zip(record.newest.as_mut()) else { return };
     vm.notes.iter().for_each(luna_client::progress::warn);
     newest.claim = vm.claim().cloned();
+    newest.is_vacated = vm.is_vacated;
     newest.outline.clone_from(&vm.outline);
     // Only a list of images is not present as a VM. An image that has left that list is copied by nothing else.
     record.departed.retain(|disk| !vm.is_present || store.is_lost(disk, &vm));

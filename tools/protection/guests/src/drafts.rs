@@ -6,8 +6,7 @@ use crate::placement::{self, Interest, disk_directories};
 use crate::platforms::Volume;
 use luna_client::jobs::JobStore;
 use luna_client::vms::description::{DescribedDisk, DescribedMedium, Layer};
-use luna_client::vms::{Description, Place};
-use std::collections::BTreeSet;
+use luna_client::vms::{Description, GuestNumber, Place};
 use std::path::{Path, PathBuf};
 
 /// The snapshots of still earlier overlays of a disk are reported as leftovers.
@@ -40,27 +39,20 @@ pub(crate) struct Draft {
 pub(crate) struct Drafter<'a> {
     pub(crate) request: &'a Request<'a>,
     pub(crate) volume: &'a Volume,
-    /// The guests that this host knows.
-    pub(crate) known: &'a BTreeSet<GuestId>,
 }
 
 impl Drafter<'_> {
-    /// Finds the earlier description of a guest. Names are unique only on one host, or in one cluster.
+    /// Finds the description that a guest replaces: its own, or else that of an ended guest whose name and place it has taken. Names are
+    /// unique only on one host, or in one cluster.
     pub(crate) fn position(&self, id: &GuestId, guest: &Description, earlier: &[Description]) -> Option<usize> {
         let file_name = id.file_name();
-        let has_uuid = |old: &Description| old.uuid.is_some() && old.uuid == guest.uuid;
-        let is_namesake = |old: &Description| {
+        let has_given_way = |old: &Description| {
             old.definition.ends_with(&file_name)
                 && (old.layers().any(|layer| guest.images().any(|own| own == layer.path))
                     || !old.images().any(|image| self.volume.root.join(image).symlink_metadata().is_ok())
                     || old.uuid == guest.uuid && self.may_live_in(guest, old.home()))
         };
-        let is_redefined = |old: &Description| {
-            guest.images().next().is_some()
-                && old.images().eq(guest.images())
-                && GuestId::of_file(&old.definition).is_some_and(|id| !self.known.contains(&id))
-        };
-        earlier.iter().position(has_uuid).or_else(|| earlier.iter().position(is_namesake)).or_else(|| earlier.iter().position(is_redefined))
+        earlier.iter().position(|old| old.owner == guest.owner).or_else(|| earlier.iter().position(has_given_way))
     }
 
     fn may_live_in(&self, guest: &Description, home: &Path) -> bool {
@@ -93,9 +85,10 @@ impl Drafter<'_> {
     }
 
     /// `None` if no job of this volume needs the guest.
-    pub(crate) fn draft(&self, guest: Guest, earlier: &[Description]) -> Option<Draft> {
+    pub(crate) fn draft(&self, guest: Guest, number: GuestNumber, earlier: &[Description]) -> Option<Draft> {
         let disks = guest.disks.iter().map(|disk| self.describe(disk)).collect();
-        let mut description = Description { names: guest.names(), uuid: guest.uuid.clone(), disks, ..Description::default() };
+        let mut description =
+            Description { names: guest.names(), uuid: guest.uuid.clone(), owner: Some(number), disks, ..Description::default() };
         let previous = self.position(&guest.id, &description, earlier).map(|index| &earlier[index]);
         let home = match self.request.only {
             Some(only) => previous.filter(|previous| previous.source == only.source)?.home().to_owned(),

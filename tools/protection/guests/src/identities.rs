@@ -1,38 +1,16 @@
 //! Tells who the guests of this host are, even those whose definitions no job saves.
 
-use crate::guest::{Guest, GuestId};
+use crate::guest::Guest;
 use crate::host::Host;
 use crate::libvirt::View;
+use crate::owners::census::{Census, Extent};
 use crate::platforms::{self, Volume};
-use crate::proxmox::{self, Storages};
 use anyhow::Result;
 use luna_client::jobs::JobStore;
+use luna_client::vms::Catalog;
 use luna_client::vms::description::{DescribedDisk, Description, Layer};
-use luna_client::vms::{Catalog, Owner};
 use luna_client::{escape::escaped, paste};
 use std::path::{Path, PathBuf};
-
-impl Guest {
-    /// What its definition says about it, which is all but its images.
-    pub(crate) fn owner(&self) -> Owner {
-        let owner = Owner { is_container: Some(self.is_container()), ..Owner::default() };
-        match &self.id {
-            GuestId::Libvirt(name) => Owner { uuids: self.uuid.iter().cloned().collect(), names: [name.clone()].into(), ..owner },
-            GuestId::Proxmox(_) => Owner {
-                uuids: proxmox::smbios_uuid(&self.configuration).into_iter().collect(),
-                addresses: proxmox::mac_addresses(&self.configuration),
-                names: self.title.iter().cloned().collect(),
-                ..owner
-            },
-        }
-    }
-}
-
-/// What the saved definition with this name says about its guest. It is read from the file `content`.
-pub fn owner_in(definition: &Path, content: &Path) -> Owner {
-    let parse = || Host::default().parse(GuestId::of_file(definition)?, &crate::host::read_file(content).ok()??, &Storages::default());
-    parse().map(|guest| guest.owner()).unwrap_or_default()
-}
 
 impl Host {
     /// A warning for each of these images that a guest has only as the base of an overlay, unless that overlay is among them.
@@ -59,23 +37,38 @@ impl Host {
 
     /// The guests with an image on the volume on `root`. Each has only its names, the labels and images of its disks, the file name of its
     /// definition, and its UUID, which for Proxmox VE is that of its SMBIOS. A guest that cannot be read is left out.
-    pub fn identify_guests(&self, root: &Path) -> Result<Vec<Description>> {
+    pub fn list_guests(&self, root: &Path) -> Result<Vec<Description>> {
         let volume = Volume::new(root)?;
-        let identify = |guest: Guest| {
-            let disks = guest.disks.iter().map(|disk| DescribedDisk {
-                label: disk.label.clone(),
-                layers: Vec::from_iter(volume.image(disk).map(|path| Layer { path, format: disk.format })),
-                ..DescribedDisk::default()
-            });
-            Description {
-                definition: guest.id.file_name().into(),
-                names: guest.names(),
-                disks: disks.collect(),
-                uuid: guest.uuid.or_else(|| proxmox::smbios_uuid(&guest.configuration)),
-                ..Description::default()
-            }
-        };
         let guests = platforms::guests(self, View::Defined, None, &mut Vec::new());
-        Ok(guests.into_iter().map(identify).filter(|guest| guest.images().next().is_some()).collect())
+        Ok(guests.iter().map(|guest| outline(&volume, guest)).filter(has_image).collect())
+    }
+
+    /// Like [`Self::list_guests`], but each has its number too. `saved` are the descriptions of the volume.
+    pub fn identify_guests(&self, store: &JobStore, saved: &[Description]) -> Result<Vec<Description>> {
+        let volume = Volume::new(&store.root)?;
+        let mut errors = Vec::new();
+        let guests = platforms::guests(self, View::Defined, None, &mut errors);
+        let (_, numbers) = Census::new(store, saved, Extent::after(&errors))?.take(store, &volume, &guests)?;
+        let identified = guests.iter().zip(numbers).map(|(guest, number)| Description { owner: Some(number), ..outline(&volume, guest) });
+        Ok(identified.filter(has_image).collect())
+    }
+}
+
+fn has_image(guest: &Description) -> bool {
+    guest.images().next().is_some()
+}
+
+fn outline(volume: &Volume, guest: &Guest) -> Description {
+    let disks = guest.disks.iter().map(|disk| DescribedDisk {
+        label: disk.label.clone(),
+        layers: Vec::from_iter(volume.image(disk).map(|path| Layer { path, format: disk.format })),
+        ..DescribedDisk::default()
+    });
+    Description {
+        definition: guest.id.file_name().into(),
+        names: guest.names(),
+        disks: disks.collect(),
+        uuid: guest.sighting().uuid,
+        ..Description::default()
     }
 }

@@ -164,6 +164,13 @@ pub(crate) fn uses_firewall(configuration: &[u8]) -> bool {
     values_of(&String::from_utf8_lossy(configuration), "net").any(|list| option(list, "firewall") == Some("1"))
 }
 
+impl Host {
+    /// Whether it can see the guests of a Proxmox VE cluster.
+    pub(crate) fn is_proxmox_node(&self) -> bool {
+        self.root.join("etc/pve/storage.cfg").exists()
+    }
+}
+
 pub(crate) fn firewall_file(host: &Host, id: &GuestId) -> PathBuf {
     host.root.join("etc/pve/firewall").join(id.file_name()).with_extension(FIREWALL_SUFFIX)
 }

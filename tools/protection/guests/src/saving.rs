@@ -12,8 +12,9 @@ use crate::drafts::{Draft, Drafter, Request};
 use crate::firmware::{HostFile, NVRAM_SUFFIX};
 use crate::guest::{Guest, GuestId, INTERIM_EXTENSION};
 use crate::host::{Host, modified, read_file, replace};
-use crate::identities::owner_in;
 use crate::libvirt::{View, definition_file};
+use crate::owners::census::{Census, Extent};
+use crate::owners::vacancy::Presence;
 use crate::platforms::{self, Volume};
 use crate::proxmox::Storages;
 use crate::store::directory::{DEFINITION_SUFFIX, Directory, key, key_of, lock};
@@ -51,7 +52,7 @@ impl Host {
         let mut errors = Vec::new();
         let only = request.only.and_then(|description| GuestId::of_file(&description.definition));
         let guests = platforms::guests(self, View::Defined, only.as_ref(), &mut errors);
-        if guests.is_empty() && request.found.is_empty() {
+        if guests.is_empty() && request.found.is_empty() && request.only.is_none() {
             return errors;
         }
         let known = guests.iter().map(|guest| guest.id.clone()).collect();
@@ -70,10 +71,15 @@ impl Saver<'_> {
     fn run(&self, guests: Vec<Guest>, errors: &mut Vec<Error>) -> Result<()> {
         let store = self.request.store;
         let earlier = self.with_found(Catalog::stored(store)?);
-        let drafter = Drafter { request: self.request, volume: &self.volume, known: &self.known };
+        let drafter = Drafter { request: self.request, volume: &self.volume };
         let has_all_guests = errors.is_empty() && self.request.only.is_none();
+        let extent = if has_all_guests { Extent::All } else { Extent::Some };
+        let (register, numbers) = Census::new(store, &earlier, extent)?.take(store, &self.volume, &guests)?;
+        let mut presence = Presence::new(self.host, self.request, register, &numbers, errors);
+        let earlier = presence.with_numbers(&earlier);
         let defined = has_all_guests.then(|| guests.iter().map(|guest| key(&guest.id, guest.uuid.as_deref())).collect());
-        let mut drafts: Vec<Draft> = guests.into_iter().filter_map(|guest| drafter.draft(guest, &earlier)).collect();
+        let mut drafts: Vec<Draft> =
+            guests.into_iter().zip(numbers).filter_map(|(guest, number)| drafter.draft(guest, number, &earlier)).collect();
         if drafts.is_empty() && earlier.is_empty() {
             return Ok(());
         }
@@ -90,16 +96,16 @@ impl Saver<'_> {
             for draft in &mut renamed {
                 draft.description.definition.set_extension(INTERIM_EXTENSION);
             }
-            self.save_all(&drafter, &renamed, errors)?;
+            self.save_all(&drafter, &renamed, &mut presence, errors)?;
             for draft in &mut renamed {
                 draft.description.definition.set_file_name(draft.guest.id.file_name());
             }
         }
         renamed.append(&mut drafts);
-        self.save_all(&drafter, &renamed, errors)
+        self.save_all(&drafter, &renamed, &mut presence, errors)
     }
 
-    fn save_all(&self, drafter: &Drafter<'_>, drafts: &[Draft], errors: &mut Vec<Error>) -> Result<()> {
+    fn save_all(&self, drafter: &Drafter<'_>, drafts: &[Draft], presence: &mut Presence<'_>, errors: &mut Vec<Error>) -> Result<()> {
         let store = self.request.store;
         let stored = Catalog::stored(store)?;
         let mut saved = self.reread(self.with_found(stored.clone()));
@@ -107,11 +113,12 @@ impl Saver<'_> {
         let mut identities = BTreeSet::new();
         saved.retain(|description| description.uuid.clone().is_none_or(|uuid| identities.insert((uuid, description.source.clone()))));
         let inventory = Inventory::of(store)?;
-        let mut all = saved.clone();
+        let numbered = presence.with_numbers(&saved);
+        let mut all = numbered.clone();
         let mut updated = BTreeSet::new();
         for draft in drafts {
-            let index = drafter.position(&draft.guest.id, &draft.description, &saved).filter(|index| !updated.contains(index));
-            match self.save(draft, index.map(|index| &saved[index]), &all, &inventory) {
+            let index = drafter.position(&draft.guest.id, &draft.description, &numbered).filter(|index| !updated.contains(index));
+            match self.save(draft, index.map(|index| &numbered[index]), &all, &inventory) {
                 Ok(None) => {}
                 Ok(Some(description)) => {
                     updated.insert(index.unwrap_or(all.len()));
@@ -127,14 +134,20 @@ impl Saver<'_> {
             }
         }
         let hosts = Hosts::read(store)?;
+        presence.mark_vacated(&mut all, &hosts, &self.members()?.own);
         sharing::assign_borrowed(&mut all, &saved, |guest| hosts.is_undefined(&key_of(guest)));
         if all != stored || self.request.only.is_none() {
             placement::assign(&self.volume, &mut all, |index| self.request.only.is_none() || updated.contains(&index));
         }
         for (index, description) in all.into_iter().enumerate() {
             let previous = saved.get(index);
-            let is_current = previous == Some(&description) && (!updated.contains(&index) || self.path(&description.path()).exists());
-            if is_current || inventory.require_restored(&description).is_err() {
+            let exists = || self.path(&description.path()).exists();
+            // Only its own guest brings back a description that is gone.
+            let is_settled = match (updated.contains(&index), previous == Some(&description)) {
+                (true, is_unchanged) => is_unchanged && exists(),
+                (false, is_unchanged) => is_unchanged || !exists(),
+            };
+            if is_settled || inventory.require_restored(&description).is_err() {
                 continue;
             }
             match self.publish(&description, previous) {
@@ -196,7 +209,7 @@ impl Saver<'_> {
         let content = read_file(&path);
         // After a failover, this site may have a Proxmox VE guest of its own with the same ID.
         let may_be_namesake = guest.uuid.is_none() && description.disks.iter().all(|disk| disk.path.is_none());
-        if may_be_namesake && !owner_in(&path, &path).is_same(&guest.owner()) {
+        if may_be_namesake && previous.is_some_and(|previous| previous.owner != description.owner) {
             return Ok(None);
         }
         let is_unchanged = matches!(&content, Ok(Some(bytes)) if *bytes == guest.configuration);

@@ -53,9 +53,12 @@ pub fn adopt_policies(store: &JobStore, catalog: &Catalog, lost_volume: &str) ->
         }
     }
     all.policies.retain(|policy| policy.snapshots.is_some() || policy.backup.is_some());
-    // The restored images are new files.
+    // The restored images are new files. An excluded guest had no backup that could bring its number along.
     all.excluded_guests.retain(|_, guest| guest.uuid.is_some());
-    all.excluded_guests.values_mut().for_each(|guest| guest.images.clear());
+    for guest in all.excluded_guests.values_mut() {
+        guest.owner = None;
+        guest.images.clear();
+    }
     if !all.policies.is_empty() {
         all.write(store)?;
         progress::notice(format!("the policies are restored too; check them with 'luna protect {}'", paste::path(&store.root)));

@@ -126,7 +126,8 @@ pub(crate) fn record_snapshots(store: &JobStore, source: &Path, snapshots: &[Pat
     let catalog = Catalog::read(store)?;
     let name = snapshots.first().and_then(|first| first.to_str()?.rsplit('@').next());
     let images: Vec<PathBuf> = snapshots.iter().filter_map(|snapshot| image_of(snapshot)).map(Path::to_owned).collect();
-    catalog.descriptions().get(source).zip(name).map_or(Ok(()), |(guest, name)| record_snapshot(store, guest, name, &images))
+    let guest = catalog.descriptions().get(source).filter(|guest| !guest.is_vacated);
+    guest.zip(name).map_or(Ok(()), |(guest, name)| record_snapshot(store, guest, name, &images))
 }
 
 /// The same for `luna snapshot`, and each libvirt domain of which it has taken all disks. Proxmox VE saves its own configuration.

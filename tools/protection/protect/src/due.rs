@@ -32,7 +32,8 @@ pub(crate) fn uncovered<'a>(record: &Record, disks: &'a [Disk]) -> impl Iterator
 pub(crate) fn is_redefined(record: &Record, vm: &VmFiles) -> bool {
     let Some(newest) = &record.newest else { return false };
     let has_other_claim = record.job.kind == JobKind::Backup && newest.claim.as_ref().is_some_and(|claim| Some(claim) != vm.claim());
-    has_other_claim || newest.outline != vm.outline
+    let has_new_guest = newest.is_vacated && !vm.is_vacated;
+    has_other_claim || has_new_guest || newest.outline != vm.outline
 }
 
 /// Whether the service should still wait after a failure.

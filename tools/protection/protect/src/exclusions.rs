@@ -40,12 +40,13 @@ fn subject(excluded: &Path, guest: &Description, saved: &[Description]) -> Optio
     sources.any(|source| lives_at(guest, source, saved)).then_some(Subject::Guest)
 }
 
-fn is_same(bound: &Identity, present: &Identity, subject: Subject) -> bool {
+/// Whether an exclusion applies to the guest that is in its place now.
+fn still_applies(bound: &Identity, present: &Identity, subject: Subject) -> bool {
     let shares_image = !bound.images.is_disjoint(&present.images);
-    match (bound.uuid.as_ref().zip(present.uuid.as_ref()), subject) {
-        (Some((one, other)), Subject::Guest) => one == other,
-        (Some((one, other)), Subject::Image) => one == other || shares_image,
-        (None, _) => shares_image,
+    match bound.owner.zip(present.owner) {
+        Some((one, other)) => one == other || subject == Subject::Image && shares_image,
+        // Release 0.6.0 has bound it. It gets its number now.
+        None => shares_image || bound.uuid.is_some() && bound.uuid == present.uuid,
     }
 }
 
@@ -56,9 +57,10 @@ pub(crate) fn review(store: &JobStore) -> Result<bool> {
         return Ok(false);
     }
     let saved = Catalog::stored(store)?;
-    let mut guests = Host::default().identify_guests(&store.root)?;
+    let mut guests = Host::default().identify_guests(store, &saved)?;
     // The libvirt domains of other hosts are known only from the volume.
-    let is_remote = |description: &&Description| description.uuid.is_some() && guests.iter().all(|guest| guest.uuid != description.uuid);
+    let is_local = |description: &Description| guests.iter().any(|guest| guest.uuid == description.uuid);
+    let is_remote = |description: &&Description| description.uuid.is_some() && !description.is_vacated && !is_local(description);
     let remote = Vec::from_iter(saved.iter().filter(is_remote).cloned());
     guests.extend(remote);
     let mut after = before.clone();
@@ -67,12 +69,13 @@ pub(crate) fn review(store: &JobStore) -> Result<bool> {
             let subject = subject(path.as_ref(), guest, &saved)?;
             let images = guest.images().filter(|image| subject == Subject::Guest || *image == Path::new(path));
             let images = images.map(|image| store.root.join(image)).filter(|image| !image.is_symlink());
-            let identity = Identity { uuid: guest.uuid.clone(), images: images.filter_map(|image| FileId::of(&image).ok()).collect() };
+            let images = images.filter_map(|image| FileId::of(&image).ok()).collect();
+            let identity = Identity { owner: guest.owner, uuid: guest.uuid.clone(), images };
             (!identity.images.is_empty()).then_some((identity, subject))
         };
         let occupants = Vec::from_iter(guests.iter().filter_map(occupant));
         let bound = before.excluded_guests.get(path);
-        match occupants.iter().find(|(present, subject)| bound.is_none_or(|bound| is_same(bound, present, *subject))) {
+        match occupants.iter().find(|(present, subject)| bound.is_none_or(|bound| still_applies(bound, present, *subject))) {
             Some((present, _)) => _ = after.excluded_guests.insert(path.clone(), present.clone()),
             None if occupants.is_empty() => {}
             None => _ = after.end_exclusion(path),
@@ -96,6 +99,7 @@ pub(crate) fn review(store: &JobStore) -> Result<bool> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use luna_client::vms::GuestNumber;
     use luna_client::vms::description::{DescribedDisk, Layer};
 
     #[test]
@@ -119,17 +123,20 @@ mod tests {
     }
 
     #[test]
-    fn a_guest_is_known_by_its_uuid_or_else_by_its_images() -> Result<()> {
-        let bound = Identity { uuid: Some("a".into()), images: [FileId::from_token("1:1")?].into() };
-        for (uuid, image, expected) in [
-            (Some("a"), "1:2", [true, true]),
-            (Some("b"), "1:1", [false, true]),
-            (Some("b"), "1:2", [false, false]),
-            (None, "1:1", [true, true]),
-            (None, "1:2", [false, false]),
+    fn an_exclusion_stays_with_its_guest_or_with_its_image() -> Result<()> {
+        let identity = |number: Option<u64>, uuid: &str, image: &str| -> Result<Identity> {
+            Ok(Identity { owner: number.map(GuestNumber), uuid: Some(uuid.into()), images: [FileId::from_token(image)?].into() })
+        };
+        for (bound_number, number, uuid, image, expected) in [
+            (Some(1), 1, "b", "1:2", [true, true]),
+            (Some(1), 2, "a", "1:1", [false, true]),
+            (Some(1), 2, "a", "1:2", [false, false]),
+            (None, 2, "a", "1:2", [true, true]),
+            (None, 2, "b", "1:2", [false, false]),
         ] {
-            let present = Identity { uuid: uuid.map(String::from), images: [FileId::from_token(image)?].into() };
-            assert_eq!([Subject::Guest, Subject::Image].map(|subject| is_same(&bound, &present, subject)), expected, "{present:?}");
+            let bound = identity(bound_number, "a", "1:1")?;
+            let present = identity(Some(number), uuid, image)?;
+            assert_eq!([Subject::Guest, Subject::Image].map(|subject| still_applies(&bound, &present, subject)), expected, "{present:?}");
         }
         Ok(())
     }

@@ -48,11 +48,6 @@ fn has_data(store: &JobStore, path: &str) -> bool {
     store.absolute(path).metadata().is_ok_and(|about| about.blocks() * 512 >= MIN_FILLED_BYTES)
 }
 
-/// Whether a disk that may be incomplete in the newest copy is no longer among those of `now`.
-pub(crate) fn has_advanced(record: &Record, now: &Filling) -> bool {
-    recorded(record).any(|writer| !now.first_writers.contains(writer)) || recorded_empty(record).any(|path| !now.empty_disks.contains(path))
-}
-
 /// What to record for a copy of this VM or these images that is about to be made.
 pub fn before_copy(store: &JobStore, record: &Record, paths: &[PathBuf]) -> Result<Filling> {
     let kind = record.job.kind;

@@ -254,7 +254,7 @@ impl<'a> Volume<'a> {
         let media = self.guests().flat_map(|guest| &guest.media).flat_map(|medium| &medium.file);
         let mut needed: BTreeSet<PathBuf> = named.chain(media).map(|path| self.store.root.join(path)).collect();
         // The saved descriptions can be five minutes old.
-        let local = luna_guests::Host::default().identify_guests(&self.store.root)?;
+        let local = luna_guests::Host::default().list_guests(&self.store.root)?;
         needed.extend(local.iter().flat_map(Description::images).map(|image| self.store.root.join(image)));
         for dependencies in concurrent::map(self.vms.keys(), |source| self.inventory.dependencies(source)) {
             needed.extend(dependencies?);

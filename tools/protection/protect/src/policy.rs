@@ -6,7 +6,7 @@ use luna_client::escape::escaped;
 use luna_client::images::test_copies::test_copy_holding;
 use luna_client::images::vm::FileId;
 use luna_client::jobs::{Job, JobKind, JobStore};
-use luna_client::vms::POLICIES_FILE;
+use luna_client::vms::{GuestNumber, POLICIES_FILE};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -47,10 +47,13 @@ pub struct Policies {
     pub verify_seconds: Option<u64>,
 }
 
-/// Tells a guest from a later one with its ID, its name or its paths.
+/// The guest of an exclusion.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Identity {
-    /// A container has none.
+    /// Release 0.6.0 neither records nor keeps it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub owner: Option<GuestNumber>,
+    /// Release 0.6.0 recognizes the guest by this. A container has none.
     pub uuid: Option<String>,
     /// Its images on this volume, or only the one that is excluded.
     pub images: BTreeSet<FileId>,

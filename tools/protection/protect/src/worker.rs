@@ -4,7 +4,7 @@
 
 use super::definitions;
 use super::due::{self, Need};
-use super::filling::{self, Writers, has_advanced};
+use super::filling::{self, Writers};
 use super::policy::{Policies, Policy, ReplicationPolicy, Scope, schedule};
 use super::report::OTHER_VOLUME;
 use super::stall;
@@ -16,7 +16,7 @@ use luna_backup::run::{Backup, DEFAULT_CHAIN_FILES, DEFAULT_INTERVAL_SECONDS};
 use luna_client::failure::one_line;
 use luna_client::images::defect::sentences;
 use luna_client::images::vm::{Role, VmFiles};
-use luna_client::jobs::{Coverage, JobKind, JobStore, Record, StoreLock};
+use luna_client::jobs::{Coverage, Filling, JobKind, JobStore, Record, StoreLock};
 use luna_client::local_time::now_ms;
 use luna_client::progress;
 use luna_client::quota::is_too_full_for_bases;
@@ -177,8 +177,9 @@ impl Worker<'_> {
         // A disk may have been attached since the service has saved the definition.
         let unsaved = definitions::save_one(self.store, self.source)?;
         let filling = filling::before_copy(self.store, record, &[self.source.to_owned()])?;
-        let is_forced = urgency == Urgency::Now || has_advanced(record, &filling);
-        let mut coverage = Coverage { filling, ..self.copy_frozen(record, is_forced)? };
+        let is_forced = urgency == Urgency::Now || record.has_advanced(&filling);
+        let mut coverage = self.copy_frozen(record, &filling, is_forced)?;
+        coverage.filling = filling;
         coverage.notes.extend(unsaved.iter().map(one_line));
         let is_new = |note: &&String| record.newest.as_ref().is_none_or(|newest| !newest.notes.contains(note));
         coverage.notes.iter().filter(is_new).for_each(progress::warn);
@@ -191,22 +192,22 @@ impl Worker<'_> {
     }
 
     /// A guest that cannot be frozen still gets its crash-consistent copy.
-    fn copy_frozen(&self, record: &mut Record, is_forced: bool) -> Result<Coverage> {
+    fn copy_frozen(&self, record: &mut Record, filling: &Filling, is_forced: bool) -> Result<Coverage> {
         let freezes = self.policy.freeze || self.policy.freeze_backups && record.job.kind == JobKind::Backup;
         if !freezes {
-            return self.copy(record, is_forced);
+            return self.copy(record, filling, is_forced);
         }
         let notes = Rc::new(RefCell::new(Vec::new()));
         let source = self.source.to_owned();
         let shared_notes = Rc::clone(&notes);
         let freeze = move || Box::new(Freeze::begin(&source, Rc::clone(&shared_notes))) as Box<dyn Any>;
-        let mut coverage = quiesce::with_freeze(Rc::new(freeze), || self.copy(record, is_forced))?;
+        let mut coverage = quiesce::with_freeze(Rc::new(freeze), || self.copy(record, filling, is_forced))?;
         coverage.notes.append(&mut notes.borrow_mut());
         Ok(coverage)
     }
 
     /// `is_forced`: take snapshots even if the current period has some.
-    fn copy(&self, record: &mut Record, is_forced: bool) -> Result<Coverage> {
+    fn copy(&self, record: &mut Record, filling: &Filling, is_forced: bool) -> Result<Coverage> {
         // A disk that appears after this is not claimed, and makes the job due again.
         let files = self.files(record.job.kind)?;
         let backing_files = files.files.iter().filter(|file| file.role == Role::Dependency);
@@ -224,10 +225,11 @@ impl Worker<'_> {
                 coverage.missing.extend(self.dependencies_without_snapshots(&files)?);
             }
             (JobKind::Replication, _, Some(replication)) => self.replicate(replication, &mut coverage)?,
-            _ => coverage = self.with_backup(|backup| backup.run(record))?.coverage(),
+            _ => coverage = self.with_backup(|backup| backup.run(record, filling))?.coverage(),
         }
         coverage.missing.extend(expiring.iter().map(one_line));
         coverage.claim = files.claim().cloned();
+        coverage.is_vacated = files.is_vacated;
         coverage.notes.extend(files.notes);
         coverage.outline = files.outline;
         Ok(coverage)

@@ -1,6 +1,6 @@
 //! What the planner knows. All paths are those of this host, without symbolic links.
 
-use luna_client::vms::Owner;
+use luna_client::vms::GuestNumber;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
@@ -61,7 +61,7 @@ impl Request {
         self.registers && (self.replaces || is_needed)
     }
 
-    /// A guest that has been renamed keeps its new name, unless the copy is the more recent.
+    /// A guest that has been renamed or defined anew keeps its name and its UUID, unless the copy is the more recent.
     pub fn identity<'a>(&self, definition: &'a Definition, present: Option<&'a Guest>) -> &'a Identity {
         present.filter(|guest| guest.is_here || self.kind != Kind::Failover).map_or(&definition.identity, |guest| &guest.identity)
     }
@@ -144,7 +144,7 @@ pub enum Platform {
     Proxmox,
 }
 
-/// Names and IDs are reused, so the UUID decides wherever there is one.
+/// What a platform calls a guest. Names, IDs and even UUIDs change and are reused, so this does not say which guest it is.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Identity {
     /// What manages it.
@@ -191,10 +191,10 @@ pub enum PlatformRecord {
 /// A guest as it is now.
 #[derive(Clone, Debug, Default)]
 pub struct Guest {
-    /// Which one.
+    /// What it is called.
     pub identity: Identity,
-    /// What tells it from other guests if it has no UUID.
-    pub owner: Owner,
+    /// Which one it is. `None` if no copy can be its own.
+    pub owner: Option<GuestNumber>,
     /// Its snapshots and checkpoints on this host.
     pub records: Vec<PlatformRecord>,
     /// The platform on this host has its definition.
@@ -252,10 +252,10 @@ pub struct Firmware {
 /// A definition of the copy, adapted so that it names the restored files.
 #[derive(Clone, Debug, Default)]
 pub struct Definition {
-    /// Whose it was, or that of the new guest.
+    /// What its guest was called, or what the new guest is called.
     pub identity: Identity,
-    /// What all copies of that guest say about it.
-    pub owner: Owner,
+    /// Whose it was. `None` for a new guest.
+    pub owner: Option<GuestNumber>,
     /// What the guest will write to.
     pub disks: Vec<Disk>,
     /// Each file of the copy that a drive will get, with the source that the saved definition has for it, unless a description links the two.

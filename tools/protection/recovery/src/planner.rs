@@ -1,8 +1,8 @@
 //! The rules of a recovery. The *subject* of a definition is the guest that it belongs to, as that guest is now.
 
-use crate::facts::{Definition, Disk, Facts, File, Guest, Identity, Kind, Platform, PlatformRecord, Presence, Request, Role, SavedMemory};
+use crate::facts::{Definition, Disk, Facts, File, Guest, Identity, Kind, PlatformRecord, Presence, Request, Role, SavedMemory};
 use crate::outcome::{Action, Cause, Note, Plan, Refusal, Standing, Step};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// The rules that the test of a site's life removes one at a time, to prove that it would notice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -17,22 +17,10 @@ pub(crate) enum Rule {
 }
 
 /// The position of the guest to which a definition belongs.
-pub fn find_subject(definition: &Definition, guests: &[Guest], kind: Kind) -> Option<usize> {
-    let Definition { identity, owner, disks, .. } = definition;
-    let has_uuid = |guest: &Guest| identity.uuid.is_some() && guest.identity.uuid == identity.uuid;
-    let has_disk = |guest: &Guest| disks.iter().any(|disk| !disk.is_shareable && guest.uses(&disk.path));
-    let lacks_uuid = |guest: &Guest| identity.uuid.is_none() || guest.identity.uuid.is_none();
-    let is_same = |guest: &Guest| match identity.platform {
-        Platform::Libvirt => guest.identity.platform == Platform::Libvirt && has_uuid(guest),
-        // qmrestore gives a second guest the same SMBIOS UUID.
-        Platform::Proxmox => guest.identity.has_name_of(identity) && has_uuid(guest),
-    };
-    // The two sites share no images, and a container may get new MAC addresses for the network of the other one.
-    let has_host_name = |guest: &Guest| owner.is_container == guest.owner.is_container && !owner.names.is_disjoint(&guest.owner.names);
-    let is_at_other_site = |guest: &Guest| kind == Kind::Failover && has_host_name(guest);
-    let has_owner = |guest: &Guest| owner.is_same(&guest.owner) || is_at_other_site(guest);
-    let is_namesake = |guest: &Guest| guest.identity.has_name_of(identity) && lacks_uuid(guest) && has_disk(guest) && has_owner(guest);
-    guests.iter().position(is_same).or_else(|| guests.iter().position(is_namesake))
+pub fn find_subject(definition: &Definition, guests: &[Guest]) -> Option<usize> {
+    let number = definition.owner?;
+    // A guest that has moved to the other platform cannot take its former definition.
+    guests.iter().position(|guest| guest.owner == Some(number) && guest.identity.platform == definition.identity.platform)
 }
 
 /// Decides a recovery.
@@ -43,7 +31,7 @@ pub fn plan(facts: &Facts) -> Result<Plan, Refusal> {
 pub(crate) fn plan_without(facts: &Facts, removed_rule: Option<Rule>) -> Result<Plan, Refusal> {
     let request = facts.request;
     let definitions = if matches!(request.kind, Kind::Copy | Kind::View) { &[] } else { &facts.definitions[..] };
-    let subjects = definitions.iter().map(|definition| find_subject(definition, &facts.guests, request.kind)).collect();
+    let subjects = definitions.iter().map(|definition| find_subject(definition, &facts.guests)).collect();
     let planner = Planner { facts, request, definitions, subjects, removed_rule, plan: Plan::default() };
     planner.run().map_err(|cause| Refusal { kind: request.kind, cause })
 }
@@ -204,8 +192,10 @@ impl<'a> Planner<'a> {
         let is_renamed =
             self.definitions.iter().enumerate().any(|(index, definition)| definition.identity.name != self.identity(index).name);
         let is_of_other = !self.definitions.is_empty() && self.others().any(|guest| guest.saved_files.contains(&file.path));
+        let is_beside = |saved: &PathBuf| saved.parent() == file.path.parent();
+        let has_moved = self.all_subjects().any(|guest| !guest.saved_files.is_empty() && !guest.saved_files.iter().any(is_beside));
         let is_newer = file.presence == Presence::Different && !self.request.replaces;
-        is_renamed || is_of_other || is_newer
+        is_renamed || has_moved || is_of_other || is_newer
     }
 
     fn is_shared(&self, file: &File, disk: &Disk) -> bool {

@@ -2,9 +2,10 @@
 
 use super::catalog::{Point, snapshot_name};
 use super::store::Store;
+use luna_client::images::vm::FileId;
+use luna_client::vms::GuestNumber;
 use luna_client::vms::description::{Description, is_description};
-use luna_client::vms::owner::{Owner, series_of};
-use luna_guests::owner_in;
+use luna_guests::owners::{Kind, Sighting, owners_of, sighting_in};
 use luna_guests::recovery::read_head;
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -14,7 +15,6 @@ const MAX_DESCRIPTION_BYTES: u64 = 1 << 20;
 /// One of the guests of a set.
 #[derive(Default)]
 pub(crate) struct Guest {
-    pub owner: Owner,
     /// Its complete recovery points, oldest first.
     pub points: Vec<Point>,
     /// The description in the last of them.
@@ -38,37 +38,37 @@ pub(crate) fn description_in(directory: &Path, point: &Point) -> Option<Descript
     serde_json::from_slice(&read_head(&directory.join(snapshot_name(&image.name, point.name())), MAX_DESCRIPTION_BYTES).ok()?).ok()
 }
 
-/// A recovery point without its definition says only which images it has.
-fn images_of(point: &Point) -> Owner {
-    Owner::default().with_images(&point.manifest.primary.volume, point.manifest.disks().filter_map(|disk| disk.id))
+fn images_of(point: &Point) -> Vec<FileId> {
+    point.manifest.disks().filter_map(|disk| disk.id).collect()
 }
 
-fn owner_of(store: &Store, point: &Point) -> Owner {
-    let mut owner = images_of(point);
-    if let Some(guest) = description_in(&store.path, point)
-        && let Some(definition) = point.manifest.image_at(&guest.definition.to_string_lossy())
-    {
-        owner.absorb(&owner_in(&guest.definition, &store.path.join(snapshot_name(&definition.name, point.name()))));
-    }
-    owner
+/// What a recovery point says about its guest, in case it has no number.
+fn sighting_of(store: &Store, point: &Point, description: Option<&Description>) -> Sighting {
+    let defined = description.and_then(|guest| {
+        let definition = point.manifest.image_at(&guest.definition.to_string_lossy())?;
+        let content = read_head(&store.path.join(snapshot_name(&definition.name, point.name())), MAX_DESCRIPTION_BYTES).ok()?;
+        sighting_in(&guest.definition, &content)
+    });
+    Sighting { images: images_of(point), ..defined.unwrap_or(Sighting { kind: Kind::Directory, ..Sighting::default() }) }
 }
 
 /// The guest of the newest recovery point comes last.
 pub(crate) fn guests_of(store: &Store, points: &[Point]) -> Vec<Guest> {
     let complete: Vec<Point> = points.iter().filter(|point| point.is_complete).cloned().collect();
-    // The recovery points with the same images have the same guest, so only the first and the last of them are read.
-    let runs: Vec<&[Point]> = complete.chunk_by(|one, next| images_of(one) == images_of(next)).collect();
-    let owner_of_run = |run: &&[Point]| {
-        let mut owner = owner_of(store, &run[0]);
-        owner.absorb(&owner_of(store, &run[run.len() - 1]));
-        owner
-    };
-    let mut by_number = BTreeMap::<usize, Guest>::new();
-    for (run, series) in runs.iter().zip(series_of(runs.iter().map(owner_of_run))) {
-        let guest = by_number.entry(series.number).or_default();
-        guest.owner = Owner::clone(&series.owner);
+    // The recovery points with the same images have the same guest, so only the last of them is read.
+    let has_same_images =
+        |one: &Point, next: &Point| one.manifest.primary.volume == next.manifest.primary.volume && images_of(one) == images_of(next);
+    let runs: Vec<&[Point]> = complete.chunk_by(has_same_images).collect();
+    let last_points = || runs.iter().map(|run| &run[run.len() - 1]);
+    let descriptions = Vec::from_iter(last_points().map(|point| description_in(&store.path, point)));
+    let sightings = Vec::from_iter(last_points().zip(&descriptions).map(|(point, guest)| sighting_of(store, point, guest.as_ref())));
+    let stored = descriptions.iter().map(|guest| guest.as_ref().and_then(|guest| guest.owner));
+    let numbers = owners_of(&Vec::from_iter(stored.zip(&sightings)));
+    let mut by_number = BTreeMap::<GuestNumber, Guest>::new();
+    for ((run, description), number) in runs.iter().zip(descriptions).zip(numbers) {
+        let guest = by_number.entry(number).or_default();
         guest.points.extend_from_slice(run);
-        guest.description = description_in(&store.path, &run[run.len() - 1]);
+        guest.description = description;
     }
     let mut guests: Vec<Guest> = by_number.into_values().collect();
     guests.sort_by_key(|guest| guest.points.last().map(|point| point.manifest.order()));

@@ -12,7 +12,7 @@ use crate::rules::primary::Role;
 use anyhow::{Context, Result};
 use luna_client::images::is_medium;
 use luna_client::kubernetes::{self, Location};
-use luna_client::vms::description::is_description;
+use luna_client::vms::description::{Description, is_description};
 use std::path::{Path, PathBuf};
 
 /// Stops monitoring a set at its primary site, and frees the snapshots that it keeps for the next round. Another round would resume it.
@@ -78,19 +78,21 @@ pub(crate) fn regrouped_among<'a>(directories: impl Iterator<Item = &'a PathBuf>
     sets.iter().filter(|(directory, newest)| has_successors(directory, newest)).map(|(directory, _)| (*directory).clone()).collect()
 }
 
-/// The sets of the domains and claims that have moved to another directory, each with a set that has a later recovery point of them.
+/// The sets of the guests and claims that have moved to another directory, each with a set that has a later recovery point of them.
 pub(crate) fn superseded_among(sets: &[(PathBuf, Point)]) -> Vec<(PathBuf, PathBuf)> {
-    let described = sets.iter().filter_map(|(directory, point)| Some((directory, &point.manifest, description_in(directory, point)?)));
-    let mut domains: Vec<_> = described.filter(|(_, _, guest)| guest.uuid.is_some()).collect();
-    domains.sort_by_key(|(_, manifest, guest)| (guest.uuid.clone(), manifest.time_ms));
+    let described = sets.iter().filter_map(|(directory, point)| Some((directory, &*point.manifest, description_in(directory, point)?)));
+    let guests = Vec::from_iter(described);
     let mut superseded = Vec::new();
-    for copies in domains.chunk_by(|(_, _, one), (_, _, other)| one.uuid == other.uuid) {
-        let [earlier @ .., (successor, later, guest)] = copies else { continue };
-        // A domain with disks on two volumes has a set for each.
-        let is_whole = guest.disks.iter().all(|disk| !disk.layers.is_empty());
-        let is_moved = |manifest: &Manifest| is_whole || manifest.primary.volume == later.primary.volume;
-        let moved = earlier.iter().filter(|(_, manifest, _)| continues(later, manifest) && is_moved(manifest));
-        superseded.extend(moved.map(|(directory, ..)| ((*directory).clone(), (*successor).clone())));
+    for (directory, manifest, earlier) in &guests {
+        let is_successor = |(_, later, guest): &&(&PathBuf, &Manifest, Description)| {
+            // One UUID cannot be defined twice, even if two volumes have given it different numbers.
+            let is_same = guest.owner.is_some() && guest.owner == earlier.owner || guest.uuid.is_some() && guest.uuid == earlier.uuid;
+            // A guest with disks on two volumes has a set for each.
+            let is_whole = || guest.disks.iter().all(|disk| !disk.layers.is_empty());
+            is_same && continues(later, manifest) && (is_whole() || manifest.primary.volume == later.primary.volume)
+        };
+        let newest = guests.iter().filter(is_successor).max_by_key(|(_, later, _)| later.time_ms);
+        superseded.extend(newest.map(|(successor, ..)| ((*directory).clone(), (*successor).clone())));
     }
     for (directory, point) in sets {
         let successor = sets.iter().find(|(_, later)| continues_claim(&later.manifest, &point.manifest));

@@ -267,7 +267,7 @@ pub struct PruneArgs {
     /// Also delete expired backups that hold the last copy of a disk that has left its VM
     #[arg(long)]
     pub removed_disks: bool,
-    /// Also delete the expired last backups of VMs that were deleted and forgotten, or that a new volume has taken over
+    /// Also delete the expired backups of VMs that were deleted and forgotten, whose ID or path was reused, or that a new volume has taken over
     #[arg(long)]
     pub removed_vms: bool,
     /// Show what would be deleted, and change nothing

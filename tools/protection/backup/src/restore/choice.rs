@@ -63,24 +63,35 @@ pub fn choose<'a>(set: &'a BackupSet, at: Option<&str>) -> Result<&'a Manifest> 
     })
 }
 
+/// The set in the earlier history of a VM in which `at` finds a backup, unless its own set has a better one.
+fn earlier_holder(catalog: &Catalog, set: &BackupSet, at: &str) -> Option<BackupSet> {
+    if set.backups.iter().any(|backup| backup.name == at) {
+        return None;
+    }
+    let limit = parse_local(at, DayBound::End).map(|time| time.as_second());
+    let is_found = |backup: &&Manifest| backup.name == at || Some(backup.time_ms / 1000) <= limit;
+    let own_ms = set.backups.iter().rfind(is_found).map(|backup| backup.time_ms);
+    // A guest may have been elsewhere at that time, while it or another one had backups here before.
+    let is_better = |backup: &Manifest| own_ms.is_none() || backup.owner == set.owner() && Some(backup.time_ms) > own_ms;
+    catalog.earlier_history(set).into_iter().find(|earlier| earlier.backups.iter().rfind(is_found).is_some_and(is_better))
+}
+
 impl Choice {
     /// Like [`choose`], but it also looks at the earlier history of the VM.
     pub fn find(catalog: &Catalog, set: &BackupSet, at: Option<&str>) -> Result<Self> {
-        let is_covered = |set: &BackupSet| {
-            // Each set counts its backups from 1.
-            let Some(at) = at.filter(|at| !is_latest(at) && number_in(at).is_none()) else { return true };
-            let limit = parse_local(at, DayBound::End).map(|time| time.as_second());
-            set.backups.iter().any(|backup| backup.name == at || Some(backup.time_ms / 1000) <= limit)
-        };
-        let earlier = if is_covered(set) { None } else { catalog.earlier_history(set).into_iter().find(is_covered) };
-        let owner = set.owner();
-        let set = earlier.unwrap_or_else(|| set.clone());
-        let backup = choose(&set, at)?.clone();
-        if set.is_of_former_guest(&backup) || !backup.series.owner.is_same(&owner) {
-            let guest = backup.series.owner.names.last().map(|name| format!(" ({name})")).unwrap_or_default();
+        // Each set counts its backups from 1.
+        let name_or_time = at.filter(|at| !is_latest(at) && number_in(at).is_none());
+        let holder = name_or_time.and_then(|at| earlier_holder(catalog, set, at)).unwrap_or_else(|| set.clone());
+        let backup = choose(&holder, at)?.clone();
+        // The number of a VM without a definition holds only within its set.
+        let is_comparable =
+            holder.directory == set.directory || backup.sighting.is_defined() && set.backups.iter().any(|own| own.sighting.is_defined());
+        if is_comparable && set.is_of_former_guest(&backup) {
+            let guest = holder.backups_of(backup.owner).filter_map(Manifest::guest_name).next_back();
+            let guest = guest.map(|name| format!(" ({name})")).unwrap_or_default();
             progress::warn(format!("the backup {} is of an earlier guest{guest} than the last one at {}", backup.name, set.source));
         }
-        Ok(Self { set, backup })
+        Ok(Self { set: holder, backup })
     }
 
     /// Other VMs may be reading such a medium, so it is replaced only if it is restored by itself.
@@ -126,7 +137,7 @@ impl Choice {
         };
         let mut paths: BTreeSet<_> = self.backup.files.iter().map(|file| &file.path).collect();
         let mut ids: BTreeSet<_> = self.backup.files.iter().map(|file| file.id).collect();
-        let is_own = |backup: &&Manifest| backup.series.number == self.backup.series.number;
+        let is_own = |backup: &&Manifest| backup.owner == self.backup.owner;
         for earlier in self.set.backups.iter().rev().skip_while(|backup| backup.name != self.backup.name).filter(is_own) {
             for disk in
                 earlier.disks().filter(|disk| paths.insert(&disk.path) & ids.insert(disk.id)).filter(|disk| !has_moved(disk, earlier))

@@ -6,6 +6,7 @@ use anyhow::Result;
 use luna_client::images::vm::Role;
 use luna_client::images::{HEAD_BYTES, backing_file, rebased_header};
 use luna_export::Reader;
+use luna_guests::owners::Owner;
 use luna_guests::recovery::{CopiedFile, NewVm, Recovery, Site, VmCopy};
 use luna_recovery::{self as planner, Presence};
 use std::fs::File;
@@ -73,7 +74,8 @@ impl Choice {
         let files = original.backup.files.iter().enumerate().map(describe).collect();
         let time = UNIX_EPOCH.checked_add(Duration::from_millis(self.backup.time_ms.unsigned_abs()));
         let links = self.backup.links.keys().map(|link| into.join(link)).collect();
-        let Manifest { time_ms, series, .. } = &self.backup;
-        Recovery::plan(site, &VmCopy { files, was_begun, time, taken_ms: Some(*time_ms), owner: &series.owner, links, read: &read })
+        let Manifest { time_ms, owner, volume, sighting, .. } = &self.backup;
+        let owner = &Owner { number: *owner, volume: volume.clone(), sighting: sighting.clone() };
+        Recovery::plan(site, &VmCopy { files, was_begun, time, taken_ms: Some(*time_ms), owner, links, read: &read })
     }
 }

@@ -72,7 +72,9 @@ pub(super) fn keep_one_volume(selector: &Selector<'_>, sets: &mut Vec<BackupSet>
             progress::notice(format!("leaving out another volume ({}); to restore from it, add --volume {other}", catalog.describe(other)));
         }
     }
-    *sets = sets.iter().filter(|set| !catalog.is_superseded(set, sets) && !catalog.has_moved(set, sets)).cloned().collect();
+    let is_outdated =
+        |set: &BackupSet| catalog.is_superseded(set, sets) || catalog.has_moved(set, sets) || catalog.is_continued_elsewhere(set, sets);
+    *sets = sets.iter().filter(|set| !is_outdated(set)).cloned().collect();
     let latest = catalog.latest_of(&volumes_of(sets));
     let has_namesakes = sets.iter().any(|set| sets.iter().any(|other| other.source == set.source && other.volume() != set.volume()));
     if latest.len() > 1 && has_namesakes {

@@ -7,12 +7,13 @@ use super::{configuration, domain};
 use crate::firmware::{NVRAM_SUFFIX, original_of};
 use crate::guest::{Guest, GuestId, State};
 use crate::host::read_file;
+use crate::owners::Sighting;
 use crate::proxmox::{Storages, firewall_file, uses_firewall};
 use anyhow::{Context, Result};
 use luna_client::escape::escaped;
 use luna_client::snapshots::names::dir_of;
 use luna_client::vms::description::FIREWALL_SUFFIX;
-use luna_client::vms::{Owner, Place};
+use luna_client::vms::{GuestNumber, Place};
 use luna_recovery::{self as planner, Definition, Firmware, Kind, Presence, find_subject};
 use std::collections::BTreeMap;
 use std::path::{Component, Path, PathBuf};
@@ -26,6 +27,8 @@ const FIRMWARE_DIRECTORIES: [&str; 3] = ["qemu/nvram", "qemu/varstore", "swtpm"]
 pub(super) struct Adapted {
     pub(super) saved: SavedGuest,
     pub(super) guest: Guest,
+    /// The number that came with the copy.
+    pub(super) carried: Option<GuestNumber>,
     /// Its position among the known guests.
     pub(super) subject: Option<usize>,
     /// The suffix of the saved firmware state for each file of this host.
@@ -47,13 +50,16 @@ pub(super) fn adapt(
 ) -> Result<(Adapted, Definition)> {
     let adapter = Adapter { site, copy, saved: &saved };
     let mut definition = adapter.with_disks();
+    // A directory that counted as one VM has a number that is none of its guests'.
+    let carried = saved.description.as_ref().and_then(|description| copy.owner.number.or(description.owner));
     let new_uuid = site.new_name.as_ref().map(|_| random_uuid());
     if let Some(name) = &site.new_name {
         definition.identity.name.clone_from(name);
         definition.identity.uuid.clone_from(&new_uuid);
-        definition.owner = Owner::default();
+    } else {
+        definition.owner = site.number_for(carried, Sighting { images: site.images_of(copy.owner), ..saved.guest.sighting() });
     }
-    let subject = find_subject(&definition, guests, site.request.kind);
+    let subject = find_subject(&definition, guests);
     let present = subject.map(|index| &guests[index]);
     let is_lost = |disk: &planner::Disk| {
         let is_further = definition.disks.iter().all(|own| own.path != disk.path) && copy.files.iter().all(|file| file.path != disk.path);
@@ -61,8 +67,9 @@ pub(super) fn adapt(
     };
     definition.supersedes_broken_one =
         site.request.kind != Kind::Registration && present.is_some_and(|guest| guest.disks.iter().any(is_lost));
-    let name = &site.request.identity(&definition, present).name;
-    let relocation = Relocation { name, new_uuid: new_uuid.as_deref(), target: &|name, path| adapter.target(name, path) };
+    let planner::Identity { name, uuid, .. } = site.request.identity(&definition, present);
+    let present_uuid = if *uuid == definition.identity.uuid { None } else { uuid.as_deref() };
+    let relocation = Relocation { name, new_uuid: new_uuid.as_deref(), present_uuid, target: &|name, path| adapter.target(name, path) };
     let storages = Storages::read(&site.host);
     let (id, edited) = match saved.guest.id {
         GuestId::Libvirt(_) => (GuestId::Libvirt(name.clone()), domain::relocate(&site.host, &saved.guest.configuration, &relocation)?),
@@ -90,7 +97,7 @@ pub(super) fn adapt(
     }
     let effective = if site.request.defines(&definition, present) { Some(&guest) } else { local };
     let suffixes = effective.map(|effective| adapter.add_firmware(&mut definition, effective, local)).transpose()?.unwrap_or_default();
-    Ok((Adapted { saved, guest, subject, suffixes }, definition))
+    Ok((Adapted { saved, guest, carried, subject, suffixes }, definition))
 }
 
 fn presence_of(path: &Path, content: &[u8]) -> Result<Presence> {
@@ -147,8 +154,7 @@ impl Adapter<'_> {
     }
 
     fn with_disks(&self) -> Definition {
-        let mut definition = Definition { identity: self.saved.guest.identity(), owner: self.saved.guest.owner(), ..Definition::default() };
-        definition.owner.absorb(self.copy.owner);
+        let mut definition = Definition { identity: self.saved.guest.identity(), ..Definition::default() };
         let described = self.saved.description.iter().flat_map(|guest| &guest.disks);
         definition.disks_elsewhere = described.clone().filter(|disk| disk.is_protected_elsewhere).map(|disk| disk.label.clone()).collect();
         for disk in &self.saved.guest.disks {

@@ -12,6 +12,9 @@ use crate::domains::forget_images;
 use crate::firmware::Firmware;
 use crate::guest::GuestId;
 use crate::host::{read_file, replace};
+use crate::owners::Sighting;
+use crate::owners::census::ids_of;
+use crate::owners::register::Register;
 use crate::proxmox::firewall_file;
 use crate::store::directory::{DEFINITION_SUFFIX, Directory, key, lock};
 use crate::store::hosts::{Hosts, Members, Report};
@@ -234,6 +237,7 @@ impl Recovery {
             return Ok(());
         }
         forget_images(&store, &key(&guest.id, guest.uuid.as_deref()));
+        self.record_owner(&store, index)?;
         let _lock = lock(&store)?;
         let mut history = self.history(&store, adapted)?;
         let description = adapted.subject.and_then(|subject| self.known[subject].description.as_ref());
@@ -251,6 +255,21 @@ impl Recovery {
             }
         }
         if standing == Standing::Different { Ok(()) } else { history.keep(DEFINITION_SUFFIX, &guest.configuration) }
+    }
+
+    /// The number of the copy passes to the restored images, which may be new files.
+    fn record_owner(&self, store: &JobStore, index: usize) -> Result<()> {
+        let adapted = &self.definitions[index];
+        let Some(volume) = self.site.volume.as_ref().filter(|_| self.site.request.kind != Kind::NewVm) else { return Ok(()) };
+        let disks = self.facts.definitions[index].disks.iter().map(|disk| disk.path.clone());
+        let images = ids_of(disks.filter(|path| path.is_absolute() && volume.locate(path).is_some()));
+        let sighting = Sighting { images, ..adapted.guest.sighting() };
+        let planned = self.facts.definitions[index].owner;
+        let enter = |register: &mut Register| {
+            let number = planned.filter(|number| register.knows(*number)).unwrap_or_else(|| register.resolve(adapted.carried, &sighting));
+            register.enter(number, sighting.clone());
+        };
+        Register::update(store, enter).map(drop)
     }
 
     /// The service replaces the file beside the disks with the platform's definition.

@@ -2,13 +2,14 @@
 
 use crate::guest::{Guest, GuestId};
 use crate::host::{Host, MAX_FILE_BYTES};
+use crate::owners::Owner;
 use crate::platforms::Volume;
 use crate::proxmox::Storages;
 use anyhow::Result;
 use luna_client::images::vm::resolve_reference;
 use luna_client::images::{Format, HEAD_BYTES, backing_file, rebased_header, references_in};
+use luna_client::vms::Description;
 use luna_client::vms::description::DESCRIPTION_SUFFIX;
-use luna_client::vms::{Description, Owner};
 use luna_recovery::{Presence, Reference, Role};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -39,7 +40,7 @@ pub struct VmCopy<'a> {
     pub time: Option<SystemTime>,
     /// When the disks were copied, if that was at this site.
     pub taken_ms: Option<i64>,
-    /// What the copies of its series say about its guest.
+    /// Whose it is.
     pub owner: &'a Owner,
     /// Reads at most so many bytes from the start of the file with this index. On the volume, the service may have replaced it already.
     pub read: &'a dyn Fn(usize, u64) -> Result<Vec<u8>>,

@@ -87,9 +87,11 @@ pub(super) fn relocate(host: &Host, definition: &[u8], relocation: &Relocation<'
             _ => {}
         }
     }
-    if let Some(uuid) = relocation.new_uuid {
+    if let Some(uuid) = relocation.new_uuid.or(relocation.present_uuid) {
         let smbios = domain.descendants().filter(|node| node.has_tag_name("entry") && node.attribute("name") == Some("uuid"));
         smbios.chain(child(domain, "uuid")).chain(child(domain, "hwuuid")).for_each(|node| editor.edits.set_text(node, uuid));
+    }
+    if editor.is_new_guest() {
         // They can name disks and networks too.
         child(domain, "commandline").into_iter().for_each(|node| editor.remove_device(node, "its QEMU arguments".into()));
     }
@@ -228,8 +230,9 @@ mod tests {
             Err(_) => Target::Foreign,
         };
         let xml = format!("<domain><name>a</name><{parent}>{content}</{parent}></domain>");
-        let text =
-            String::from_utf8(relocate(&Host::default(), xml.as_bytes(), &Relocation { name: "b", new_uuid, target: &target })?.text)?;
+        let text = String::from_utf8(
+            relocate(&Host::default(), xml.as_bytes(), &Relocation { name: "b", new_uuid, present_uuid: None, target: &target })?.text,
+        )?;
         Document::parse(&text)?;
         Ok(text.replace(&format!("<domain><name>b</name><{parent}>"), "").replace(&format!("</{parent}></domain>"), ""))
     }

@@ -4,13 +4,13 @@ use super::adaptation::{Adapted, adapt};
 use super::copy::{CopiedFile, SavedGuest, VmCopy};
 use super::site::{KnownGuest, Site};
 use crate::host::{changed, modified, unix_ms};
+use crate::owners::{Owner, Sighting};
 use anyhow::Result;
 use luna_client::images::vm::{FileId, resolve_reference};
 use luna_client::images::{Format, HEAD_BYTES, backing_file, references_in};
 use luna_client::jobs::JobStore;
 use luna_client::snapshots::names::dir_of;
 use luna_client::snapshots::users::{other_hosts, wait_until_unused};
-use luna_client::vms::Owner;
 use luna_recovery::{Action, Facts, File, Guest, Kind, Plan, Presence, Request, Role};
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -55,10 +55,15 @@ fn modified_base(site: &Site, copy: &VmCopy<'_>, index: usize, known: &[Rc<Known
 }
 
 /// An image that has only moved to another guest is still the one of the copy.
-fn is_of_successor(image: &Path, owner: &Owner, guests: &[Guest]) -> bool {
-    let is_original = FileId::of(image).is_ok_and(|present| owner.images.iter().any(|(_, id)| *id == present));
+fn is_of_successor(site: &Site, image: &Path, owner: &Owner, guests: &[Guest]) -> bool {
+    if !owner.sighting.is_defined() {
+        return false;
+    }
+    let sighting = Sighting { images: site.images_of(owner), ..owner.sighting.clone() };
+    let is_original = FileId::of(image).is_ok_and(|present| sighting.images.contains(&present));
+    let number = site.number_for(owner.number, sighting);
     let mut writers = guests.iter().filter(|guest| guest.writes(image)).peekable();
-    !is_original && writers.peek().is_some() && writers.all(|guest| !owner.is_same(&guest.owner))
+    !is_original && writers.peek().is_some() && writers.all(|guest| guest.owner != number)
 }
 
 impl Recovery {
@@ -80,7 +85,7 @@ impl Recovery {
             let mut overlays = if may_change { site.overlays_of(&file.path, &known) } else { Vec::new() };
             overlays.retain(|overlay| !paths.contains(overlay.path.as_path()));
             let modified_base = modified_base(site, copy, index, &known);
-            let is_of_successor = file.presence == Presence::Different && is_of_successor(&file.path, copy.owner, &guests);
+            let is_of_successor = file.presence == Presence::Different && is_of_successor(site, &file.path, copy.owner, &guests);
             File { path: file.path.clone(), role, presence: file.presence, overlays, modified_base, is_of_successor }
         };
         let mut facts = Facts {

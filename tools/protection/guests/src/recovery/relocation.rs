@@ -21,6 +21,8 @@ pub(super) struct Relocation<'a> {
     pub(super) name: &'a str,
     /// Makes it a new guest, which shares nothing with its original.
     pub(super) new_uuid: Option<&'a str>,
+    /// The UUID of a domain that was defined anew since the copy. libvirt would not let it return to the earlier one.
+    pub(super) present_uuid: Option<&'a str>,
     /// Takes a file as the definition names it, and its path on this host.
     pub(super) target: &'a dyn Fn(&str, &Path) -> Target,
 }

@@ -25,8 +25,8 @@ use luna_client::snapshots::new_file::{NewFile, NewKind, make_durable};
 use luna_client::snapshots::rollback::{self, keep_content};
 use luna_client::snapshots::source::Source;
 use luna_client::snapshots::users::require_unused;
+use luna_client::vms::Inventory;
 use luna_client::vms::description::Layer;
-use luna_client::vms::{Inventory, Owner};
 use luna_client::{paste, progress};
 use luna_recovery::{Action, Presence, Role};
 use serde::Serialize;
@@ -215,10 +215,11 @@ impl Rollback<'_> {
         let last_change = || changed(&snapshot_path(snapshot.images.first()?, &snapshot.name)).and_then(unix_ms);
         copy.taken_ms = snapshot.instant.as_ref().map(|instant| instant.time_ms).or(snapshot.time_ms).or_else(last_change);
         let images = match snapshot.instant.as_ref().filter(|instant| !instant.images.is_empty()) {
-            Some(instant) => instant.images.clone(),
+            Some(instant) => instant.images.iter().copied().collect(),
             None => snapshot.images.iter().filter_map(|image| FileId::of(image).ok()).collect(),
         };
-        copy.owner = Owner::default().with_images(&volume_of(root)?, images);
+        copy.owner.volume = volume_of(root)?;
+        copy.owner.sighting.images = images;
         for image in &snapshot.images {
             let path = snapshot_path(image, &snapshot.name);
             let presence = match image.symlink_metadata() {

@@ -6,8 +6,10 @@ use super::records::records_of;
 use crate::guest::{Guest, GuestId};
 use crate::host::{Host, modified};
 use crate::libvirt::{View, definition_file};
+use crate::owners::census::{self, Extent, Preview};
+use crate::owners::register::Register;
+use crate::owners::{Owner, Sighting};
 use crate::platforms::{self, Volume};
-use crate::proxmox::Storages;
 use crate::store::directory::{key, key_of};
 use crate::store::hosts::{Hosts, Members};
 use anyhow::Result;
@@ -18,7 +20,7 @@ use luna_client::jobs::JobStore;
 use luna_client::snapshots::attribute::volume_of;
 use luna_client::snapshots::names::dir_of;
 use luna_client::vms::description::Layer;
-use luna_client::vms::{Catalog, Description, Inventory};
+use luna_client::vms::{Catalog, Description, GuestNumber, Inventory};
 use luna_client::{concurrent, progress};
 use luna_recovery::{self as planner, Kind, Overlay, Request, SavedMemory};
 use std::cell::{OnceCell, RefCell};
@@ -45,6 +47,8 @@ pub(super) struct KnownGuest {
 
 struct Census {
     guests: Vec<Rc<KnownGuest>>,
+    /// It includes the guests that no job has seen yet.
+    register: Register,
     expiry: Instant,
 }
 
@@ -105,19 +109,37 @@ impl Site {
             return Ok(recent.guests.clone());
         }
         let start = Instant::now();
-        let guests: Vec<_> = self.read_guests(volume, &store, census.is_none())?.into_iter().map(Rc::new).collect();
-        *census = Some(Census { guests: guests.clone(), expiry: Instant::now() + (start.elapsed() * REREAD_FACTOR).min(MAX_CENSUS_AGE) });
+        let (guests, register) = self.read_guests(volume, &store, census.is_none())?;
+        let guests: Vec<_> = guests.into_iter().map(Rc::new).collect();
+        let expiry = Instant::now() + (start.elapsed() * REREAD_FACTOR).min(MAX_CENSUS_AGE);
+        *census = Some(Census { guests: guests.clone(), register, expiry });
         Ok(guests)
+    }
+
+    /// The images of a copy, if they were on this volume.
+    pub(super) fn images_of(&self, owner: &Owner) -> Vec<FileId> {
+        let is_own = self.volume.as_ref().is_some_and(|volume| volume_of(&volume.root).is_ok_and(|uuid| uuid == owner.volume));
+        if is_own { owner.sighting.images.clone() } else { Vec::new() }
+    }
+
+    /// The number that the guests of this site have for the guest of a copy. `None` if they have not been read.
+    pub(super) fn number_for(&self, carried: Option<GuestNumber>, mut sighting: Sighting) -> Option<GuestNumber> {
+        // A container may have other MAC addresses for the network of the other site.
+        if self.request.kind == Kind::Failover {
+            sighting.addresses.clear();
+        }
+        self.census.borrow().as_ref().map(|census| census.register.resolve(carried, &sighting))
     }
 
     pub(super) fn find(&self, guest: &Description) -> Result<Option<Rc<KnownGuest>>> {
         Ok(self.guests()?.into_iter().find(|known| known.description.as_ref().map(key_of) == Some(key_of(guest))))
     }
 
-    fn read_guests(&self, volume: &Volume, store: &JobStore, is_first: bool) -> Result<Vec<KnownGuest>> {
+    fn read_guests(&self, volume: &Volume, store: &JobStore, is_first: bool) -> Result<(Vec<KnownGuest>, Register)> {
         let mut errors = Vec::new();
         let local = platforms::guests(&self.host, View::Defined, None, &mut errors);
-        let is_complete = errors.is_empty();
+        let extent = Extent::after(&errors);
+        let is_complete = extent == Extent::All;
         if let Some(error) = errors.pop() {
             if self.request.registers {
                 return Err(error.context("cannot tell which guests this host has"));
@@ -127,19 +149,32 @@ impl Site {
         }
         let hosts = Hosts::read(store)?;
         let own_host = Members::of(&volume.root).map_or_else(|_| "this host".to_owned(), |members| members.own);
-        let mut described: BTreeMap<String, Description> =
-            Catalog::stored(store)?.into_iter().map(|guest| (key_of(&guest), guest)).collect();
+        let has_definitions = !matches!(self.request.kind, Kind::ImageRollback | Kind::Undelete);
+        let Preview { register, saved, numbers } =
+            census::Census::new(store, &Catalog::stored(store)?, extent)?.preview(store, has_definitions.then_some(volume), &local)?;
+        let mut described: BTreeMap<String, Description> = saved.into_iter().map(|guest| (key_of(&guest), guest)).collect();
         let mut guests = Vec::new();
-        for guest in local {
+        for (guest, number) in local.into_iter().zip(numbers) {
             let key = key(&guest.id, guest.uuid.as_deref());
             let mut facts = self.local_facts(&guest, &own_host);
+            // This site may have a container of its own with the same ID and host name.
+            let is_unrelated = facts.identity.uuid.is_none() && guest.disks.iter().all(|disk| volume.image(disk).is_none());
+            facts.owner = (!is_unrelated).then_some(number);
             add_reports(&mut facts, &hosts, &key, Some(&own_host));
-            guests.push(self.with_disks(volume, Some(guest), described.remove(&key), facts));
+            // A guest that was just defined anew is still described under its former UUID.
+            let is_former_self =
+                |key: &String, saved: &mut Description| saved.owner == Some(number) && !hosts.has_elsewhere(key, &own_host);
+            let description = described.remove(&key).or_else(|| described.extract_if(.., is_former_self).next().map(|(_, saved)| saved));
+            guests.push(self.with_disks(volume, Some(guest), description, facts));
         }
-        let knows_proxmox = is_complete && self.host.root.join("etc/pve/storage.cfg").exists();
+        let knows_proxmox = is_complete && self.host.is_proxmox_node();
         for (key, description) in described {
             let Some(id) = GuestId::of_file(&description.definition) else { continue };
-            let mut facts = planner::Guest { identity: identity(&id, description.uuid.as_deref()), ..planner::Guest::default() };
+            let mut facts = planner::Guest {
+                identity: identity(&id, description.uuid.as_deref()),
+                owner: description.owner,
+                ..planner::Guest::default()
+            };
             add_reports(&mut facts, &hosts, &key, Some(own_host.as_str()).filter(|_| is_complete));
             let is_unreported = if matches!(id, GuestId::Proxmox(_)) { !knows_proxmox } else { hosts.of(&key).is_none() };
             let saved = volume.root.join(description.path());
@@ -151,7 +186,7 @@ impl Site {
             }
             guests.push(self.with_disks(volume, None, Some(description), facts));
         }
-        Ok(guests)
+        Ok((guests, register))
     }
 
     fn local_facts(&self, guest: &Guest, own_host: &str) -> planner::Guest {
@@ -161,7 +196,6 @@ impl Site {
         let is_rolled_back = self.request.kind == Kind::ImageRollback && lock == Some("rollback");
         planner::Guest {
             identity: guest.identity(),
-            owner: guest.owner(),
             is_here: true,
             lock: lock.filter(|task| *task != "suspended").map(String::from),
             running_on: guest.is_running.then(|| own_host.to_owned()),
@@ -214,23 +248,9 @@ impl Site {
         let mut hallmarks = facts.saved_files.iter().filter(|_| self.request.registers).chain(facts.disks.first().map(|disk| &disk.path));
         facts.is_recovered_too |= hallmarks.any(|path| self.all_files.contains(path) && !files.contains(path.as_path()));
         let Some(volume) = self.volume.as_ref().filter(|_| files.iter().any(|path| facts.uses(path))) else { return facts };
-        match (&guest.local, &guest.description) {
-            // Proxmox VE knows which of its snapshots its own rollback keeps.
-            (Some(_), _) if guest.facts.is_recovered_too => {}
-            (Some(local), _) => facts.records = records_of(&self.host, local),
-            // A description lacks the UUID of a Proxmox VE guest.
-            (None, Some(description)) if facts.identity.uuid.is_none() => {
-                if let Some(saved) = self.host.read_configuration(&volume.root.join(&description.definition), &Storages::default()) {
-                    facts.identity = saved.identity();
-                    facts.owner = saved.owner();
-                }
-            }
-            (None, _) => {}
-        }
-        if facts.identity.uuid.is_none() {
-            let on_volume = facts.disks.iter().filter(|disk| volume.locate(&disk.path).is_some());
-            let images = on_volume.filter_map(|disk| FileId::of(&disk.path).ok());
-            facts.owner = facts.owner.with_images(&volume_of(&volume.root).unwrap_or_default(), images);
+        // Proxmox VE knows which of its snapshots its own rollback keeps.
+        if let Some(local) = guest.local.as_ref().filter(|_| !guest.facts.is_recovered_too) {
+            facts.records = records_of(&self.host, local);
         }
         let layers = guest.chains.iter().flat_map(|named| Inventory::layers(&volume.root, &volume.resolver, named));
         let paths = layers.map(|layer| volume.root.join(layer.path));

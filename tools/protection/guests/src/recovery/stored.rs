@@ -7,6 +7,7 @@ use super::site::{KnownGuest, Site};
 use super::stored_state::{State, stored_state};
 use crate::firmware::Firmware;
 use crate::host::modified;
+use crate::owners::Owner;
 use crate::store::directory::{DEFINITION_SUFFIX, Directory, lock};
 use crate::store::hosts::Members;
 use crate::store::instants::Instant;
@@ -15,7 +16,7 @@ use anyhow::{Context, Result};
 use luna_client::escape::escaped;
 use luna_client::jobs::JobStore;
 use luna_client::vms::description::{DESCRIPTION_SUFFIX, DescribedDisk, FIREWALL_SUFFIX, is_description};
-use luna_client::vms::{Catalog, Description, Owner};
+use luna_client::vms::{Catalog, Description};
 use luna_recovery::{Presence, Role};
 use std::fs::File;
 use std::io::Read;
@@ -120,7 +121,8 @@ pub(super) fn describe(site: &Site, known: &KnownGuest) -> Option<(Description, 
         format: disk.format,
         ..DescribedDisk::default()
     });
-    Some((Description { definition: saved.home().join(guest.id.file_name()), disks: disks.collect(), ..saved }, state))
+    let definition = saved.home().join(guest.id.file_name());
+    Some((Description { definition, owner: known.facts.owner, disks: disks.collect(), ..saved }, state))
 }
 
 /// The newest state of a guest. What was saved from this very host can only be older than what the host has now.

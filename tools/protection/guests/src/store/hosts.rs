@@ -87,6 +87,16 @@ impl Hosts {
         self.of(&key_of(guest)).into_iter().flatten().filter_map(warning).collect()
     }
 
+    /// Whether another host than `own` has the domain. A transient one counts only while it runs.
+    pub(crate) fn has_elsewhere(&self, key: &str, own: &str) -> bool {
+        self.of(key).into_iter().flatten().any(|(host, report)| host != own && (report.is_running || !report.is_transient))
+    }
+
+    /// Whether the domain is known to be undefined, if `own` no longer has it.
+    pub(crate) fn is_undefined_without(&self, key: &str, own: &str) -> bool {
+        self.of(key).is_some_and(|reports| reports.iter().all(|(host, report)| host == own && !report.is_transient))
+    }
+
     pub(crate) fn is_undefined(&self, key: &str) -> bool {
         self.of(key).is_some_and(BTreeMap::is_empty)
     }

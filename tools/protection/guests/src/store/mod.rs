@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! hosts.json             the hosts that have defined each guest
+//! owners.json            the number of each guest that the volume has had, and how it was recognized
 //! KEY/index.json         the versions of its definition, its UEFI variables and its TPM state
 //! KEY/instants.json      the versions that belong to each snapshot of its disks
 //! KEY/SUFFIX.HASH        one version

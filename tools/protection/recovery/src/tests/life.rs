@@ -21,7 +21,7 @@ enum Mutant {
     Planner(Rule),
     /// The selector takes a word for a path without looking at the names.
     PathsBeforeNames,
-    /// A backup does not say whose it is.
+    /// A backup counts as that of the guest that has its name now.
     WithoutOwners,
 }
 
@@ -86,11 +86,8 @@ impl Life<'_> {
     fn restore_one(&mut self) -> Result<(), Violation> {
         let Some(position) = self.rng.choice(0..self.site.backups.len()) else { return Ok(()) };
         let mut backup = self.site.backups[position].clone();
-        if self.site.platform == Platform::Proxmox {
-            require(self.site.series_of(position).iter().all(|uuid| *uuid == backup.vm.uuid), Violation::WrongVm)?;
-        }
         if self.mutant == Some(Mutant::WithoutOwners) {
-            backup.owner = Default::default();
+            backup.owner = self.site.vms.iter().find(|vm| vm.name == backup.vm.name).map(Vm::number).or(backup.owner);
         }
         let present = self.site.vms.iter().find(|vm| vm.uuid == backup.vm.uuid);
         present.map(|vm| self.select_by_name(vm)).transpose()?;
@@ -180,7 +177,10 @@ impl Life<'_> {
                 Cause::NameTaken { name } => {
                     vms.filter(|vm| vm.name == name && vm.uuid != uuid).for_each(|vm| vm.name = format!("old-{}", self.rng.u64(..)))
                 }
-                Cause::WrongHost { .. } => self.register(&self.site.vms.iter().find(|vm| vm.uuid == uuid).unwrap().clone(), host)?,
+                Cause::WrongHost { .. } => {
+                    let present = self.site.vms.iter().find(|vm| vm.uuid == uuid).ok_or(Violation::WrongVm)?.clone();
+                    self.register(&present, host)?;
+                }
                 Cause::Overlay { overlay, .. } | Cause::UnknownOverlay { overlay, .. } if self.site.users(&overlay).next().is_none() => {
                     self.site.delete_unused_images()
                 }

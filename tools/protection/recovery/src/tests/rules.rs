@@ -1,7 +1,7 @@
 //! Each row changes the facts of a plain restore, and names what must follow.
 
 use crate::*;
-use luna_client::vms::Owner;
+use luna_client::vms::GuestNumber;
 
 type Change = fn(&mut Facts);
 
@@ -11,7 +11,13 @@ fn disk(path: &str) -> Disk {
 
 fn guest(name: &str, disks: &[&str]) -> Guest {
     let identity = Identity { name: name.into(), uuid: Some(format!("uuid-{name}")), ..Identity::default() };
-    Guest { identity, is_here: true, disks: disks.iter().copied().map(disk).collect(), ..Guest::default() }
+    Guest {
+        identity,
+        owner: Some(GuestNumber::derived_from(&[name])),
+        is_here: true,
+        disks: disks.iter().copied().map(disk).collect(),
+        ..Guest::default()
+    }
 }
 
 /// `--replace --register` for a stopped guest whose two disks and TPM have changed.
@@ -26,6 +32,7 @@ fn plain_restore() -> Facts {
         references: Vec::new(),
         definitions: vec![Definition {
             identity: web.identity.clone(),
+            owner: web.owner,
             disks: web.disks.clone(),
             firmware,
             is_installed: true,
@@ -180,7 +187,7 @@ fn saved_memory_and_running_guests() {
 
 #[test]
 fn definitions_and_firmware_state() {
-    const OTHER_UUID: Change = |facts| facts.guests[0].identity.uuid = Some("reused".into());
+    const OTHER_GUEST: Change = |facts| facts.guests[0].owner = Some(GuestNumber(1));
     const OLD_VOLUME: Change = |facts| facts.guests[0].disks = vec![disk("old-os"), disk("old-data")];
     const SAVED_FILE: Change = |facts| facts.files.push(File { path: "web.xml".into(), role: Role::Saved, ..File::default() });
     check(&[
@@ -188,8 +195,8 @@ fn definitions_and_firmware_state() {
         (&[UNCHANGED, NO_REPLACE, |facts| facts.was_begun = true], "Keep Keep InstallFirmware"),
         (&[EDITED], "Replace Replace InstallFirmware Define"),
         (&[EDITED, DELETED, NO_REPLACE], "Create Create InstallFirmware"),
-        (&[EDITED, OTHER_UUID], "NameTaken"),
-        (&[EDITED, OTHER_UUID, NO_REGISTER], "DiskTaken"),
+        (&[EDITED, OTHER_GUEST], "NameTaken"),
+        (&[EDITED, OTHER_GUEST, NO_REGISTER], "DiskTaken"),
         (&[EDITED, OLD_VOLUME, DELETED, NO_REPLACE], "OtherDisks"),
         (&[EDITED, OLD_VOLUME, DELETED, NO_REGISTER], "Create Create DiskNotAttached DiskNotAttached"),
         (
@@ -251,13 +258,9 @@ fn no_two_sources_become_one_file() {
 }
 
 #[test]
-fn a_container_fails_back_with_a_new_mac_address() {
-    const CONTAINER: Change = |facts| {
-        let identity = Identity { name: "100".into(), platform: Platform::Proxmox, uuid: None };
-        let owner = |address: &str| Owner { names: ["wiki".into()].into(), addresses: [address.into()].into(), ..Owner::default() };
-        facts.guests[0] = Guest { identity: identity.clone(), owner: owner("A"), ..facts.guests[0].clone() };
-        facts.definitions[0] = Definition { identity, owner: owner("B"), firmware: Vec::new(), ..facts.definitions[0].clone() };
-    };
-    const OTHER_NAME: Change = |facts| facts.guests[0].owner.names = ["mail".into()].into();
-    check(&[(&[CONTAINER, FAILOVER], "Replace Replace"), (&[CONTAINER], "NameTaken"), (&[CONTAINER, FAILOVER, OTHER_NAME], "NameTaken")]);
+fn only_its_number_says_whose_a_definition_is() {
+    const DEFINED_ANEW: Change = |facts| facts.guests[0].identity.uuid = Some("new".into());
+    const SUCCESSOR: Change = |facts| facts.guests[0].owner = Some(GuestNumber(1));
+    const OTHER_PLATFORM: Change = |facts| facts.guests[0].identity.platform = Platform::Proxmox;
+    check(&[(&[DEFINED_ANEW], PLAIN), (&[SUCCESSOR], "NameTaken"), (&[OTHER_PLATFORM], "DiskTaken")]);
 }

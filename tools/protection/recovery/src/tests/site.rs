@@ -4,8 +4,7 @@
 
 use crate::*;
 use fastrand::Rng;
-use luna_client::images::vm::FileId;
-use luna_client::vms::owner::{Owner, series_of};
+use luna_client::vms::GuestNumber;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
@@ -23,7 +22,7 @@ pub(super) struct Image {
 enum VmKind {
     Domain,
     ProxmoxVm,
-    Container { hostname: u32, has_network: bool },
+    Container,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -55,7 +54,7 @@ pub(super) struct Boot {
 pub(super) struct Backup {
     pub(super) vm: Vm,
     pub(super) boot: Boot,
-    pub(super) owner: Owner,
+    pub(super) owner: Option<GuestNumber>,
     files: BTreeMap<PathBuf, (Image, Role)>,
 }
 
@@ -63,8 +62,6 @@ pub(super) struct Backup {
 pub(super) struct Site {
     pub(super) platform: Platform,
     counter: u32,
-    /// An image keeps its number when its content is replaced.
-    inodes: BTreeMap<PathBuf, u32>,
     pub(super) images: BTreeMap<PathBuf, Image>,
     pub(super) vms: Vec<Vm>,
     /// By host and UUID. A host keeps the state of a guest that has left it.
@@ -79,8 +76,12 @@ fn presence<T: PartialEq>(present: Option<&T>, wanted: &T) -> Presence {
 impl Vm {
     fn identity(&self) -> Identity {
         let platform = if self.kind == VmKind::Domain { Platform::Libvirt } else { Platform::Proxmox };
-        let has_uuid = !matches!(self.kind, VmKind::Container { .. });
+        let has_uuid = self.kind != VmKind::Container;
         Identity { platform, name: self.name.clone(), uuid: has_uuid.then(|| self.uuid.to_string()) }
+    }
+
+    pub(super) fn number(&self) -> GuestNumber {
+        GuestNumber(self.uuid.into())
     }
 
     fn tpm_path(&self) -> PathBuf {
@@ -98,26 +99,6 @@ impl Site {
         if self.platform == Platform::Proxmox { 0 } else { rng.usize(..HOSTS) }
     }
 
-    fn owner(&self, vm: &Vm) -> Owner {
-        let mut owner = Owner { uuids: vm.identity().uuid.into_iter().collect(), is_container: Some(false), ..Owner::default() };
-        if let VmKind::Container { hostname, has_network } = vm.kind {
-            owner.is_container = Some(true);
-            owner.names.insert(hostname.to_string());
-            owner.addresses.extend(has_network.then(|| vm.uuid.to_string()));
-        }
-        let present = vm.disks.iter().filter(|disk| self.images.contains_key(&disk.path));
-        owner.with_images("volume", present.flat_map(|disk| FileId::from_token(&format!("{}:1", self.inodes[&disk.path]))))
-    }
-
-    /// The UUIDs of the backups that the repository takes for those of the same guest as the one at this position.
-    pub(super) fn series_of(&self, position: usize) -> Vec<u32> {
-        let backup = &self.backups[position];
-        let set: Vec<(usize, &Backup)> = self.backups.iter().enumerate().filter(|(_, other)| other.vm.source == backup.vm.source).collect();
-        let series = series_of(set.iter().map(|(_, other)| other.owner.clone()));
-        let own = set.iter().zip(&series).find(|((index, _), _)| *index == position).map(|(_, series)| series.number);
-        set.iter().zip(&series).filter(|(_, series)| Some(series.number) == own).map(|((_, other), _)| other.vm.uuid).collect()
-    }
-
     fn number(&mut self) -> u32 {
         self.counter += 1;
         self.counter
@@ -127,7 +108,6 @@ impl Site {
         let content = self.number();
         let path = if self.images.contains_key(&path) { path.with_extension(content.to_string()) } else { path };
         self.images.insert(path.clone(), Image { content, backing_file });
-        self.inodes.insert(path.clone(), content);
         Disk { path, is_shareable: false }
     }
 
@@ -155,7 +135,7 @@ impl Site {
         Backup {
             vm: vm.clone(),
             boot: self.boot(vm),
-            owner: self.owner(vm),
+            owner: Some(vm.number()),
             files: vm.disks.iter().flat_map(|disk| self.chain(&disk.path)).filter_map(with_role).collect(),
         }
     }
@@ -166,7 +146,7 @@ impl Site {
         let kind = match (self.platform, Rng::with_seed(uuid.into()).u32(..3)) {
             (Platform::Libvirt, _) => VmKind::Domain,
             (Platform::Proxmox, 0) => VmKind::ProxmoxVm,
-            (Platform::Proxmox, choice) => VmKind::Container { hostname: uuid, has_network: choice == 1 },
+            (Platform::Proxmox, _) => VmKind::Container,
         };
         let is_taken = self.vms.iter().any(|vm| vm.source == Path::new(name));
         let source = if is_taken { format!("{name}.{uuid}") } else { name.to_owned() }.into();
@@ -199,11 +179,7 @@ impl Site {
         let chain = self.chain(&vm.disks[0].path);
         match (rng.u32(..20), free_name) {
             // A guest of Proxmox VE keeps its ID and its disks, and is often deleted here, so that its ID is reused.
-            (3 | 4, _) if self.platform == Platform::Proxmox => {
-                if let VmKind::Container { has_network: true, .. } = vm.kind {
-                    self.vms[one].kind = VmKind::Container { hostname: self.number(), has_network: true };
-                }
-            }
+            (3 | 4, _) if self.platform == Platform::Proxmox => {}
             (5..=9 | 11, _) if self.platform == Platform::Proxmox && rng.bool() => self.delete(one),
             (5..=9 | 11, _) if self.platform == Platform::Proxmox => self.backups.push(self.copy(&vm)),
             (0..=2, Some(name)) => self.create_vm(name, host, chain.get(1).filter(|_| rng.bool()).cloned()),
@@ -256,7 +232,7 @@ impl Site {
         let disks = backup.vm.disks.iter().map(|disk| Disk { path: source.join(&disk.path), ..*disk }).collect();
         Backup {
             files,
-            owner: Owner::default(),
+            owner: None,
             boot: backup.boot.clone(),
             vm: Vm { uuid, name: format!("new-{uuid}"), source, disks, ..backup.vm.clone() },
         }
@@ -288,7 +264,7 @@ impl Site {
             let other_host = (vm.host != Some(host)).then(|| format!("{:?}", vm.host));
             Guest {
                 identity: vm.identity(),
-                owner: self.owner(vm),
+                owner: Some(vm.number()),
                 is_here: other_host.is_none(),
                 saved_memory: vm.has_saved_memory.then(|| other_host.clone().map_or(SavedMemory::Here, SavedMemory::On)),
                 other_hosts: Vec::from_iter(other_host),
@@ -306,7 +282,7 @@ impl Site {
         };
         let definition = Definition {
             identity: saved.identity(),
-            owner: backup.owner.clone(),
+            owner: backup.owner,
             disks: saved.disks.clone(),
             firmware: vec![tpm],
             is_installed: self.vms.iter().any(|vm| vm.uuid == saved.uuid && vm.host == Some(host) && vm.disks == saved.disks),
@@ -326,10 +302,7 @@ impl Site {
     pub(super) fn apply(&mut self, backup: &Backup, host: usize, plan: &Plan) {
         let saved = &backup.vm;
         for ((path, (image, _)), _) in backup.files.iter().zip(&plan.actions).filter(|(_, action)| **action != Action::Keep) {
-            if self.images.insert(path.clone(), image.clone()).is_none() {
-                let inode = self.number();
-                self.inodes.insert(path.clone(), inode);
-            }
+            self.images.insert(path.clone(), image.clone());
         }
         for step in &plan.steps {
             match step {

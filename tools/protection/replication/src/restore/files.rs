@@ -12,7 +12,7 @@ use luna_client::snapshots::new_file::{self, NewFile, NewKind, make_durable};
 use luna_client::snapshots::rollback::{keep_content, roll_back};
 use luna_client::snapshots::source::Source;
 use luna_client::snapshots::users::require_unused;
-use luna_client::vms::Owner;
+use luna_guests::owners::Owner;
 use luna_guests::recovery::{CopiedFile, NewVm, Recovery, Site, VmCopy, read_head};
 use luna_recovery::{self as planner, Presence};
 use std::rc::Rc;
@@ -105,7 +105,6 @@ pub(super) fn plan(
     layout: Layout<'_>,
     store: &Store,
     point: &Point,
-    owner: &Owner,
     images: &mut [RestoredImage],
     was_begun: bool,
 ) -> Result<Recovery> {
@@ -132,6 +131,8 @@ pub(super) fn plan(
         None => Ok(Vec::new()),
     };
     let links = layout.links(point).into_iter().filter_map(|(link, _)| layout.place_of(store, link).ok()).collect();
+    // The description in the recovery point says whose it is.
+    let owner = &Owner::default();
     let recovery =
         Recovery::plan(site, &VmCopy { files: files.clone(), links, was_begun, time: None, taken_ms: None, owner, read: &read })?;
     for (restored, action) in images.iter_mut().zip(&recovery.plan.actions) {

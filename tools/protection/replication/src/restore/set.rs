@@ -18,7 +18,6 @@ use luna_client::images::test_copies;
 use luna_client::images::vm::FileId;
 use luna_client::jobs::JobStore;
 use luna_client::progress;
-use luna_client::vms::Owner;
 use luna_guests::recovery::{Outcome, Recovery, Site, Stamps, register_restored};
 use luna_recovery::{Kind, Request};
 use std::path::{Path, PathBuf};
@@ -72,15 +71,13 @@ pub(super) fn register_only(options: &RestoreOptions, registry: &Rc<Site>, set: 
     Ok(Restored { point: RecoveryPoint::of(&point), images: Vec::new(), defects: outcome.defects.clone(), departed: Vec::new(), outcome })
 }
 
-/// The guest of a recovery point. Warns if another guest has taken its place since.
-fn find_owner(store: &Store, points: &[Point], point: &Point) -> Owner {
-    let guests = guests_of(store, points);
-    let owner = guests.iter().find(|guest| guest.has(point)).map(|guest| guest.owner.clone()).unwrap_or_default();
-    if guests.last().is_some_and(|present| !present.has(point)) {
-        let names = Vec::from_iter(owner.names.iter().map(String::as_str)).join(", ");
-        progress::warn(format!("the recovery point {} is of an earlier guest ({names}) than the newest one", point.name()));
+fn warn_of_earlier_guest(store: &Store, points: &[Point], point: &Point) {
+    let mut guests = guests_of(store, points);
+    guests.pop();
+    if let Some(earlier) = guests.iter().find(|guest| guest.has(point)) {
+        let name = earlier.description.as_ref().map(|guest| format!(" ({})", guest.title())).unwrap_or_default();
+        progress::warn(format!("the recovery point {} is of an earlier guest{name} than the newest one", point.name()));
     }
-    owner
 }
 
 impl<'a> Restore<'a> {
@@ -124,7 +121,8 @@ impl<'a> Restore<'a> {
         let stamps = Stamps::take(point.paths().filter_map(|path| layout.place_of(&store, path).ok()));
         let mut images = compare(layout, &store, point)?;
         let was_begun = state.as_ref().is_some_and(|state| state.is_restoring);
-        let recovery = plan(site, layout, &store, point, &find_owner(&store, &points, point), &mut images, was_begun)?;
+        warn_of_earlier_guest(&store, &points, point);
+        let recovery = plan(site, layout, &store, point, &mut images, was_begun)?;
         let mut placed = Placed { directory: directory.to_owned(), point: point.clone(), images, recovery };
         if options.is_dry_run {
             return Ok(placed);
@@ -173,7 +171,7 @@ impl<'a> Restore<'a> {
         if let Layout::NewVm(directory, _) = layout {
             test_copies::add_guest(directory, images.iter().map(|restored| restored.image.as_path()))?;
             // Only now can the headers of its templates be read.
-            *recovery = plan(site, layout, store, point, &Owner::default(), &mut compare(layout, store, point)?, false)?;
+            *recovery = plan(site, layout, store, point, &mut compare(layout, store, point)?, false)?;
         }
         let finished = recovery.finish();
         defects.extend(broken_references(layout, store, point, images, recovery));
