@@ -138,7 +138,8 @@ fn the_write_that_makes_the_buffer_fail_fails_too() {
         let fs = mounted(&disk, 1);
         let f = open(&fs, make(&fs, "f"), libc::O_RDWR);
         write(&fs, &f, 0, &[1; 8192]).expect("write");
-        assert_eq!(fs.io.read_wait(&f, 0, 1).expect("a read, which closes the buffer"), [1]);
+        // This closes the buffer. A read would too, but it keeps its lock beyond its reply, and no buffer opens until then.
+        drop(fs.io.lock_exclusive(&f.inode));
         write(&fs, &f, 8192, &[2; 12_288]).expect("buffered");
         assert!(matches!(write(&fs, &f, offset, &vec![3; len]), Err(FsError::Lost)), "{len} bytes at {offset}");
     }
