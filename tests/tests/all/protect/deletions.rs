@@ -83,6 +83,7 @@ const WITHOUT_CASE: &[(&str, &str)] = &[
     ("ha --forget", "it removes a record of HA, and no disk or definition"),
     ("quota --remove", "it removes a limit"),
     ("status --forget", "it clears a note"),
+    ("status --forget-paths", "it clears the list of expected paths"),
     ("receive --keep", "it runs as RECEIVER_KEEPING_A_DAY"),
     ("volume remove", "it moves the data to other LUNs"),
 ];
