@@ -5,6 +5,7 @@ mod images;
 mod operations;
 mod outages;
 mod records;
+mod reverts;
 mod sites;
 mod starts;
 

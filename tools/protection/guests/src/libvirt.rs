@@ -232,6 +232,37 @@ pub(crate) fn creation_time(xml: &[u8]) -> Option<u64> {
     child(Document::parse(str::from_utf8(xml).ok()?).ok()?.root_element(), "creationTime")?.text()?.parse().ok()
 }
 
+/// What a revert to a snapshot does with the images that the domain had then.
+#[derive(Default)]
+pub(crate) struct Revert {
+    /// It is the snapshot that was last created or reverted to.
+    pub(crate) is_current: bool,
+    /// The definition names these again.
+    pub(crate) reused_images: Vec<PathBuf>,
+    /// QEMU loads the memory with these, and only then gets new overlays.
+    pub(crate) interim_images: Vec<PathBuf>,
+}
+
+/// Reads libvirt's own file of a snapshot.
+pub(crate) fn parse_revert(host: &Host, xml: &str) -> Option<Revert> {
+    let document = Document::parse(xml).ok()?;
+    let snapshot = document.root_element();
+    let is_external = |node: Node<'_, '_>| node.attribute("snapshot") == Some("external");
+    let drives = child(snapshot, "disks").into_iter().flat_map(|disks| disks.children());
+    let external_drives = Vec::from_iter(drives.filter(|drive| is_external(*drive)).filter_map(|drive| drive.attribute("name")));
+    let has_memory = child(snapshot, "memory").is_some_and(is_external);
+    let devices = child(child(snapshot, "domain")?, "devices")?;
+    let mut revert = Revert { is_current: child(snapshot, "active").and_then(|active| active.text()) == Some("1"), ..Revert::default() };
+    for disk in devices.children().filter(|device| device.has_tag_name("disk")).filter_map(|disk| parse_disk(host, disk)) {
+        if !external_drives.contains(&disk.label.as_str()) {
+            revert.reused_images.extend(disk.path);
+        } else if has_memory {
+            revert.interim_images.extend(disk.path);
+        }
+    }
+    Some(revert)
+}
+
 /// A running domain needs both what it has now and what it would start with.
 pub(crate) fn merge(defined: &mut Guest, live: Guest) {
     let inactive = std::mem::replace(&mut defined.disks, live.disks);

@@ -7,8 +7,8 @@
 use super::domain::Domain;
 use super::keeper::{Keeper, Replace};
 use crate::guest::Disk;
-use crate::host::modified;
-use crate::libvirt::DEVICE_LINKS;
+use crate::host::{entries, modified};
+use crate::libvirt::{DEVICE_LINKS, parse_revert};
 use anyhow::Result;
 use luna_client::images::vm::FileId;
 use luna_client::jobs::{JobStore, short_hash};
@@ -18,10 +18,11 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder};
 use std::os::unix::fs::DirBuilderExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 const DIRECTORY: &str = "images";
+const SNAPSHOTS: &str = "var/lib/libvirt/qemu/snapshot";
 /// Local files get their times from a coarser clock.
 const CLOCK_TICK_MS: i64 = 50;
 /// The daemon learns of the writes to an attached image up to a second later.
@@ -59,9 +60,17 @@ fn chains(disks: &[Disk]) -> BTreeMap<String, Chain> {
         .collect()
 }
 
-/// For a domain that is gone, or that a recovery has set back on purpose.
-pub(crate) fn forget_images(store: &JobStore, uuid: &str) {
+fn remove_history(store: &JobStore, uuid: &str) {
     let _ = fs::remove_file(store.path(&file_name(uuid)));
+}
+
+/// For a domain that a recovery has set back on purpose. The drives stay, because HA would otherwise conclude that a run was missed.
+pub(crate) fn forget_left_images(store: &JobStore, uuid: &str) {
+    let Ok(Some(History { images, .. })) = store.read(&file_name(uuid)) else { return remove_history(store, uuid) };
+    let history = History { images: Images { drives: images.drives, ..Images::default() }, ..History::default() };
+    if store.write(&file_name(uuid), &history).is_err() {
+        remove_history(store, uuid);
+    }
 }
 
 impl Keeper {
@@ -95,7 +104,7 @@ impl Keeper {
     /// Deletes the history of an undefined domain, unless it has left an image. It may be on its way to another host.
     pub fn forget_images(&self, uuid: &str) {
         if self.run_history(uuid).images.left.is_empty() {
-            forget_images(&self.store, uuid);
+            remove_history(&self.store, uuid);
         }
     }
 
@@ -109,6 +118,24 @@ impl Keeper {
         self.run_history(uuid).images.drives.into_iter().map(|(drive, image)| (drive, short_hash(&[&image]))).collect()
     }
 
+    /// Whether `virsh snapshot-revert` explains the return to an image, so that the writes to its successor are given up on purpose.
+    ///
+    /// libvirt does not tell its hook why it starts QEMU. During a revert, it has yet to write the definition. After one, it has rewritten
+    /// the file of the snapshot.
+    fn is_reverted_to(&self, domain: &Domain, image: &Path, successor: &Path) -> bool {
+        let is_defined = domain.defined_disks.iter().any(|disk| disk.image() == Some(image));
+        let is_image = |other: &PathBuf| other == image;
+        entries(&self.host.root.join(SNAPSHOTS).join(&domain.name)).unwrap_or_default().iter().any(|file| {
+            let Some(revert) = fs::read_to_string(file).ok().and_then(|xml| parse_revert(&self.host, &xml)) else { return false };
+            let is_reused = revert.reused_images.iter().any(is_image);
+            if is_defined {
+                is_reused && revert.is_current && modified(file) > successor.metadata().and_then(|metadata| metadata.modified()).ok()
+            } else {
+                is_reused || revert.interim_images.iter().any(is_image)
+            }
+        })
+    }
+
     /// What a start with these writable disks could damage.
     pub fn facts(&self, domain: &Domain, disks: &[Disk]) -> Facts {
         let resolved = |path: &Path| text(&self.resolve(path));
@@ -117,6 +144,9 @@ impl Keeper {
         // Another file system may be another Luna volume. If it hangs, so would the start.
         let left =
             images.left.into_iter().filter(|(image, successor)| !disks.is_empty() && Path::new(successor).exists() && !is_replaced(image));
+        let is_used = |image: &Path| disks.iter().any(|disk| disk.image() == Some(image));
+        let is_reverted = |image: &Path, successor: &Path| is_used(image) && self.is_reverted_to(domain, image, successor);
+        let left = left.filter(|(image, successor)| !is_reverted(Path::new(image), Path::new(successor)));
         let saved_memory_ms = domain.saved_memory(&self.host).and_then(|file| unix_ms(modified(&file)?));
         let last_write = |disk: &Disk| {
             let delay_ms = if Path::new(&disk.source).starts_with(DEVICE_LINKS) { MAX_ATTACHED_DELAY_MS } else { CLOCK_TICK_MS };

@@ -11,6 +11,6 @@ pub use crate::guest::{Disk, Mirror};
 pub use crate::libvirt::escape;
 pub use crate::traits::{Activity, Traits};
 pub use domain::{Domain, DomainCache, drive_hashes};
-pub(crate) use facts::forget_images;
+pub(crate) use facts::forget_left_images;
 pub use keeper::{Keeper, Replace, Saving};
 pub use refusals::{Explanation, explain};

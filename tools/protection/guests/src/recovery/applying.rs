@@ -8,7 +8,7 @@ use super::planning::Recovery;
 use super::relocation::random_uuid;
 use super::stored::describe;
 use super::stored_state::stored_state;
-use crate::domains::forget_images;
+use crate::domains::forget_left_images;
 use crate::firmware::Firmware;
 use crate::guest::GuestId;
 use crate::host::{read_file, replace};
@@ -236,7 +236,7 @@ impl Recovery {
         if !is_set_back || is_other_guest || request.kind == Kind::Registration {
             return Ok(());
         }
-        forget_images(&store, &key(&guest.id, guest.uuid.as_deref()));
+        forget_left_images(&store, &key(&guest.id, guest.uuid.as_deref()));
         self.record_owner(&store, index)?;
         let _lock = lock(&store)?;
         let mut history = self.history(&store, adapted)?;
