@@ -4,6 +4,7 @@ mod failures;
 mod images;
 mod operations;
 mod outages;
+mod plain_libvirt;
 mod records;
 mod reverts;
 mod sites;
