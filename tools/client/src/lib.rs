@@ -51,6 +51,7 @@ pub mod qos;
 pub mod quota;
 pub mod runtime_dir;
 pub mod settings;
+mod short_hash;
 pub mod signals;
 pub mod size;
 pub mod snapshots;

@@ -211,3 +211,86 @@ fn the_backups_of_the_previous_release_get_their_owners_once() -> Result {
     host.run("vm restore SHARE shop --at 4 --replace --register")?.ok("the restore")?;
     lab.finish()
 }
+
+fn define(host: &Platform<'_>, name: &str, uuid: &str, image: &str) -> Result {
+    let devices = disk("vda", "raw", &format!("VOLUME/{image}"));
+    let xml = format!("<domain><name>{name}</name><uuid>{uuid}</uuid><devices>{devices}</devices></domain>");
+    host.write(&format!("etc/libvirt/qemu/{name}.xml"), &xml)
+}
+
+#[test]
+fn a_backup_without_a_definition_replaces_no_disk_of_a_neighbor() -> Result {
+    let lab = Lab::new("successors-pool", 1)?;
+    let host = Platform::new(&lab, "host")?;
+    create_images(&lab, &["pool/base.raw", "pool/other.raw", "pool/web.raw", "pool/mail.raw"])?;
+    let first_content = fs::read(lab.path("pool/web.raw"))?;
+    for (day, names) in [(1, &["base", "other"][..]), (2, &["mail"]), (3, &["web"])] {
+        names.iter().try_for_each(|name| define(&host, name, &format!("of-{name}"), &format!("pool/{name}.raw")))?;
+        at(&host, &format!("2021-03-0{day} 12:00"), "protect VOLUME --backup SHARE --now")?;
+    }
+    ["pool/web.raw", "pool/mail.raw"].into_iter().try_for_each(|image| scribble(&lab.path(image), 0, 4096, 1).map(drop))?;
+    let mail = fs::read(lab.path("pool/mail.raw"))?;
+    host.run("vm restore SHARE web --at 2021-03-01 --replace")?.ok("the restore")?;
+    ensure!(fs::read(lab.path("pool/web.raw"))? == first_content && fs::read(lab.path("pool/mail.raw"))? == mail);
+    lab.finish()
+}
+
+#[test]
+fn a_backup_without_a_definition_replaces_no_disk_of_a_later_guest() -> Result {
+    let lab = Lab::new("successors-undefined", 1)?;
+    let host = Platform::new(&lab, "host")?;
+    host.write(CONFIGURATION, PLACEHOLDER)?;
+    replace_image(&lab)?;
+    at(&host, "2021-03-01 12:00", "protect VOLUME/images --backup SHARE --run")?;
+    configure(&host, "payroll", "of-payroll")?;
+    at(&host, "2021-03-02 13:00", "protect VOLUME --now")?;
+    create(&lab, &host, "shop")?;
+    scribble(&lab.path(IMAGE), 0, 4096, 9)?;
+    let output = host.run("vm restore SHARE payroll --at 2021-03-01 --replace")?;
+    ensure!(output.code == 1 && output.err.contains("belongs to another VM"), "{output:?}");
+    lab.finish()
+}
+
+#[test]
+fn only_the_backups_with_a_disk_that_was_being_filled_stand_for_no_year() -> Result {
+    const POLICY: &str = "protect VOLUME/images --backup SHARE --backup-keep 1 --backup-chain 1 --backup-keep-yearly 7 --now";
+    const SECOND_IMAGE: &str = "images/106/vm-106-disk-1.raw";
+    let lab = Lab::new("successors-filled", 1)?;
+    let host = Platform::new(&lab, "host")?;
+    create(&lab, &host, "web")?;
+    scribble(&lab.path(IMAGE), 0, 20 << 20, 1)?;
+    at(&host, "2021-12-31 12:00", POLICY)?;
+    fs::File::create(lab.path(SECOND_IMAGE))?.set_len(32 << 20)?;
+    let two_disks = fs::read_to_string(host.root.join(CONFIGURATION))? + "scsi1: vms:106/vm-106-disk-1.raw\n";
+    host.write(CONFIGURATION, &two_disks)?;
+    at(&host, "2022-01-01 00:10", POLICY)?;
+    scribble(&lab.path(SECOND_IMAGE), 0, 20 << 20, 2)?;
+    at(&host, "2022-01-01 00:20", POLICY)?;
+
+    // Proxmox VE restores the VM over itself.
+    host.write(CONFIGURATION, "lock: create\n")?;
+    replace_image(&lab)?;
+    run_by(&host, &luna_bin(), "2022-01-03 10:00", POLICY)?;
+    host.write(CONFIGURATION, &two_disks)?;
+    for time in ["2022-01-03 10:10", "2022-01-06", "2022-01-09"] {
+        run_by(&host, &luna_bin(), time, POLICY)?;
+    }
+    // The third one is the last backup of the disk that was replaced.
+    expect_backups(&lab, "", &[1, 3, 6, 7])?;
+    lab.finish()
+}
+
+#[test]
+fn a_new_definition_that_the_previous_release_has_saved_continues_its_guest() -> Result {
+    let Some(previous) = previous_release() else { return Ok(()) };
+    let lab = Lab::new("successors-mixed", 1)?;
+    let host = Platform::new(&lab, "host")?;
+    create_images(&lab, &["web/os.raw"])?;
+    for (day, luna, uuid) in [(1, luna_bin(), "first"), (2, previous, "second"), (3, luna_bin(), "second")] {
+        define(&host, "web", uuid, "web/os.raw")?;
+        run_by(&host, &luna, &format!("2021-03-0{day} 12:00"), "protect VOLUME --backup SHARE --now")?.ok("the backup")?;
+    }
+    ensure!(!lab.ok("backup list SHARE")?.out.contains("VM deleted"));
+    host.run("vm restore SHARE web --at 1 --replace --register")?.ok("the restore")?;
+    lab.finish()
+}

@@ -7,4 +7,6 @@ mod store;
 
 pub use record::{Coverage, Disk, Filling, History, Job, JobKind, Record, Trouble, Writer};
 pub(crate) use store::read_trusted;
-pub use store::{AFTER_BACKUP_SUFFIX, JobStore, STORE_DIRECTORY, StoreLock, short_hash};
+pub use store::{AFTER_BACKUP_SUFFIX, JobStore, STORE_DIRECTORY, StoreLock};
+
+pub use crate::short_hash::short_hash;

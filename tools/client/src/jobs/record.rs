@@ -88,6 +88,15 @@ pub struct Filling {
     pub first_writers: Vec<Writer>,
 }
 
+impl Filling {
+    /// Whether this disk may have been incomplete, and is no longer among those of `now`.
+    pub fn has_disk_advanced(&self, now: &Self, path: &str, inode: u64) -> bool {
+        let is_empty = |filling: &Self| filling.empty_disks.iter().any(|empty| empty == path);
+        self.first_writers.iter().any(|writer| writer.inode == inode && !now.first_writers.contains(writer))
+            || is_empty(self) && !is_empty(now)
+    }
+}
+
 /// The newest copy that a job has made.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]

@@ -11,6 +11,7 @@ use crate::images::is_medium;
 use crate::images::vm::{FileId, Role, VmFiles};
 use crate::local_time::now_ms;
 use crate::mounts::{self, Mount};
+use crate::short_hash::short_hash;
 use crate::temporary::{Unfinished, hidden_name};
 use anyhow::{Context, Result, ensure};
 use serde::{Serialize, de::DeserializeOwned};
@@ -25,11 +26,6 @@ const RECORD_SUFFIX: &str = ".job";
 /// Follows the key of a job in the name of the file with the result of `--after-backup`.
 pub const AFTER_BACKUP_SUFFIX: &str = ".after";
 const MAX_FILE_BYTES: u64 = 16 << 20;
-
-/// Sixteen hexadecimal digits for a file name. They are the same in every release.
-pub fn short_hash(parts: &[&str]) -> String {
-    blake3::hash(parts.join("\0").as_bytes()).to_hex()[..16].to_owned()
-}
 
 impl Job {
     /// Begins the names of its files.

@@ -1,6 +1,6 @@
 //! The number that says whose a copy is. The module `owners` of `luna-guests` assigns it.
 
-use crate::jobs::short_hash;
+use crate::short_hash::short_hash;
 use serde::{Deserialize, Serialize};
 
 /// The 52 bits that any reader of JSON represents exactly.

@@ -125,7 +125,13 @@ impl Catalog {
                 } else if other.has_moved_to(set) {
                     history.push(other.moved_to(set));
                 } else if other.owners().contains(&set.owner()) {
-                    history.push(BackupSet { backups: other.backups_of(set.owner()).cloned().collect(), ..other.clone() });
+                    // A backup without a definition may have the disks of other guests too.
+                    let (whole, rest) = other.backups_of(set.owner()).cloned().partition(|backup| backup.sighting.is_defined());
+                    let whole = BackupSet { backups: whole, ..other.clone() };
+                    let former_paths = whole.backups.iter().flat_map(|backup| backup.disks()).map(|disk| disk.path.as_str());
+                    let paths = former_paths.chain(paths.iter().copied()).collect();
+                    history.extend(BackupSet { backups: rest, ..other.clone() }.narrowed(&set.source, &paths));
+                    history.push(whole);
                 } else {
                     history.extend(other.narrowed(&set.source, &paths));
                 }

@@ -204,7 +204,7 @@ impl Backup<'_> {
             finished.warnings.extend(Host::default().overlay_warnings(self.store, &self.paths).unwrap_or_default());
         }
         finished.warnings.extend(set.describe_orphans(finished.manifest.owner));
-        finished.warnings.extend(mark_premature(set, &finished.manifest, record.has_advanced(filling)).err().as_ref().map(one_line));
+        finished.warnings.extend(mark_premature(set, &finished.manifest, record, filling).err().as_ref().map(one_line));
         let Manifest { keep_days, owner, .. } = finished.manifest;
         match self.read_set(&set.directory).and_then(|set| self.prune(&set, owner, keep_days, &mut finished.warnings)) {
             Ok(pruned) => {
@@ -376,11 +376,19 @@ impl Backup<'_> {
 }
 
 /// Marks the backups of the last day that `complete` repeats: because a disk has been filled since, or because its guest has got its definition.
-fn mark_premature(set: &BackupSet, complete: &Manifest, has_advanced: bool) -> Result<()> {
+fn mark_premature(set: &BackupSet, complete: &Manifest, record: &Record, filling: &Filling) -> Result<()> {
     let is_recent = |backup: &&Manifest| (0..DAY_MS).contains(&complete.time_ms.saturating_sub(backup.time_ms));
-    for backup in set.backups_of(complete.owner).rev().take_while(is_recent).filter(|backup| !backup.is_premature) {
-        if has_advanced || complete.sighting.is_defined() && !backup.sighting.is_defined() {
-            let mut marked = Manifest { is_premature: true, ..backup.clone() };
+    let is_kept = |disk: &SavedFile| complete.disks().any(|own| own.id == disk.id);
+    let has_advanced = |disk: &SavedFile| {
+        let remains = is_kept(disk) || complete.disks().any(|own| own.path == disk.path);
+        remains && record.newest.as_ref().is_some_and(|newest| newest.filling.has_disk_advanced(filling, &disk.path, disk.id.inode))
+    };
+    for backup in set.backups.iter().rev().take_while(is_recent).filter(|backup| !backup.is_premature) {
+        let is_own = backup.owner == complete.owner;
+        // While Proxmox VE restores a guest, its new disks look like the beginning of another one.
+        let lacks_definition = complete.sighting.is_defined() && !backup.sighting.is_defined() && (is_own || backup.disks().all(is_kept));
+        if lacks_definition || is_own && backup.disks().any(has_advanced) {
+            let mut marked = Manifest { is_premature: true, owner: complete.owner, ..backup.clone() };
             marked.notes.push(format!("its disks may have been incomplete, so it was repeated as {}", complete.name));
             set.write(&marked)?;
         }

@@ -75,7 +75,8 @@ impl Choice {
         let time = UNIX_EPOCH.checked_add(Duration::from_millis(self.backup.time_ms.unsigned_abs()));
         let links = self.backup.links.keys().map(|link| into.join(link)).collect();
         let Manifest { time_ms, owner, volume, sighting, .. } = &self.backup;
-        let owner = &Owner { number: *owner, volume: volume.clone(), sighting: sighting.clone() };
+        let last_defined = self.set.backups_of(*owner).map(|backup| &backup.sighting).rfind(|seen| seen.is_defined()).cloned();
+        let owner = &Owner { number: *owner, volume: volume.clone(), sighting: sighting.clone(), last_defined };
         Recovery::plan(site, &VmCopy { files, was_begun, time, taken_ms: Some(*time_ms), owner, links, read: &read })
     }
 }

@@ -87,13 +87,16 @@ impl Sighting {
 
 impl Register {
     /// The number of a description, which an earlier release or another volume may have written. The images at its paths may be those of a
-    /// later guest, so they do not count.
+    /// later guest, so they count only if an earlier release has described a guest that is new to the register.
     pub(crate) fn number_of(&mut self, root: &Path, description: &Description) -> GuestNumber {
         if let Some(number) = description.owner.filter(|number| self.knows(*number)) {
             return number;
         }
         let sighting = saved_sighting(&root.join(&description.definition), &description.names);
-        let number = self.resolve(description.owner, &sighting);
+        let is_new = description.owner.is_none() && self.recognize(&sighting).is_none();
+        let with_images = is_new.then(|| Sighting { images: described_images(root, description), ..sighting.clone() });
+        let former_self = with_images.and_then(|seen| self.recognize_by_disks(&seen));
+        let number = former_self.unwrap_or_else(|| self.resolve(description.owner, &sighting));
         if !self.knows(number) {
             self.enter(number, sighting);
         }
@@ -126,9 +129,9 @@ impl<'a> Census<'a> {
         Ok(Self { root: &store.root, saved, extent, hosts: Hosts::read(store)?, own_host })
     }
 
-    fn is_defined_elsewhere(&self, earlier: &Sighting) -> bool {
-        let key = || key(&GuestId::Libvirt(earlier.id.clone()), earlier.uuid.as_deref());
-        self.extent == Extent::Some || earlier.kind == Kind::Domain && self.hosts.has_elsewhere(&key(), &self.own_host)
+    fn is_domain_elsewhere(&self, seen: &Sighting) -> bool {
+        seen.kind == Kind::Domain
+            && self.hosts.has_elsewhere(&key(&GuestId::Libvirt(seen.id.clone()), seen.uuid.as_deref()), &self.own_host)
     }
 
     fn enter_saved(&self, register: &mut Register) -> Vec<GuestNumber> {
@@ -136,7 +139,7 @@ impl<'a> Census<'a> {
     }
 
     fn enter_defined(&self, register: &mut Register, guests: &[Sighting]) -> Vec<GuestNumber> {
-        register.identify(guests, |earlier| self.is_defined_elsewhere(earlier))
+        register.identify(guests, |earlier| self.extent == Extent::Some || self.is_domain_elsewhere(earlier))
     }
 
     /// What [`Self::take`] would decide, for a command that changes nothing yet. Looking at an image takes its lock from the guest, so this
@@ -159,6 +162,13 @@ impl<'a> Census<'a> {
         let sightings = concurrent::map(guests, |guest| guest.sighting_on(volume));
         Register::update(store, |register| {
             let saved_numbers = self.enter_saved(register);
+            let mut sightings = sightings.clone();
+            // Another host may have given the name and the paths of this definition to a new guest.
+            for (seen, _) in sightings.iter_mut().zip(guests).filter(|(_, guest)| !guest.is_running) {
+                if self.is_domain_elsewhere(seen) && register.has_other_images_for(seen) {
+                    seen.images.clear();
+                }
+            }
             let numbers = self.enter_defined(register, &sightings);
             register.end_undefined(&self.saved.iter().filter(|guest| !guest.is_vacated).map(|guest| guest.source.as_path()).collect());
             // No platform may show these guests again, as after a restore without their definitions.

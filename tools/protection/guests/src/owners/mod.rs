@@ -5,6 +5,7 @@
 //!
 //! Invariants:
 //! - A copy records its number when it is made. Whoever reads copies compares only those numbers, so deleting one changes no other's owner.
+//!   Only a backup that was made before the definition can pass to the guest that then turns out to have its disks.
 //! - A copy of an earlier release gets its number from [`owners_of`]. A repository stores that before it deletes anything.
 //! - The hosts of a volume change its register under one lock, so they agree. Without a register, they would derive the same numbers.
 
@@ -26,4 +27,6 @@ pub struct Owner {
     pub volume: String,
     /// The VM at the time of the copy.
     pub sighting: Sighting,
+    /// The same guest in its last copy that has a definition.
+    pub last_defined: Option<Sighting>,
 }

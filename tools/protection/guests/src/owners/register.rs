@@ -9,6 +9,7 @@ use luna_client::jobs::JobStore;
 use luna_client::progress;
 use luna_client::vms::GuestNumber;
 use serde::{Deserialize, Serialize};
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
@@ -37,7 +38,7 @@ impl Register {
     }
 
     /// Applies `change`, and stores the result. If that differs from what is stored, `change` runs again under the lock of the store, which
-    /// the caller must not hold. A full volume must not stop the jobs, so a failed write is only a warning.
+    /// the caller must not hold. A full volume must not stop the jobs, so a failure to store it is only a warning.
     pub(crate) fn update<T>(store: &JobStore, change: impl Fn(&mut Self) -> T) -> Result<(Self, T)> {
         let stored = Self::read(store)?;
         let mut register = stored.clone();
@@ -45,10 +46,10 @@ impl Register {
         if register.entries_to_store() == stored.entries_to_store() {
             return Ok((register, outcome));
         }
-        let _lock = lock(store)?;
+        let lock = lock(store);
         let mut register = Self::read(store)?;
         let outcome = change(&mut register);
-        if let Err(error) = Directory::top(store).write_list(FILE, &register.entries_to_store()) {
+        if let Err(error) = lock.and_then(|_lock| Directory::top(store).write_list(FILE, &register.entries_to_store())) {
             progress::warn(format!("cannot record the numbers of the guests: {}", one_line(&error)));
         }
         Ok((register, outcome))
@@ -82,6 +83,18 @@ impl Register {
         self.matches(seen).max().map(|(_, position)| self.entries[position].number)
     }
 
+    /// The guest with the same ID and the same disks.
+    pub(crate) fn recognize_by_disks(&self, seen: &Sighting) -> Option<GuestNumber> {
+        self.matches(seen).filter(|(evidence, _)| *evidence == Evidence::Disks).max().map(|(_, position)| self.entries[position].number)
+    }
+
+    /// Whether a guest with this UUID was last seen with none of these images.
+    pub(crate) fn has_other_images_for(&self, seen: &Sighting) -> bool {
+        let best = self.matches(seen).max().filter(|(evidence, _)| *evidence == Evidence::Uuid);
+        let last = best.map(|(_, position)| &self.entries[position].sighting);
+        last.is_some_and(|last| !last.images.is_empty() && !last.shares_image_with(seen))
+    }
+
     /// The number that this volume has for the guest of a copy or a description. `carried` is the one that came with it, if any. Another
     /// volume may have assigned that while this one had its own.
     pub(crate) fn resolve(&self, carried: Option<GuestNumber>, seen: &Sighting) -> GuestNumber {
@@ -101,9 +114,17 @@ impl Register {
             }
         }
         claims.sort_unstable();
+        // Of two guests that have both had a number, the first one keeps it, unless it has returned with other disks.
+        let best_claims = BTreeMap::from_iter(claims.iter().map(|claim| (claim.2, *claim)));
+        let is_firm = |(evidence, position, index): &(Evidence, usize, usize)| {
+            let seen = &guests[*index];
+            *evidence >= Evidence::Uuid && (seen.images.is_empty() || seen.shares_image_with(&self.entries[*position].sighting))
+        };
+        let mut firm_claims = Vec::from_iter(best_claims.into_values().filter(is_firm));
+        firm_claims.sort_unstable_by_key(|(evidence, position, _)| (*position, Reverse(*evidence)));
         let mut decided = vec![None; guests.len()];
         let mut taken = BTreeSet::new();
-        for (evidence, position, index) in claims.into_iter().rev() {
+        for (evidence, position, index) in firm_claims.into_iter().chain(claims.into_iter().rev()) {
             let number = self.entries[position].number;
             // A rescue VM has the disks of a guest that still exists.
             let is_rescue = evidence == Evidence::DisksUnderOtherName
@@ -172,6 +193,12 @@ mod tests {
     fn a_number_follows_its_guest_and_is_never_shared() {
         for (case, history, is_defined_elsewhere, expected) in [
             ("a rescue VM", "domain #web ua 1, domain #rescue ub 1 & domain #web ua 1, domain #rescue ub 1", false, "0101"),
+            (
+                "a guest that returns to its rescue VM",
+                "domain #web ua 1, domain #rescue ub 1, domain #rescue ub 1 & domain #web ua 1",
+                false,
+                "0010",
+            ),
             ("one on another host", "domain #web ua 1, domain #rescue ub 1", true, "01"),
             ("a new definition beside an outdated one", "domain #web ua 1, domain #web ub 1", true, "00"),
             ("a disk and a name that are taken over", "domain #db ua 1, domain #db ub 1 & domain #old ua", false, "010"),

@@ -57,7 +57,7 @@ pub(super) fn adapt(
         definition.identity.name.clone_from(name);
         definition.identity.uuid.clone_from(&new_uuid);
     } else {
-        definition.owner = site.number_for(carried, Sighting { images: site.images_of(copy.owner), ..saved.guest.sighting() });
+        definition.owner = site.number_for(carried, Sighting { images: site.images_of(copy.owner), ..saved.guest.sighting() }, copy.owner);
     }
     let subject = find_subject(&definition, guests);
     let present = subject.map(|index| &guests[index]);

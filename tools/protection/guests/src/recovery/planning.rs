@@ -56,12 +56,12 @@ fn modified_base(site: &Site, copy: &VmCopy<'_>, index: usize, known: &[Rc<Known
 
 /// An image that has only moved to another guest is still the one of the copy.
 fn is_of_successor(site: &Site, image: &Path, owner: &Owner, guests: &[Guest]) -> bool {
-    if !owner.sighting.is_defined() {
+    if owner.last_defined.is_none() {
         return false;
     }
     let sighting = Sighting { images: site.images_of(owner), ..owner.sighting.clone() };
     let is_original = FileId::of(image).is_ok_and(|present| sighting.images.contains(&present));
-    let number = site.number_for(owner.number, sighting);
+    let number = site.number_for(owner.number, sighting, owner);
     let mut writers = guests.iter().filter(|guest| guest.writes(image)).peekable();
     !is_original && writers.peek().is_some() && writers.all(|guest| guest.owner != number)
 }

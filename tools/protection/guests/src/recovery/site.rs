@@ -123,12 +123,16 @@ impl Site {
     }
 
     /// The number that the guests of this site have for the guest of a copy. `None` if they have not been read.
-    pub(super) fn number_for(&self, carried: Option<GuestNumber>, mut sighting: Sighting) -> Option<GuestNumber> {
+    pub(super) fn number_for(&self, carried: Option<GuestNumber>, mut sighting: Sighting, owner: &Owner) -> Option<GuestNumber> {
         // A container may have other MAC addresses for the network of the other site.
         if self.request.kind == Kind::Failover {
             sighting.addresses.clear();
         }
-        self.census.borrow().as_ref().map(|census| census.register.resolve(carried, &sighting))
+        let census = self.census.borrow();
+        let register = &census.as_ref()?.register;
+        // A new volume knows the guest only as it is now.
+        let last = owner.last_defined.clone().filter(|_| register.recognize(&sighting).is_none());
+        Some(register.resolve(carried, &last.map_or(sighting, |last| Sighting { images: Vec::new(), ..last })))
     }
 
     pub(super) fn find(&self, guest: &Description) -> Result<Option<Rc<KnownGuest>>> {
