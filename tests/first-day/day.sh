@@ -278,16 +278,12 @@ check_guest hosta e
 
 step "hostb returns before its array"
 boot_before_array hostb
-# For five minutes, HA suspects the VM of having crashed the host that had just started it.
-wait_for_health 'high availability is at risk: .* it is a suspect'
+wait_for_health
 wait_until 120 "hostb has removed its outdated definition" on hostb 'virsh list --all && ! virsh dominfo vm1'
 check_guest hosta e
-# CI has no five minutes to spare for the containers.
 if [ "$rig" = emulated ]; then
     step "the multipath map of hostb gets another name"
     rename_map hostb
-
-    wait_until 360 "HA has stopped suspecting the VM" doctor_is_content hosta "$UNAVOIDABLE_FINDING"
     wait_for_health
 
     step "hostb has lost its multipath map, and is set up again"

@@ -37,7 +37,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("tools/protection/recovery", &["client"]),
     ("tools/protection/schedule", &["guests", "client", "lun", "format"]),
     ("tools/ha/core", &[]),
-    ("tools/ha/service", &["ha-core", "guests", "replication", "client", "control", "sys"]),
+    ("tools/ha/service", &["ha-core", "guests", "protect", "replication", "client", "control", "sys"]),
     ("tools/setup", &["guests", "client", "control", "lun"]),
     ("tools/monitoring/health", &["setup", "ha", "protect", "client", "control", "replication", "label", "lun", "sys", "format"]),
     ("tools/monitoring/web", &["health", "ha", "protect", "client", "control"]),

@@ -55,8 +55,7 @@ fn power_loss(layout: Layout) -> Result {
         site.power_on(0)?;
         site.until(0, IS_RETIRED)?;
         ensure!(web(site, 1).verdict()?.continues(&restarted)?.boot_id == restarted.boot_id);
-        // For five minutes, a second failure would make the VM a suspect.
-        site.until(0, "luna ha /srv/vms | grep -E 'is a suspect|enough for'")?;
+        site.until(0, "luna ha /srv/vms | grep 'enough for'")?;
         let report = site.sh(0, "luna ha /srv/vms || true")?;
         ensure!(report.contains("because hosta failed") && site.report(0)?["vms"][0]["state"] == "stopped");
         Ok(())

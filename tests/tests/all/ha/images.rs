@@ -21,7 +21,7 @@ fn a_requested_start_bypasses_an_unsaved_overlay_only_by_force() -> Result {
         take_unsaved_snapshot(site)?;
         site.sh(0, "virsh destroy web; luna umount /srv/vms")?;
         site.power_off(0)?;
-        site.fails(1, "pkill -xf 'sleep 600'; luna ha /srv/vms web --start", "its latest writes are in /srv/vms/web.overlay")?;
+        site.fails(1, "pkill -xf 'sleep 600'; luna ha /srv/vms web --start", "that drive changed to /srv/vms/web.overlay")?;
         ensure!(site.sh(1, "luna ha /srv/vms web --start --force; virsh domblklist web")?.contains("web.raw"));
         Ok(())
     })
@@ -59,7 +59,7 @@ fn a_vm_that_moves_to_other_storage_while_it_is_down_is_no_longer_covered() -> R
         site.sh(0, "virsh define local.xml; virsh start web")?;
         site.until(1, "luna ha /srv/vms | grep '^web .* not covered'")?;
         site.sh(0, KILL_WEB)?;
-        site.until(1, "luna ha /srv/vms | grep 'HA cannot restart it, because its disk /tmp/web.raw'")?;
+        site.until(1, "luna ha /srv/vms | grep 'only hosta can run it, because its disk /tmp/web.raw'")?;
         site.until(1, "luna status /srv/vms | grep 'the VM web should be running'")?;
         site.sh(1, "luna ha /srv/vms web --forget | grep 'No VM'").map(drop)
     })
@@ -76,14 +76,14 @@ fn no_way_leads_back_to_a_base_image() -> Result {
         site.sh(0, "for vm in cold web excluded; do virsh snapshot-create-as $vm overlay --disk-only --no-metadata; done")?;
         site.sh(0, "sleep 2; virsh destroy cold; virsh undefine cold; virsh define /srv/vms/web.def")?;
         site.until(1, "luna ha /srv/vms >report; grep ^web report && ! grep ^cold report")?;
-        site.fails(1, "virsh define /srv/vms/cold.def; virsh start cold", "its latest writes are in /srv/vms/cold.overlay")?;
+        site.fails(1, "virsh define /srv/vms/cold.def; virsh start cold", "that drive changed to /srv/vms/cold.overlay")?;
         site.until(1, "luna ha /srv/vms | grep 'if hosta failed, web would stay down, because its definition names /srv/vms/web.raw'")?;
         site.sh(0, KILL_WEB)?;
         site.until(1, "luna ha /srv/vms | grep '^web .* down'")?;
-        site.fails(0, "sleep 3; virsh start web", "its latest writes are in /srv/vms/web.overlay")?;
+        site.fails(0, "sleep 3; virsh start web", "that drive changed to /srv/vms/web.overlay")?;
         site.power_off(0)?;
         site.until(1, "luna ha /srv/vms | grep 'hosta: failed at'")?;
-        site.fails(1, "luna ha /srv/vms excluded --include --start", "its latest writes are in /srv/vms/excluded.overlay")?;
+        site.fails(1, "luna ha /srv/vms excluded --include --start", "that drive changed to /srv/vms/excluded.overlay")?;
         // This is the remedy that the refusal names.
         site.sh(1, "mv /srv/vms/web.overlay /srv/vms/discarded")?;
         site.await_running(1, "web")
@@ -98,7 +98,7 @@ fn a_committed_overlay_is_left_but_a_new_one_may_have_its_name() -> Result {
         site.sh(0, &format!("virsh start web; {snapshot}; virsh dumpxml --inactive web >overlay.xml"))?;
         site.until(0, "grep -q overlay /srv/vms/.luna-protect/images/*")?;
         site.sh(0, "virsh blockcommit web hda --active --pivot --wait; virsh destroy web; virsh start web; virsh destroy web")?;
-        site.fails(0, "virsh define overlay.xml; virsh start web", "its latest writes are in /srv/vms/web.raw")?;
+        site.fails(0, "virsh define overlay.xml; virsh start web", "that drive changed to /srv/vms/web.raw")?;
         site.sh(0, &format!("virsh define /srv/vms/web.def; rm /srv/vms/web.overlay; {snapshot}; virsh start web")).map(drop)
     })
 }

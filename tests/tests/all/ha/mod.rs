@@ -2,6 +2,7 @@
 
 mod failures;
 mod images;
+mod maintenance;
 mod operations;
 mod outages;
 mod plain_libvirt;

@@ -75,7 +75,7 @@ fn a_cold_move_keeps_the_settings_and_the_tpm_and_an_unsaved_overlay_is_not_bypa
         // That message may be about the TPM state, from before the snapshot.
         site.until(0, &format!("{drives} | grep -vFf drives"))?;
         site.power_off(1)?;
-        site.until(0, "luna ha /srv/vms | grep 'its latest writes are in /srv/vms/web.overlay'")?;
+        site.until(0, "luna ha /srv/vms | grep 'that drive changed to /srv/vms/web.overlay'")?;
         site.sh(
             0,
             "sed \"s/web.raw/web.overlay/; s/'raw'/'qcow2'/\" /srv/vms/web.def >right.xml; virsh define right.xml; virsh start web",
@@ -97,7 +97,7 @@ fn a_vm_can_return_to_the_host_that_has_its_libvirt_snapshots() -> Result {
         site.sh(1, "virsh snapshot-create-as web second --disk-only; virsh destroy web; virsh dumpxml web >/srv/vms/web.def")?;
         site.fails(0, "virsh start web", "predates its last run on hostb")?;
         site.until(0, &format!(r#"grep '"stale":\[\]' {RECORDS}/*"#))?;
-        site.fails(0, "virsh desc web --config edited; virsh start web", "its latest writes are in /srv/vms/web.second")?;
+        site.fails(0, "virsh desc web --config edited; virsh start web", "that drive changed to /srv/vms/web.second")?;
         site.kill_service(1)?;
         site.sh(0, "virsh define /srv/vms/web.def; virsh start web; virsh snapshot-info web first")?;
         ensure!(site.sh(0, "luna ha /srv/vms web --exclude 2>&1")?.contains("hostb may have an outdated definition of web"));

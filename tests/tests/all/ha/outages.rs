@@ -184,6 +184,41 @@ fn with_quick_restarts_a_path_outage_and_an_outage_of_all_hosts_restart_no_vm() 
 }
 
 #[test]
+fn the_neighbors_of_a_vm_that_is_restarted_quickly_come_back_or_are_reported() -> Result {
+    with_web(Layout { failover: "default", ..Layout::default() }, |site| {
+        site.define(0, "build", &disk("hdb", "/var/lib/libvirt/scratch.raw"))?;
+        site.define(0, "excluded", "")?;
+        site.sh(
+            0,
+            "truncate -s 1M /var/lib/libvirt/scratch.raw; virsh start build; virsh start excluded; luna ha /srv/vms excluded --exclude",
+        )?;
+        site.until(1, "luna ha /srv/vms | grep '^build .* not covered'")?;
+        site.until(0, "luna status /srv/vms | grep 'or 16 s .*limited by the quick restart of HA'")?;
+        site.sh(0, r#"luna status /srv/vms --json | grep -E '"unneeded_ms": *16000'"#)?;
+        site.sh(1, "luna status /srv/vms | grep 'or 71 s'")?;
+        site.machines.net.cut(0)?;
+        site.await_running(1, "web")?;
+        site.until(1, "luna ha /srv/vms | grep 'only hosta can run it'")?;
+        site.machines.net.heal(0)?;
+        site.until(0, "luna ha /srv/vms && grep 'started build' /run/luna/ha.log")?;
+        site.until(1, "luna ha /srv/vms | grep '^excluded .* off since it crashed or was killed on hosta'")?;
+        site.sh(0, "virsh domstate build | grep running; virsh domstate excluded | grep 'shut off'").map(drop)
+    })
+}
+
+#[test]
+fn a_host_without_the_lun_keeps_no_crashed_vm_down() -> Result {
+    with_web(Layout { hosts: 3, ..Layout::default() }, |site| {
+        site.sh(2, "luna umount /srv/vms; sed -i 's/,on_evict=[^ ]*/,ro/' /etc/fstab; mount /srv/vms")?;
+        site.sh(1, "luna ha /srv/vms --drain hostc")?;
+        site.set_lun_link(2, 0, false)?;
+        site.sh(0, &format!("sleep 25; {}", super::KILL_WEB))?;
+        site.until(1, "test -e /run/libvirt/qemu/web.pid")?;
+        site.power_off(2)
+    })
+}
+
+#[test]
 fn neither_a_host_without_the_lun_nor_one_whose_libvirt_hangs_holds_up_a_restart() -> Result {
     Site::run(Layout { hosts: 4, ..Layout::default() }, |site| {
         site.sh(3, "luna umount /srv/vms; sed -i 's/,on_evict=[^ ]*//' /etc/fstab; mount /srv/vms; luna ha /srv/vms --drain hostd")?;

@@ -39,7 +39,7 @@ fn settings_follow_a_vm_to_another_volume_and_a_drain_sees_it_there() -> Result 
             site.fails(host, "luna ha /srv/vms --drain hosta", "still runs web")?;
         }
         site.sh(1, "luna ha /srv/fast --drain hosta; luna ha /srv/vms --drain hosta; virsh destroy web; virsh define /srv/vms/web.def")?;
-        site.fails(1, "virsh start web", "its latest writes are in /srv/fast/web.raw")
+        site.fails(1, "virsh start web", "that drive changed to /srv/fast/web.raw")
     })
 }
 

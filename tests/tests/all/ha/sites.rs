@@ -33,6 +33,14 @@ fn with_two_sites(test: impl FnOnce(&mut Site) -> Result) -> Result {
     })
 }
 
+fn boot_without_other_site(site: &mut Site) -> Result {
+    site.sh(B, "luna umount /srv/vms")?;
+    site.power_on(A)?;
+    site.until(A, WAITS)?;
+    site.until(A, "grep 'waiting for the other site' /run/luna/ha.log")?;
+    site.sh(A, IS_OFF).map(drop)
+}
+
 #[test]
 fn the_failback_runbook_never_runs_the_vm_at_both_sites() -> Result {
     with_two_sites(|site| {
@@ -40,11 +48,10 @@ fn the_failback_runbook_never_runs_the_vm_at_both_sites() -> Result {
         site.await_running(B, "vm100")?;
         // Site A boots before anybody could disable its autostart.
         site.power_on(A)?;
-        site.until(A, WAITS)?;
+        site.until(A, "luna ha /srv/vms | grep 'it has failed over to the other site'")?;
         site.sh(A, &format!("{IS_OFF}; luna umount /srv/far; sed -i '/ .srv.far /d' /etc/fstab"))?;
         ensure!(follow(site, A, "When site A returns", "virsh autostart")? == 1, "only 'virsh destroy' has nothing to do");
         site.sh(A, "luna protect /srv/vms/images --run || true")?;
-        site.until(A, "luna ha /srv/vms | grep 'it has failed over to the other site'")?;
         site.fails(A, "virsh start vm100", "it has failed over to the other site")?;
         ensure!(follow(site, A, "When site A returns", "--stop")? + follow(site, B, "When site A returns", "--replicate")? == 0);
         site.sh(B, "luna protect /srv/vms/images --run")?;
@@ -63,11 +70,36 @@ fn the_failback_runbook_never_runs_the_vm_at_both_sites() -> Result {
 #[test]
 fn a_site_that_is_still_primary_starts_its_vm_once_the_other_one_confirms_that() -> Result {
     with_two_sites(|site| {
+        let points = "ls -R /srv/vms/replica";
+        let before = site.sh(B, points)?;
+        boot_without_other_site(site)?;
+        // `libvirt-guests` waits too, even after the attempt of the autostart.
+        site.sh(A, "uuid=$(virsh domuuid vm100); rm -f /run/luna/ha/$uuid.prepared; virsh autostart --disable vm100")?;
+        site.fails(A, "echo default $(virsh domuuid vm100) >/var/lib/libvirt/libvirt-guests; virsh start vm100", "all hosts were down")?;
+        site.sh(B, "mount /srv/vms")?;
+        site.await_running(A, "vm100")?;
+        ensure!(site.sh(B, points)? == before, "the VM has waited for a transfer");
+        ensure!(
+            site.sh(B, "luna replica list /srv/vms/replica/100 --json; cat /srv/vms/replica/100/status.json")?.contains(r#""error": null"#)
+        );
+        Ok(())
+    })
+}
+
+#[test]
+fn without_the_other_site_one_command_or_the_end_of_the_replication_starts_the_vms() -> Result {
+    with_two_sites(|site| {
+        boot_without_other_site(site)?;
+        site.sh(A, &format!("luna ha /srv/vms --start-waiting; ! {IS_OFF}"))?;
+        site.power_off(A)?;
         site.power_on(A)?;
         site.until(A, WAITS)?;
-        // Without HA's request, the next recovery point would not be due for an hour.
-        site.sh(A, &format!("{IS_OFF}; luna protect /srv/vms/images --run"))?;
-        site.await_running(A, "vm100")
+        site.sh(A, "luna protect /srv/vms/images --snapshots daily=1 --replicate off")?;
+        site.await_running(A, "vm100")?;
+        site.power_off(A)?;
+        site.power_on(A)?;
+        site.await_running(A, "vm100")?;
+        site.sh(B, "mount /srv/vms").map(drop)
     })
 }
 

@@ -42,6 +42,28 @@ fn the_reserve_counts_only_hosts_that_can_start_the_vm() -> Result {
 }
 
 #[test]
+fn a_local_backing_file_and_a_shared_nvram_file_keep_a_vm_from_other_hosts() -> Result {
+    Site::run(Layout::default(), |site| {
+        site.define(0, "web", "")?;
+        site.sh(0, "cd /srv/vms; mv web.raw /tmp/cloud.raw; qemu-img create -q -f qcow2 -F raw -b /tmp/cloud.raw web.raw")?;
+        site.sh(0, "sed \"s/'raw'/'qcow2'/\" /srv/vms/web.def >overlay.xml; virsh define overlay.xml; virsh start web")?;
+        site.until(1, "luna ha /srv/vms | grep 'not covered: its backing file /tmp/cloud.raw is local'")?;
+        site.sh(1, "truncate -s 48M /tmp/cloud.raw")?;
+        site.sh(0, KILL_WEB)?;
+        site.until(0, "grep 'started web' /run/luna/ha.log")?;
+        site.sh(1, "! grep 'starting web' /run/luna/ha.log; rm /tmp/cloud.raw; luna ha /srv/vms web --hosts hosta,hostb")?;
+        expect_shortfall(site, "hostb lacks /tmp/cloud.raw")?;
+        site.sh(1, "truncate -s 48M /tmp/cloud.raw")?;
+        site.until(0, "luna ha /srv/vms")?;
+
+        let firmware = "s|</os>|<loader readonly='yes' type='pflash'>/tmp/cloud.raw</loader><nvram>/tmp/web_VARS.fd</nvram>&|";
+        site.sh(1, &format!("sed \"{firmware}; /<uuid>/d; s/>web</>new</\" /srv/vms/web.def >new.xml; virsh define new.xml"))?;
+        site.sh(0, &format!("sed -i \"{firmware}\" overlay.xml; virsh define overlay.xml"))?;
+        expect_shortfall(site, "hostb has another VM with its name, or with the same file")
+    })
+}
+
+#[test]
 fn memory_is_overcommitted_by_the_policy_or_by_force() -> Result {
     Site::run(Layout { hosts: 1, ..Layout::default() }, |site| {
         site.define(0, "web", "")?;
@@ -87,7 +109,7 @@ fn without_ha_a_protected_vm_starts_from_nothing_outdated() -> Result {
         site.sh(0, &format!("virsh define /srv/vms/web.def; {KILL_WEB}"))?;
         site.until(0, "test ! -e /run/libvirt/qemu/web.xml && grep overlay /srv/vms/.luna-protect/images/*")?;
         for host in [0, 1, 1] {
-            site.fails(host, "virsh start web", "its latest writes are in /srv/vms/web.overlay")?;
+            site.fails(host, "virsh start web", "that drive changed to /srv/vms/web.overlay")?;
         }
         ensure!(site.sh(1, "shred -n 1 /srv/vms/.luna-protect/images/*; virsh start web")?.contains("started"));
         Ok(())

@@ -5,16 +5,19 @@ use crate::output::table::{self, fitted};
 use anyhow::{Result, ensure};
 use clap::{ArgGroup, Args, ValueEnum};
 use luna_client::escape::escaped;
-use luna_client::{mounts, paste};
+use luna_client::{duration, mounts, paste};
 use luna_ha::admin::Objections;
+use luna_ha::drain::FormerVms;
 use luna_ha::report::Report;
 use luna_ha::{Priority, Settings, Volume, admin, drain, hook, service, shutdown};
 use std::io::Read;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 const MAX_NAME_BYTES: usize = 64;
 const MIN_RATIO: f64 = 0.1;
 const MAX_RATIO: f64 = 20.0;
+const MAX_DELAY: Duration = Duration::from_secs(3600);
 /// The text of a VM continues on further lines after this many characters.
 const MAX_STATE_CHARS: usize = 100;
 const MAX_XML_BYTES: u64 = 16 << 20;
@@ -25,7 +28,8 @@ Keep using virsh to define, start, stop and migrate VMs.
 Examples:
   luna ha /srv/vms --enable
   luna ha /srv/vms db1 --priority high --apart db
-  luna ha /srv/vms --drain kvm1";
+  luna ha /srv/vms --drain kvm1
+  luna ha /srv/vms --undrain kvm1 --return";
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
 enum PriorityArg {
@@ -44,6 +48,11 @@ enum Switch {
 fn parse_ratio(text: &str) -> Result<u32, String> {
     let ratio = text.trim().parse::<f64>().ok().filter(|ratio| (MIN_RATIO..=MAX_RATIO).contains(ratio));
     ratio.map(|ratio| (ratio * 100.0).round() as u32).ok_or(format!("a ratio is a number from {MIN_RATIO} to {MAX_RATIO}, such as 1.5"))
+}
+
+fn parse_delay(text: &str) -> Result<Duration, String> {
+    let delay = if text == "off" { Ok(Duration::ZERO) } else { duration::parse(text) };
+    delay.ok().filter(|delay| *delay <= MAX_DELAY).ok_or("a delay is 'off', or a time of up to one hour, such as 90s".into())
 }
 
 fn parse_name(text: &str) -> Result<String, String> {
@@ -74,12 +83,21 @@ pub struct HaArgs {
     /// Let a drained host receive VMs again
     #[arg(long, value_name = "HOST", group = "of_volume")]
     undrain: Option<String>,
+    /// With --undrain, migrate back the VMs that the drain has moved, and separate the VMs of each anti-affinity group
+    #[arg(long = "return", requires = "undrain", conflicts_with_all = ["enable", "disable", "drain", "start_waiting", "vm", "of_vm"])]
+    returns_vms: bool,
+    /// Start all VMs that wait after an outage of the whole site; first make sure that they run nowhere else
+    #[arg(long, group = "of_volume")]
+    start_waiting: bool,
     /// Restart the VMs of a host that is silent on both the LUN and the network after 20 s, instead of after the failover time [default: on]
     #[arg(long, value_name = "on|off", hide_possible_values = true, conflicts_with_all = ["vm", "disable"])]
     quick_restart: Option<Switch>,
     /// Let the configured memory of the VMs on a host reach this multiple of its RAM, such as 1.5 [default: 1]
     #[arg(long, value_name = "RATIO", conflicts_with_all = ["vm", "disable"], value_parser = parse_ratio)]
     overcommit: Option<u32>,
+    /// After a failure, start VMs only once those with a higher priority have run for this long, such as 90s [default: off]
+    #[arg(long, value_name = "TIME|off", conflicts_with_all = ["vm", "disable"], value_parser = parse_delay)]
+    priority_delay: Option<Duration>,
     /// VMs with a higher priority get memory first, and start first [default: normal]
     #[arg(long, group = "of_vm")]
     priority: Option<PriorityArg>,
@@ -118,12 +136,12 @@ pub struct HaArgs {
 impl HaArgs {
     /// See [`crate::looking`].
     pub fn only_looks(&self) -> bool {
-        let changes_volume = self.enable || self.disable || self.drain.is_some() || self.undrain.is_some();
+        let changes_volume = self.enable || self.disable || self.drain.is_some() || self.undrain.is_some() || self.start_waiting;
         !(changes_volume || self.changes_policy() || self.changes_vm() || self.serve)
     }
 
     fn changes_policy(&self) -> bool {
-        self.quick_restart.is_some() || self.overcommit.is_some()
+        self.quick_restart.is_some() || self.overcommit.is_some() || self.priority_delay.is_some()
     }
 
     fn changes_vm(&self) -> bool {
@@ -171,7 +189,10 @@ impl HaArgs {
             Self { enable: true, .. } => admin::enable(volume)?,
             Self { disable: true, .. } => admin::disable(volume)?,
             Self { drain: Some(host), .. } => drain::drain(volume, host)?,
-            Self { undrain: Some(host), .. } => drain::undrain(volume, host)?,
+            Self { undrain: Some(host), .. } => {
+                drain::undrain(volume, host, if self.returns_vms { FormerVms::Return } else { FormerVms::Stay })?
+            }
+            Self { start_waiting: true, .. } => admin::start_waiting(volume)?,
             Self { vm: Some(vm), start: true, .. } => {
                 admin::start(volume, vm, if self.force { Objections::Override } else { Objections::Heed })?
             }
@@ -180,7 +201,7 @@ impl HaArgs {
             _ => {}
         }
         if self.changes_policy() {
-            admin::set_policy(volume, self.quick_restart.map(|switch| switch == Switch::On), self.overcommit)?;
+            admin::set_policy(volume, self.quick_restart.map(|switch| switch == Switch::On), self.overcommit, self.priority_delay)?;
         }
         Ok(())
     }
@@ -195,6 +216,9 @@ fn print(dir: &Path, report: &Report) {
         host.problems.iter().for_each(|problem| println!("         {}", escaped(problem)));
     }
     println!("timing   {}", escaped(&report.timing));
+    if report.priority_delay_ms > 0 {
+        println!("         each priority starts {} after the one above", duration::in_whole_units(report.priority_delay_ms.div_ceil(1000)));
+    }
     if report.overcommit_percent != 100 {
         println!("memory   a host gives its VMs up to {}% of its RAM", report.overcommit_percent);
     }

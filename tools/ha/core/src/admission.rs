@@ -38,6 +38,7 @@ impl Record {
     pub fn admit_installed(&mut self, actor: &Actor) -> bool {
         let has_claim = self.role(&actor.host) == Some(&Role::Claimed);
         if has_claim {
+            self.plan_move(self.origins().to_vec(), &actor.host);
             self.begin_start(actor);
         }
         has_claim

@@ -27,6 +27,8 @@ pub enum Site {
     Unknown,
     /// No other site could have taken the VM over.
     Only,
+    /// The administrator has ended the replication.
+    Ended,
     /// This site has been the primary one.
     Primary {
         /// When the other site has last confirmed that.
@@ -50,7 +52,7 @@ pub struct Change {
 pub struct Facts {
     /// Another live host on which the VM is running or starting.
     pub rival: Option<String>,
-    /// Another domain of this host has the same name.
+    /// Another domain of this host has the same name, or the same file for its UEFI variables.
     pub is_name_taken: bool,
     /// A file that the definition needs.
     pub missing_file: Option<String>,
@@ -99,7 +101,7 @@ pub enum Refusal {
     UnexplainedDrive(String),
     /// It may not be meant to run any more.
     Doubt(Doubt),
-    /// The host has another domain with its name.
+    /// See [`Facts::is_name_taken`].
     NameTaken,
     /// The host lacks this file.
     MissingFile(String),
@@ -190,6 +192,7 @@ fn check_doubt(record: &Record, facts: &Facts) -> Result<(), Refusal> {
     let Some(doubt) = record.doubt else { return Ok(()) };
     let (rule, is_resolved) = match (doubt, &facts.site) {
         (Doubt::ColdStart { confirmed_ms: before_ms, .. }, Site::Primary { confirmed_ms }) => (Rule::AwaitSite, *confirmed_ms > before_ms),
+        (Doubt::ColdStart { .. }, Site::Ended) => (Rule::AwaitSite, true),
         // A failback also makes this site the only one, but then the user starts the VM.
         (Doubt::ColdStart { was_site_unknown, .. }, site) => (Rule::AwaitSite, was_site_unknown && *site == Site::Only),
         (Doubt::Reverted, _) => (Rule::HoldReverted, false),

@@ -12,6 +12,7 @@
 mod accounting;
 mod admission;
 mod check;
+mod detour;
 mod images;
 mod isolation;
 mod placement;

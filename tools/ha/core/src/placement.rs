@@ -27,6 +27,8 @@ pub struct Cluster {
     pub members: BTreeSet<String>,
     /// Those that receive VMs: their service is ready, and they are not drained.
     pub receivers: BTreeMap<String, Capacity>,
+    /// Those that are drained or shutting down. Any other member that is no receiver may be booting.
+    pub departing: BTreeSet<String>,
     /// By UUID.
     pub records: BTreeMap<String, Record>,
 }
@@ -52,8 +54,6 @@ pub enum Hindrance {
         /// The reason of that host.
         refusal: Refusal,
     },
-    /// HA does not cover it.
-    Uncovered,
     /// A host has failed soon after starting it, and a second failure within this time would get it [held](Self::Held).
     Suspect {
         /// The rest of that time.
@@ -126,9 +126,8 @@ impl Cluster {
     }
 
     fn rank<'a>(&self, uuid: &str, record: &Record, loads: &BTreeMap<&'a str, Load<'_>>) -> Result<Vec<&'a str>, Hindrance> {
-        let is_allowed = |host: &str| record.settings.hosts.is_empty() || record.settings.hosts.contains(host);
         let has_volumes = |host: &str| record.profile.volumes.is_subset(&self.receivers[host].volumes);
-        let mut hosts: Vec<&str> = loads.keys().copied().filter(|host| is_allowed(host) && has_volumes(host)).collect();
+        let mut hosts: Vec<&str> = loads.keys().copied().filter(|host| record.may_run_on(host) && has_volumes(host)).collect();
         let refusal_of = |host: &str| if Rule::HeedRefusals.applies() { self.receivers[host].refusals.get(uuid) } else { None };
         let refusers = hosts.extract_if(.., |host| refusal_of(host).is_some());
         let refuser = refusers.min_by_key(|host| *host != record.home);
@@ -171,6 +170,13 @@ impl Cluster {
         placements
     }
 
+    /// Like [`Self::place`], for one VM that must go to one host.
+    pub(crate) fn place_on<'a>(&'a self, host: &str, uuid: &'a str, record: &Record) -> Placement<'a> {
+        let mut loads = self.loads();
+        loads.retain(|other, _| *other == host);
+        Placement { uuid, hosts: self.rank(uuid, record, &loads) }
+    }
+
     /// Where the covered VMs of a host would go if it failed or were drained.
     pub fn evacuation(&self, host: &str) -> Vec<Placement<'_>> {
         self.place(|record| record.is_covered() && record.home == host && record.lists(host), Some(host))
@@ -203,7 +209,6 @@ impl Cluster {
                 Some(host) if record.is_starting_on(host) => Condition::Starting(host),
                 Some(host) => Condition::Running(host),
                 None if !record.is_down(&self.members) => Condition::Stopped,
-                None if !record.is_covered() => Condition::Down(Err(Hindrance::Uncovered)),
                 None if record.is_held() => Condition::Down(Err(Hindrance::Held(failures.lost_hosts.clone()))),
                 None => Condition::Down(Err(Hindrance::BackingOff { failures: failures.count, delay_ms: failures.delay_ms(now_ms) })),
             });

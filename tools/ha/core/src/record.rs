@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 const MINUTE_MS: u64 = 60_000;
 /// A VM that has run for this long is not in a crash loop.
 const MIN_STABLE_RUN_MS: u64 = 10 * MINUTE_MS;
-/// A VM may be the reason why its host has failed within this time of its start.
+/// A VM may be the reason why its host has failed within this time of a failover.
 const SUSPICION_MS: u64 = 5 * MINUTE_MS;
 const MAX_LOST_HOSTS: usize = 2;
 const PROMPT_ATTEMPTS: u32 = 3;
@@ -74,7 +74,7 @@ pub enum Obstacle {
     OtherManager,
     /// The writable disk with this name is not on a Luna volume, or is the first one and has left this volume.
     ForeignDisk(String),
-    /// It has a device of its host. The same address may be something else on a host that the administrator has not named.
+    /// It has a device of its host, or a [`Profile::local_base`]. Either may be something else on a host that the administrator has not named.
     HostDevice,
 }
 
@@ -90,6 +90,9 @@ pub struct Profile {
     pub volumes: BTreeSet<String>,
     /// A medium or backing file that is on none of them.
     pub foreign_file: Option<String>,
+    /// A backing file of its last run that is on a local file system.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub local_base: Option<String>,
     /// See [`Record::obstacle`].
     pub obstacle: Option<Obstacle>,
     /// A hash of the definition, so that the other hosts check it again after an edit.
@@ -118,6 +121,15 @@ pub(crate) struct Instance {
     /// The mount under which it was listed. Release 0.5.0 does not record it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) membership: Option<Membership>,
+}
+
+/// Where drains have taken a VM from.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Detour {
+    /// Where HA has sent the VM. The detour counts only while that is its home.
+    pub(crate) host: String,
+    /// The drained hosts, the first one first.
+    pub(crate) origins: Vec<String>,
 }
 
 /// Why the record of a VM may no longer say what its user wants.
@@ -191,6 +203,8 @@ pub struct Record {
     /// The service of its home has seen the definition disappear.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_undefined: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) detour: Option<Detour>,
     /// By host.
     pub(crate) instances: BTreeMap<String, Instance>,
     /// The hosts that must not start it from what they have. Right after a migration, the home is one of them.
@@ -229,12 +243,12 @@ impl Failures {
 }
 
 impl Record {
-    /// Why HA cannot cover it.
+    /// Why only its home can restart it.
     pub fn obstacle(&self) -> Option<&Obstacle> {
         self.profile.obstacle.as_ref().filter(|obstacle| **obstacle != Obstacle::HostDevice || self.settings.hosts.is_empty())
     }
 
-    /// Any other VM is only observed.
+    /// Whether any host may restart it.
     pub fn is_covered(&self) -> bool {
         !self.settings.is_excluded && self.obstacle().is_none()
     }
@@ -242,6 +256,17 @@ impl Record {
     /// Whether somebody else decides where and when it runs.
     pub fn has_other_manager(&self) -> bool {
         matches!(self.obstacle(), Some(Obstacle::Transient | Obstacle::OtherManager))
+    }
+
+    /// Whether it is only observed.
+    pub fn is_left_alone(&self) -> bool {
+        self.settings.is_excluded || self.has_other_manager()
+    }
+
+    /// Whether this host is allowed to restart it.
+    pub fn may_run_on(&self, host: &str) -> bool {
+        let is_named = self.settings.hosts.is_empty() || self.settings.hosts.contains(host);
+        is_named && !self.is_left_alone() && (self.is_covered() || self.home == host || !Rule::KeepAtHome.applies())
     }
 
     /// Whether its QEMU may exist on this host.
@@ -274,15 +299,14 @@ impl Record {
         self.instances.keys().filter(|host| members.contains(*host))
     }
 
-    /// Whether it should run and does not, even if HA cannot restart it.
+    /// Whether it should run and does not.
     pub fn is_down(&self, members: &BTreeSet<String>) -> bool {
-        let is_left_alone = self.settings.is_excluded || self.has_other_manager();
-        self.is_wanted && !is_left_alone && self.live_hosts(members).next().is_none()
+        self.is_wanted && !self.is_left_alone() && self.live_hosts(members).next().is_none()
     }
 
     /// Whether a host should start it now.
     pub(crate) fn is_due(&self, members: &BTreeSet<String>, now_ms: i64) -> bool {
-        self.is_down(members) && self.is_covered() && !self.is_held() && self.failures.delay_ms(now_ms) == 0
+        self.is_down(members) && !self.is_held() && self.failures.delay_ms(now_ms) == 0
     }
 
     /// For how much longer a failure of its host would make it a suspect that is not restarted.
@@ -290,6 +314,16 @@ impl Record {
         let others = self.failures.lost_hosts.iter().filter(|host| **host != self.home).count();
         let rest_ms = SUSPICION_MS.saturating_sub(self.started_ms.abs_diff(now_ms));
         (others + 1 >= MAX_LOST_HOSTS && rest_ms > 0).then_some(rest_ms)
+    }
+
+    /// Whether a failure of its host could still count against it.
+    pub fn is_on_probation(&self, now_ms: i64) -> bool {
+        self.is_wanted && self.started_ms.abs_diff(now_ms) < SUSPICION_MS
+    }
+
+    /// All hosts have been down, which is the fault of no VM.
+    pub fn end_probation(&mut self) {
+        self.started_ms = 0;
     }
 
     /// The mount of this host under which the VM has last run there.
@@ -325,6 +359,7 @@ impl Record {
         self.is_undefined = false;
         if former != host && !former.is_empty() {
             self.stale.insert(former);
+            self.detour.take_if(|detour| detour.host != host);
         }
     }
 
@@ -334,10 +369,11 @@ impl Record {
         if run_ms >= SUSPICION_MS {
             self.failures.lost_hosts.clear();
         }
+        let has_failed_over = self.outage.as_ref().is_some_and(|outage| outage.cause == Cause::HostFailure);
         match cause {
             _ if run_ms >= MIN_STABLE_RUN_MS => self.failures = Failures::default(),
             Cause::Crash => self.failures.add(actor),
-            Cause::HostFailure if run_ms < SUSPICION_MS => _ = self.failures.lost_hosts.insert(self.home.clone()),
+            Cause::HostFailure if has_failed_over && run_ms < SUSPICION_MS => _ = self.failures.lost_hosts.insert(self.home.clone()),
             _ => {}
         }
         self.outage = Some(Outage { cause, host: self.home.clone(), began_ms: actor.now_ms, ended_ms: None });

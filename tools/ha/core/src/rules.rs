@@ -45,6 +45,8 @@ rules! {
     HoldUnmounted,
     /// Placement leaves out the hosts that refuse a VM.
     HeedRefusals,
+    /// A VM that depends on its host is restarted nowhere else.
+    KeepAtHome,
     /// A VM has left the image that a running QEMU has replaced.
     NotePivot,
     /// It has also left its backing files.
@@ -103,6 +105,8 @@ rules! {
     KeepApart,
     /// A priority waits for the one above.
     AwaitPriority,
+    /// It also waits for the delay of the policy.
+    DelayPriority,
 }
 
 thread_local! {

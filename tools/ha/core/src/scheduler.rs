@@ -19,7 +19,7 @@ const BOOT_GRACE_MS: u64 = 180_000;
 const REJOIN_MS: u64 = 15_000;
 /// A crash of a daemon closes its port, and so gets its host evicted within a second. Mere silence takes at least the lease.
 const MAX_CRASH_NOTICE_MS: u64 = 8_000;
-/// Nothing waits longer for the starts of other VMs.
+/// Nothing waits longer for the starts of other VMs, apart from one delay of the policy for each higher priority.
 const MAX_START_MS: u64 = 60_000;
 const MAX_CONCURRENT_STARTS: usize = 4;
 
@@ -64,13 +64,19 @@ impl Cluster {
     }
 }
 
-/// The times after which a silent host has lost something.
+/// The times that the volume and the policy set.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Limits {
-    /// It can write no more.
+    /// Until a silent host can write no more.
     pub fencing_ms: u64,
-    /// It loses its VMs, if the policy asks for quick restarts.
+    /// Until it loses its VMs, if the policy asks for quick restarts.
     pub quick_restart_ms: Option<u64>,
+    /// The head start of a restarted VM over those with a lower priority.
+    pub priority_delay_ms: u64,
+}
+
+fn is_requested(record: &Record) -> bool {
+    record.outage.as_ref().is_some_and(|outage| outage.cause == Cause::Request && outage.ended_ms.is_none())
 }
 
 /// What a service has seen of a host.
@@ -148,16 +154,16 @@ impl Scheduler {
         let mut resumable = record.instances.iter().filter(|(_, instance)| instance.can_resume);
         let is_recent = |host| self.sightings.get(host).is_some_and(|seen| self.now_ms - seen.heartbeat_ms < self.resume_grace_ms(seen));
         let may_resume = resumable.any(|(host, _)| is_recent(host)) && Rule::ResumeGrace.applies();
-        let is_requested = record.outage.as_ref().is_some_and(|outage| outage.cause == Cause::Request && outage.ended_ms.is_none());
         let is_newcomer = self.joined_ms.is_none_or(|joined_ms| self.now_ms - joined_ms < BOOT_GRACE_MS);
-        let may_be_booting = is_newcomer && !is_requested && !self.sightings.contains_key(&record.home) && Rule::BootGrace.applies();
+        let may_be_booting =
+            is_newcomer && !is_requested(record) && !self.sightings.contains_key(&record.home) && Rule::BootGrace.applies();
         may_resume || may_be_booting
     }
 
     /// A host that has just mounted the volume has yet to start libvirt, and is then the best one for its own VMs.
     fn head_start_ms(cluster: &Cluster, record: &Record, rank: usize) -> u64 {
-        let has_failed = record.outage.as_ref().is_none_or(|outage| outage.cause == Cause::HostFailure || outage.ended_ms.is_some());
-        let is_home_unready = has_failed && cluster.members.contains(&record.home) && !cluster.receivers.contains_key(&record.home);
+        let home = &record.home;
+        let is_home_unready = cluster.members.contains(home) && !cluster.receivers.contains_key(home) && !cluster.departing.contains(home);
         (rank as u64 + u64::from(is_home_unready)) * RANK_DELAY_MS
     }
 
@@ -178,13 +184,21 @@ impl Scheduler {
             }
         }
         let mut first_priority = priorities.into_iter().min();
+        let delay_ms = if Rule::DelayPriority.applies() { self.limits.priority_delay_ms } else { 0 };
+        let is_booting = |record: &&Record| {
+            let restarted_ms = record.outage.as_ref().and_then(|outage| outage.ended_ms);
+            restarted_ms.is_some_and(|restarted_ms| restarted_ms.abs_diff(wall_clock_ms) < delay_ms)
+        };
+        let booting_priority = cluster.records.values().filter(is_booting).map(|record| record.settings.priority).min();
         for placement in placements {
             let Ok(hosts) = placement.hosts else { continue };
             let record = &cluster.records[placement.uuid];
             let priority = record.settings.priority;
             let mut wait = earlier_waits.remove(placement.uuid).unwrap_or(Wait { due_since_ms: self.now_ms, idle_since_ms: self.now_ms });
             let is_behind = first_priority.is_some_and(|first| first < priority) && Rule::AwaitPriority.applies();
-            let must_yield = is_behind && self.now_ms - wait.due_since_ms < MAX_START_MS;
+            let delays = if is_requested(record) { 0 } else { priority as u64 };
+            let is_delayed = delays > 0 && booting_priority.is_some_and(|first| first < priority);
+            let must_yield = (is_behind || is_delayed) && self.now_ms - wait.due_since_ms < MAX_START_MS + delays * delay_ms;
             first_priority = first_priority.into_iter().chain([priority]).min();
             if must_yield || in_progress.contains_key(hosts[0]) {
                 wait.idle_since_ms = self.now_ms;

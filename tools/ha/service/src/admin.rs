@@ -7,12 +7,14 @@ use crate::store::Survey;
 use crate::volume::Volume;
 use anyhow::{Context, Result, bail, ensure};
 use luna_client::escape::escaped;
+use luna_client::failure::one_line;
 use luna_client::local_time::now_ms;
-use luna_client::{paste, progress};
+use luna_client::paste;
+use luna_client::progress::{self, Progress};
 use luna_control::ha::HaEvent;
 use luna_guests::Host;
 use luna_guests::domains::DomainCache;
-use luna_ha_core::{Actor, Condition, Hindrance, Record, Refusal, Settings};
+use luna_ha_core::{Actor, Condition, Doubt, Hindrance, Record, Refusal, Settings};
 use luna_replication::sites::Sites;
 use std::time::{Duration, Instant};
 
@@ -104,7 +106,7 @@ fn change(volume: &Volume, vm: &str, change: impl FnOnce(&mut Record, &Actor) ->
 pub fn configure(volume: &Volume, vm: &str, edit: impl FnOnce(&mut Settings)) -> Result<()> {
     let apply = |record: &mut Record, actor: &Actor| {
         // What has ended while HA left it alone stays off.
-        if !record.is_covered() && record.live_hosts(&actor.members).next().is_none() {
+        if record.is_left_alone() && record.live_hosts(&actor.members).next().is_none() {
             record.give_up();
         }
         edit(&mut record.settings);
@@ -137,7 +139,7 @@ pub enum Objections {
 pub fn start(volume: &Volume, vm: &str, objections: Objections) -> Result<()> {
     let shown = escaped(vm);
     let uuid = change(volume, vm, |record, actor| {
-        ensure!(record.is_covered(), "HA does not cover {shown}, because {}; start it with virsh", why_uncovered(record));
+        ensure!(!record.is_left_alone(), "HA does not cover {shown}, because {}; start it with virsh", why_uncovered(record));
         record.request_start(actor);
         if objections == Objections::Override && record.live_hosts(&actor.members).next().is_none() {
             // A host of release 0.5.0 goes by the drives.
@@ -146,16 +148,52 @@ pub fn start(volume: &Volume, vm: &str, objections: Objections) -> Result<()> {
         }
         Ok(())
     })?;
+    await_start(volume, &uuid, vm, Instant::now())
+}
+
+/// Starts the VMs that wait because they may be running elsewhere, in their usual order and places.
+pub fn start_waiting(volume: &Volume) -> Result<()> {
+    let is_lifted = |doubt: &mut Doubt| matches!(doubt, Doubt::ColdStart { .. } | Doubt::Reverted);
+    let cluster = volume.survey()?.cluster;
+    let mut waiting = Vec::new();
+    for (uuid, record) in cluster.records.iter().filter(|(_, record)| record.doubt.is_some() && record.is_wanted && !record.is_left_alone())
+    {
+        if volume.change(uuid, |record, _| Ok(record.doubt.take_if(is_lifted)))?.is_some() {
+            waiting.push((uuid, record));
+        }
+    }
+    if waiting.is_empty() {
+        progress::notice("no VM is waiting");
+    }
+    waiting.sort_by_key(|(_, record)| record.settings.priority);
+    let progress = Progress::begin("starting", waiting.len() as u64);
+    let lifted = Instant::now();
+    let mut failures = 0;
+    for (uuid, record) in &waiting {
+        if let Err(error) = await_start(volume, uuid, &record.profile.name, lifted) {
+            progress::warn(one_line(&error));
+            failures += 1;
+        }
+        progress.advance(1);
+    }
+    ensure!(failures == 0, "{failures} of {} waiting VMs have not started", waiting.len());
+    Ok(())
+}
+
+fn await_start(volume: &Volume, uuid: &str, name: &str, requested: Instant) -> Result<()> {
+    let shown = escaped(name);
     let began = Instant::now();
-    while began.elapsed() < MAX_START_WAIT {
+    loop {
         let mut survey = volume.survey()?;
         drop_dead_services(&mut survey);
-        let record = survey.cluster.records.get(&uuid).with_context(|| format!("{shown} was undefined meanwhile"))?;
-        match &survey.cluster.conditions(now_ms())[uuid.as_str()] {
+        let limit = MAX_START_WAIT + Duration::from_millis(survey.policy.priority_delay_ms);
+        ensure!(began.elapsed() < limit, "{shown} has not started within {} s; see 'journalctl -u luna-ha' on the hosts", limit.as_secs());
+        let record = survey.cluster.records.get(uuid).with_context(|| format!("{shown} was undefined meanwhile"))?;
+        match &survey.cluster.conditions(now_ms())[uuid] {
             Condition::Running(_) => return Ok(()),
             Condition::Stopped => bail!("{shown} was stopped meanwhile"),
             Condition::Down(Err(Hindrance::Refused { refusal, .. }))
-                if began.elapsed() < MAX_ROLL_CALL && !is_refused_here_too(volume, &uuid, record, refusal)? => {}
+                if requested.elapsed() < MAX_ROLL_CALL && !is_refused_here_too(volume, uuid, record, refusal)? => {}
             Condition::Down(Err(hindrance)) => {
                 let reasons = Vec::from_iter(record.error.clone().into_iter().chain([hindrance_text(volume, record, hindrance)]));
                 bail!("{shown} has not started: {}; HA keeps trying until you use --stop", escaped(reasons.join("; ")))
@@ -164,7 +202,6 @@ pub fn start(volume: &Volume, vm: &str, objections: Objections) -> Result<()> {
         }
         std::thread::sleep(POLL_INTERVAL);
     }
-    bail!("{shown} has not started within {} s; see 'journalctl -u luna-ha' on the hosts", MAX_START_WAIT.as_secs())
 }
 
 /// Removes the record and the settings of a VM that does not run. Its definitions and its disks stay.
@@ -180,11 +217,17 @@ pub fn forget(volume: &Volume, vm: &str) -> Result<()> {
 }
 
 /// Changes those parts of the policy that are given. The ratio is that of the configured memory of the VMs to the memory of a host.
-pub fn set_policy(volume: &Volume, has_quick_restart: Option<bool>, overcommit_percent: Option<u32>) -> Result<()> {
+pub fn set_policy(
+    volume: &Volume,
+    has_quick_restart: Option<bool>,
+    overcommit_percent: Option<u32>,
+    priority_delay: Option<Duration>,
+) -> Result<()> {
     volume.survey()?;
     volume.store.change_policy(|policy| {
         policy.has_quick_restart = has_quick_restart.unwrap_or(policy.has_quick_restart);
         policy.overcommit_percent = overcommit_percent.or(policy.overcommit_percent);
+        policy.priority_delay_ms = priority_delay.map_or(policy.priority_delay_ms, |delay| delay.as_millis() as u64);
     })?;
     // The services need two rounds to apply it.
     std::thread::sleep(3 * POLL_INTERVAL);

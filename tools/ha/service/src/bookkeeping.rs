@@ -81,7 +81,10 @@ impl<'a> Entry<'a> {
         let roots = BTreeSet::from_iter(places.iter().filter_map(|(_, root)| root.as_ref()));
         let volumes: Option<BTreeSet<String>> = roots.into_iter().map(id_of).collect();
         let foreign_file = places.iter().find(|(_, root)| root.is_none()).map(|(path, _)| path.display().to_string());
-        let obstacle = obstacle(self.volume, self.keeper, domain);
+        // libvirt names the backing files only once QEMU has been launched.
+        let is_unchanged = domain.activity == Activity::Stopped && known.definition == domain.definition_hash();
+        let local_base = self.keeper.local_base(domain).or(known.local_base.clone().filter(|_| is_unchanged));
+        let obstacle = obstacle(self.volume, self.keeper, domain).or(local_base.as_ref().map(|_| Obstacle::HostDevice));
         // A disk whose volume or bind mount is missing here looks like a local one. Only a running domain proves the difference.
         let proves_difference = domain.live_disks.is_some() && unmounted_roots(self.volume.marks.get(self.uuid).as_ref()).is_empty();
         let is_doubtful = matches!(obstacle, Some(Obstacle::ForeignDisk(_))) && !proves_difference && !known.name.is_empty();
@@ -92,7 +95,7 @@ impl<'a> Entry<'a> {
             ..known.clone()
         };
         match volumes {
-            Some(volumes) if !is_doubtful => Profile { volumes, foreign_file, obstacle, ..profile },
+            Some(volumes) if !is_doubtful => Profile { volumes, foreign_file, local_base, obstacle, ..profile },
             _ => profile,
         }
     }

@@ -30,6 +30,10 @@ pub(crate) fn image_facts(keeper: &Keeper, domain: &Domain, disks: &[Disk], reco
 impl Surroundings<'_> {
     /// The definition that [`Keeper::install`] would leave.
     pub(crate) fn next_definition(&self, uuid: &str, record: &Record) -> Option<Arc<Domain>> {
+        // HA does not keep the stored definition of any other VM current.
+        if !record.is_covered() {
+            return self.domains.get(uuid).cloned();
+        }
         let is_current = |own: &&Arc<Domain>| {
             own.defined.is_some() && record.is_current_on(&self.volume.host) && !self.keeper.has_later_definition(own).unwrap_or(false)
         };
@@ -51,10 +55,13 @@ impl Surroundings<'_> {
         let (open, closed): (Vec<Disk>, Vec<Disk>) = domain.defined_disks.iter().cloned().partition(is_open);
         let is_known = |path: &Path| open.iter().any(|disk| disk.image() == Some(path));
         // Below a mount point that is not mounted yet, there may be an outdated file with the same name.
-        let unshared = domain.defined_disks.iter().find(|disk| disk.image().and_then(root_of).is_none());
+        let unshared = domain.defined_disks.iter().find(|disk| record.is_covered() && disk.image().and_then(root_of).is_none());
+        let missing_base = record.profile.local_base.clone().filter(|base| record.home != self.volume.host && !Path::new(base).exists());
+        let is_rival =
+            |other: &Domain| other.name == domain.name || record.home != self.volume.host && keeper.share_firmware(domain, other);
         Facts {
-            is_name_taken: self.domains.values().any(|other| other.name == domain.name && other.uuid != domain.uuid),
-            missing_file: unshared.map(|disk| disk.source.clone()).or_else(|| keeper.missing_file(domain, is_known)),
+            is_name_taken: self.domains.values().any(|other| other.uuid != domain.uuid && is_rival(other)),
+            missing_file: unshared.map(|disk| disk.source.clone()).or(missing_base).or_else(|| keeper.missing_file(domain, is_known)),
             missing_network: keeper.missing_network(domain),
             site: self.site(domain),
             ..image_facts(keeper, domain, &closed, record)

@@ -7,7 +7,6 @@ use crate::store::{Presence, Survey};
 use crate::volume::{Volume, root_of};
 use anyhow::Result;
 use luna_client::events;
-use luna_client::jobs::{JobKind, Record as JobRecord};
 use luna_client::local_time::now_ms;
 use luna_client::snapshots::users::openers;
 use luna_guests::domains::{Keeper, drive_hashes};
@@ -67,7 +66,7 @@ impl Return {
     pub(crate) fn apply(self, record: &mut Record, site: &Site) {
         let doubt = match (self, site) {
             (Self::Reverted, _) => Some(Doubt::Reverted),
-            (Self::AsItWas, Site::Only) => None,
+            (Self::AsItWas, Site::Only | Site::Ended) => None,
             (Self::AsItWas, Site::Primary { confirmed_ms }) => {
                 Some(Doubt::ColdStart { confirmed_ms: *confirmed_ms, was_site_unknown: false })
             }
@@ -80,13 +79,6 @@ impl Return {
             record.doubt = doubt;
         }
     }
-}
-
-/// Has `luna protect` ask the other site now, and not only after the interval of the policy.
-pub(crate) fn hasten_replication(volume: &Volume) -> Result<()> {
-    let jobs = &volume.store.jobs;
-    let mut records = jobs.records()?.into_iter().filter(|record| record.job.kind == JobKind::Replication);
-    records.try_for_each(|record| jobs.save(&JobRecord { attempt_ms: None, ..record }))
 }
 
 /// A host whose service was still running, and that has left without a failure, was unmounted under its VMs.

@@ -1,18 +1,20 @@
-//! Empties a host for maintenance by live migration.
+//! Empties a host for maintenance by live migration, and brings its VMs back.
 
 use crate::admin::POLL_INTERVAL;
 use crate::libvirt;
 use crate::report::{drop_dead_services, hindrance_text, why_uncovered};
 use crate::store::Survey;
 use crate::volume::Volume;
-use anyhow::{Result, anyhow, bail, ensure};
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use luna_client::escape::escaped;
 use luna_client::failure::one_line;
+use luna_client::paste;
 use luna_client::processes::enumerate;
 use luna_client::progress::{self, Progress};
 use luna_control::ha::HaEvent;
 use luna_guests::Host;
 use luna_guests::domains::{Activity, DomainCache};
+use luna_ha_core::{Cluster, Placement};
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
@@ -20,6 +22,8 @@ use std::time::{Duration, Instant};
 const MAX_MIGRATION_TIME: Duration = Duration::from_secs(3600);
 /// For the records to show a migration, and for a start to finish.
 const MAX_SETTLING_TIME: Duration = Duration::from_secs(30);
+/// For a host that was just rebooted to mount the volume and start libvirt.
+const MAX_BOOT_TIME: Duration = Duration::from_secs(120);
 const MAX_REPORT_DELAY: Duration = Duration::from_secs(5);
 
 /// Without `shared_filesystems`, libvirt wants `--unsafe`, and then takes the images away from QEMU unless it leaves their owners alone.
@@ -41,6 +45,24 @@ fn migrate(volume: &Volume, survey: &Survey, uuid: &str, source: &str, destinati
     arguments.extend(is_unsafe_flag_harmless(volume, uuid).then_some("--unsafe"));
     arguments.extend([uuid, &destination]);
     libvirt::virsh(&arguments, MAX_MIGRATION_TIME).map(drop)
+}
+
+/// Migrates a VM to the best host of its placement. `origins` are the drained hosts that it may later return to.
+fn relocate(volume: &Volume, survey: &Survey, vm: Placement<'_>, origins: Vec<String>) -> Result<()> {
+    let record = &survey.cluster.records[vm.uuid];
+    let name = &record.profile.name;
+    let plan = |origins, destination| {
+        volume.change(vm.uuid, |record, _| {
+            record.plan_move(origins, destination);
+            Ok(())
+        })
+    };
+    let migrated = vm.hosts.map_err(|hindrance| anyhow!(hindrance_text(volume, record, &hindrance))).and_then(|hosts| {
+        progress::notice(format!("migrating {name} to {}", hosts[0]));
+        plan(origins, hosts[0])?;
+        migrate(volume, survey, vm.uuid, &record.home, hosts[0]).inspect_err(|_| _ = plan(record.origins().to_vec(), &record.home))
+    });
+    migrated.inspect_err(|error| progress::warn(format!("cannot migrate {name}: {}", one_line(error))))
 }
 
 /// The service of the host needs a moment to notice that the last VM has left.
@@ -92,17 +114,12 @@ pub fn drain(volume: &Volume, host: &str) -> Result<()> {
         // A VM that has just arrived may not have its definition yet.
         let is_movable = |uuid: &str| !tried.contains(uuid) && survey.cluster.records[uuid].is_current_on(host);
         if let Some(vm) = survey.cluster.evacuation(host).into_iter().find(|vm| is_movable(vm.uuid)) {
-            let record = &survey.cluster.records[vm.uuid];
-            let name = &record.profile.name;
-            let migrated = vm.hosts.map_err(|hindrance| anyhow!(hindrance_text(volume, record, &hindrance))).and_then(|hosts| {
-                progress::notice(format!("migrating {name} to {}", hosts[0]));
-                migrate(volume, &survey, vm.uuid, host, hosts[0])
-            });
-            if let Err(error) = migrated {
-                progress::warn(format!("cannot migrate {name}: {}", one_line(&error)));
-                failed.insert(vm.uuid.to_owned());
+            let uuid = vm.uuid;
+            let origins = [survey.cluster.records[uuid].origins(), &[host.to_owned()]].concat();
+            if relocate(volume, &survey, vm, origins).is_err() {
+                failed.insert(uuid.to_owned());
             }
-            tried.insert(vm.uuid.to_owned());
+            tried.insert(uuid.to_owned());
             progress.advance(1);
             last_migration = Instant::now();
             continue;
@@ -123,14 +140,77 @@ pub fn drain(volume: &Volume, host: &str) -> Result<()> {
     }
 }
 
-/// The host receives VMs again. None is moved back.
-pub fn undrain(volume: &Volume, host: &str) -> Result<()> {
+/// What `--undrain` does about the VMs that belong on the host.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum FormerVms {
+    /// They stay where they are.
+    Stay,
+    /// They are migrated back.
+    Return,
+}
+
+/// The host receives VMs again.
+pub fn undrain(volume: &Volume, host: &str, former_vms: FormerVms) -> Result<()> {
     let survey = volume.survey()?;
-    if !survey.policy.drained.contains(host) {
-        ensure!(survey.cluster.members.contains(host), "no host is called {}; 'luna ha' lists them", escaped(host));
-        return Ok(());
+    if survey.policy.drained.contains(host) {
+        volume.store.change_policy(|policy| _ = policy.drained.remove(host))?;
+        volume.tell(HaEvent::Undrained, host);
+    } else {
+        let is_known = survey.cluster.members.contains(host) || volume.status.lost.iter().any(|lost| lost.name == host);
+        ensure!(is_known, "no host is called {}; 'luna ha' lists them", escaped(host));
     }
-    volume.store.change_policy(|policy| _ = policy.drained.remove(host))?;
-    volume.tell(HaEvent::Undrained, host);
+    let command = format!("luna ha {} --undrain {} --return", paste::path(&volume.root), paste::word(host));
+    if former_vms == FormerVms::Return {
+        return bring_back(volume, host).with_context(|| format!("not all VMs have returned; correct the cause, and run: {command}"));
+    }
+    if !survey.cluster.returns(host).is_empty() {
+        progress::notice(format!("no VM was moved; to bring back those that the drain has moved, run: {command}"));
+    }
+    Ok(())
+}
+
+/// The survey once it meets a condition, or once the time is over.
+fn await_survey(volume: &Volume, limit: Duration, is_met: impl Fn(&Cluster) -> bool) -> Result<Survey> {
+    let began = Instant::now();
+    loop {
+        let mut survey = volume.survey()?;
+        drop_dead_services(&mut survey);
+        if is_met(&survey.cluster) || began.elapsed() > limit {
+            return Ok(survey);
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+}
+
+fn bring_back(volume: &Volume, host: &str) -> Result<()> {
+    let is_ready = |cluster: &Cluster| cluster.receivers.contains_key(host);
+    if !is_ready(&await_survey(volume, Duration::ZERO, is_ready)?.cluster) {
+        progress::notice(format!("waiting until {} is ready", escaped(host)));
+    }
+    let mut survey = await_survey(volume, MAX_BOOT_TIME, is_ready)?;
+    ensure!(is_ready(&survey.cluster), "{} is not ready, and 'luna ha' says why", escaped(host));
+    let progress = Progress::begin("migrating", survey.cluster.returns(host).len() as u64);
+    let mut tried = BTreeSet::new();
+    let mut failed = Vec::new();
+    while let Some(vm) = survey.cluster.returns(host).into_iter().find(|vm| !tried.contains(vm.uuid)) {
+        let uuid = vm.uuid.to_owned();
+        let record = &survey.cluster.records[&uuid];
+        let has_moved = relocate(volume, &survey, vm, record.origins().to_vec()).is_ok();
+        failed.extend((!has_moved).then(|| escaped(&record.profile.name)));
+        progress.advance(1);
+        let has_arrived = |cluster: &Cluster| cluster.records.get(&uuid).is_none_or(|record| record.is_current_on(host));
+        survey = await_survey(volume, MAX_SETTLING_TIME, |cluster| !has_moved || has_arrived(cluster))?;
+        tried.insert(uuid);
+    }
+    for record in survey.cluster.records.values().filter(|record| record.origins().iter().any(|origin| origin == host)) {
+        let reason = match record {
+            _ if failed.contains(&escaped(&record.profile.name)) => continue,
+            _ if !record.is_covered() => why_uncovered(record),
+            _ if record.lists(&record.home) => format!("another VM of its group runs on {host}"),
+            _ => "it is not running".into(),
+        };
+        progress::notice(format!("{} stays on {}, because {reason}", record.profile.name, record.home));
+    }
+    ensure!(failed.is_empty(), "{} could not be migrated", enumerate(failed));
     Ok(())
 }

@@ -20,6 +20,8 @@ pub(crate) const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 const LOG_TAIL_BYTES: u64 = 4096;
 /// libvirt creates it before it starts the domains that have autostart, once in each boot of the host.
 const AUTOSTARTED: &str = "/run/libvirt/qemu/autostarted";
+/// The domains that `libvirt-guests` has stopped. It deletes the list once it has started them again.
+const SAVED_GUESTS: &str = "/var/lib/libvirt/libvirt-guests";
 
 pub(crate) fn virsh(arguments: &[&str], timeout: Duration) -> Result<String> {
     Host::default().virsh(arguments, timeout)
@@ -77,7 +79,8 @@ pub(crate) fn starter(domain: &Domain) -> Starter {
     let is_first = File::create_new(marks::flag(&domain.uuid, "prepared")).is_ok();
     let began = fs::metadata(AUTOSTARTED).and_then(|file| file.modified()).ok();
     let was_listed = domain.autostart_since(&Host::default()).zip(began).is_some_and(|(since, began)| since <= began);
-    if is_first && was_listed { Starter::Autostart } else { Starter::User }
+    let is_resumed = || fs::read_to_string(SAVED_GUESTS).is_ok_and(|list| list.split_whitespace().any(|uuid| uuid == domain.uuid));
+    if is_first && (was_listed || is_resumed()) { Starter::Autostart } else { Starter::User }
 }
 
 /// The UUIDs of the domains that are running or starting.

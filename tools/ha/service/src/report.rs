@@ -31,7 +31,7 @@ pub enum VmState {
     Down,
     /// By the user.
     Stopped,
-    /// HA would not restart it.
+    /// No other host would restart it.
     Uncovered,
     /// Its record is damaged.
     Unknown,
@@ -100,6 +100,9 @@ pub struct Host {
     pub is_drained: bool,
     /// The memory for further VMs.
     pub free_bytes: u64,
+    /// Another host could take one of its VMs, so a quick restart would evict it.
+    #[serde(default)]
+    pub is_replaceable: bool,
     /// Its state, for people.
     pub text: String,
     /// What it lacks, and what is wrong with its VMs.
@@ -126,6 +129,9 @@ pub struct Report {
     /// The configured memory that a host gives to VMs, in percent of what it has.
     #[serde(default)]
     pub overcommit_percent: u32,
+    /// The head start of a restarted VM over those with a lower priority.
+    #[serde(default)]
+    pub priority_delay_ms: u64,
 }
 
 pub(crate) fn hindrance_text(volume: &Volume, record: &Record, hindrance: &Hindrance) -> String {
@@ -134,10 +140,9 @@ pub(crate) fn hindrance_text(volume: &Volume, record: &Record, hindrance: &Hindr
             let Explanation { cause, remedy } = explain(refusal, &record.profile.name, host, &volume.root);
             format!("{cause}; {remedy}")
         }
-        Hindrance::Uncovered => format!("HA cannot restart it, because {}; start it with virsh, or use --stop", why_uncovered(record)),
         Hindrance::Suspect { probation_ms } => {
             format!(
-                "a host has just failed soon after starting it, so it is a suspect for another {}",
+                "a host has just failed soon after taking it over, so it is a suspect for another {}",
                 approximate(probation_ms.div_ceil(1000))
             )
         }
@@ -146,6 +151,10 @@ pub(crate) fn hindrance_text(volume: &Volume, record: &Record, hindrance: &Hindr
         }
         Hindrance::BackingOff { failures, delay_ms } => {
             format!("it has failed {failures} times in a row, and the next attempt is in {}", approximate(delay_ms / 1000))
+        }
+        Hindrance::NoHost if !record.is_covered() => {
+            let wait = if record.may_run_on(&record.home) { "it starts when that is ready" } else { "--hosts does not allow that" };
+            format!("only {} can run it, because {}; {wait}", record.home, why_uncovered(record))
         }
         Hindrance::NoHost if !record.settings.hosts.is_empty() => "no host that --hosts allows is ready for it".into(),
         Hindrance::NoHost if record.profile.volumes.len() > 1 => "no host with all its volumes is ready for it".into(),
@@ -163,7 +172,12 @@ pub(crate) fn why_uncovered(record: &Record) -> String {
         Some(Obstacle::OtherManager) => "OpenStack manages it".into(),
         Some(Obstacle::ForeignDisk(disk)) if record.profile.foreign_file.is_none() => format!("its disk {disk} is on a volume without HA"),
         Some(Obstacle::ForeignDisk(disk)) => format!("its disk {disk} is not on a Luna volume"),
-        Some(Obstacle::HostDevice) => "it has a device of its host; name the hosts that have the same one with --hosts".into(),
+        Some(Obstacle::HostDevice) => match &record.profile.local_base {
+            Some(base) => format!(
+                "its backing file {base} is local; move that to the volume, or name the hosts that have an identical copy with --hosts"
+            ),
+            None => "it has a device of its host; name the hosts that have the same one with --hosts".into(),
+        },
     }
 }
 
@@ -174,6 +188,11 @@ fn cause_text(outage: &Outage) -> String {
         Cause::Crash => format!("it crashed or was killed on {}", outage.host),
         Cause::Request => "its start was requested".into(),
     }
+}
+
+/// Nobody has recorded the outage of a VM whose host has not returned, and that no other host has claimed.
+fn last_cause(record: &Record) -> String {
+    record.outage.as_ref().filter(|outage| outage.ended_ms.is_none()).map_or_else(|| format!("{} failed", record.home), cause_text)
 }
 
 fn lack_text(lack: Lack, volume: &Volume) -> String {
@@ -197,7 +216,7 @@ fn down_text(volume: &Volume, record: &Record, prospect: &Result<&str, Hindrance
     let lost = volume.status.lost.iter().find(|lost| lost.name == record.home && lost.at_ms > 0);
     let since_ms = outage.map(|outage| outage.began_ms).or(lost.map(|lost| lost.at_ms as i64));
     let duration = since_ms.map(|since_ms| format!(" for {}", approximate(since_ms.abs_diff(now_ms()) / 1000))).unwrap_or_default();
-    let cause = outage.map_or_else(|| format!("{} failed", record.home), cause_text);
+    let cause = last_cause(record);
     let prospect = match prospect {
         Ok(host) if volume.status.members.iter().any(|member| member.name == record.home) => format!("{host} is to start it"),
         Ok(host) => format!("{host} is to start it, unless {} returns first", record.home),
@@ -209,8 +228,11 @@ fn down_text(volume: &Volume, record: &Record, prospect: &Result<&str, Hindrance
 fn describe_vm(volume: &Volume, uuid: &str, record: &Record, condition: &Condition<'_>) -> Vm {
     let restart = record.outage.as_ref().filter(|outage| outage.cause != Cause::Request);
     let restarted_ms = restart.and_then(|outage| outage.ended_ms);
-    let (state, mut text) = match (condition, restart.zip(restarted_ms.and_then(from_unix_ms))) {
+    let (state, text) = match (condition, restart.zip(restarted_ms.and_then(from_unix_ms))) {
         (Condition::Down(prospect), _) => (VmState::Down, down_text(volume, record, prospect)),
+        (Condition::Stopped, _) if record.is_wanted && record.settings.is_excluded => {
+            (VmState::Uncovered, format!("off since {}; not covered: it is excluded", last_cause(record)))
+        }
         _ if !record.is_covered() => (VmState::Uncovered, format!("not covered: {}", why_uncovered(record))),
         (Condition::Running(_), Some((outage, time))) => {
             (VmState::Running, format!("running; restarted at {time}, because {}", cause_text(outage)))
@@ -219,9 +241,6 @@ fn describe_vm(volume: &Volume, uuid: &str, record: &Record, condition: &Conditi
         (Condition::Starting(_), _) => (VmState::Starting, "starting".into()),
         (Condition::Stopped, _) => (VmState::Stopped, "stopped".into()),
     };
-    if let Some(file) = record.profile.foreign_file.as_ref().filter(|_| state == VmState::Running) {
-        text += &format!("; each host needs its own {file}");
-    }
     let host = match condition {
         Condition::Running(host) | Condition::Starting(host) => Some((*host).to_owned()),
         Condition::Stopped => Some(record.home.clone()).filter(|home| !home.is_empty()),
@@ -253,7 +272,8 @@ fn describe_member(volume: &Volume, survey: &Survey, name: &str) -> Host {
         Some(presence) if presence.is_shutting_down => "shutting down".into(),
         _ => "not ready".into(),
     };
-    Host { name: name.to_owned(), is_ready, is_drained, free_bytes, text, problems }
+    let is_replaceable = survey.cluster.evacuation(name).iter().any(|vm| vm.hosts.is_ok());
+    Host { name: name.to_owned(), is_ready, is_drained, free_bytes, is_replaceable, text, problems }
 }
 
 fn describe_hosts(volume: &Volume, survey: &Survey) -> Vec<Host> {
@@ -353,6 +373,7 @@ impl Report {
             quick_restart_ms: volume.quick_restart_ms(&survey.policy),
             timing: timing_text(volume, survey),
             overcommit_percent: survey.policy.overcommit_percent.unwrap_or(100),
+            priority_delay_ms: survey.policy.priority_delay_ms,
         }
     }
 

@@ -57,7 +57,8 @@ pub(crate) fn install_after_migration(keeper: &Keeper, uuid: &str, record: &Reco
 
 fn install_and_start(volume: &Volume, uuid: &str, record: &Record, present: Option<&Domain>) -> Result<()> {
     let keeper = volume.keeper()?;
-    let domain = keeper.install(uuid, present, if record.is_current_on(&volume.host) { Replace::Outdated } else { Replace::All })?;
+    let is_current = record.is_current_on(&volume.host) || !record.is_covered();
+    let domain = keeper.install(uuid, present, if is_current { Replace::Outdated } else { Replace::All })?;
     keeper.require_restored(&domain)?;
     if record.home != volume.host && domain.saved_memory(&Host::default()).is_some() {
         libvirt::virsh(&["managedsave-remove", uuid], QUERY_TIMEOUT)?;

@@ -34,6 +34,7 @@ pub(crate) struct Policy {
     pub(crate) has_quick_restart: bool,
     /// The configured memory that a host may give to VMs, in percent of what it has. `None` is 100.
     pub(crate) overcommit_percent: Option<u32>,
+    pub(crate) priority_delay_ms: u64,
 }
 
 /// What a host needs for HA, and does not have.
@@ -89,6 +90,7 @@ pub(crate) struct Survey {
 
 impl Survey {
     pub(crate) fn update_receiver(&mut self, host: &str, presence: &Presence) {
+        self.cluster.departing.extend(presence.is_shutting_down.then(|| host.to_owned()));
         if presence.is_ready() && !self.policy.drained.contains(host) {
             self.cluster.receivers.insert(host.to_owned(), presence.capacity.clone());
         } else {
@@ -262,6 +264,7 @@ impl Store {
     pub(crate) fn survey(&self, status: &Status, cache: Option<&mut RecordCache>) -> Result<Option<Survey>> {
         let Some(policy) = self.policy()? else { return Ok(None) };
         let mut survey = Survey { policy, ..Survey::default() };
+        survey.cluster.departing.clone_from(&survey.policy.drained);
         for member in &status.members {
             survey.cluster.members.insert(member.name.clone());
             let Some(mut presence) = self.presence(member.slot).filter(|presence| presence.incarnation == member.incarnation) else {

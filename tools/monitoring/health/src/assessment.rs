@@ -40,9 +40,10 @@ pub struct Assessment {
 
 impl Assessment {
     /// Judges the mount on `dir`, whose daemon has replied `status`. Never blocks on the volume.
-    pub fn of_mount(dir: &Path, status: Reply<Status>) -> Self {
+    pub fn of_mount(dir: &Path, mut status: Reply<Status>) -> Self {
         let readings = replication::query::of(dir, &status);
         let (health, problems) = judged_with(dir, &status, &readings);
+        readings.ha.shorten_outage(&mut status);
         Self { status, replication: readings.replication, protection: readings.protection, ha: readings.ha, health, problems }
     }
 

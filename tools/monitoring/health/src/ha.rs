@@ -6,6 +6,7 @@ use crate::protection::first_few;
 use crate::verdict::{Health, Kind, Problem};
 use luna_client::escape::escaped;
 use luna_client::paste;
+use luna_control::{Reply, Status};
 use luna_ha::report::Report;
 use serde::Serialize;
 use std::path::Path;
@@ -34,6 +35,20 @@ impl Ha {
         let known =
             self.report.is_enabled.then(|| format!("VMs: {}; the reserve is {}", self.report.summary(), escaped(self.report.reserve())));
         known.or(self.unknown.as_ref().map(|why| format!("unknown: {why}")))
+    }
+
+    /// The daemon does not know that the service of another host would stop waiting for this one sooner.
+    pub(crate) fn shorten_outage(&self, status: &mut Reply<Status>) {
+        let own = status.slot.and_then(|slot| status.member(slot)).map(|member| &member.name);
+        let is_replaceable = self.report.hosts.iter().any(|host| Some(&host.name) == own && host.is_replaceable);
+        let Some(quick_ms) = self.report.quick_restart_ms.filter(|_| is_replaceable) else { return };
+        // Like the other limits, it leaves the time to reconnect.
+        let limit_ms = quick_ms.saturating_sub(status.timing.lease / 3);
+        if let Some(outage) = status.fields.outage.as_mut().filter(|outage| outage.unneeded_ms > limit_ms) {
+            outage.unneeded_ms = limit_ms.max(outage.needed_ms);
+            outage.limited_by = "the quick restart of HA".into();
+            status.json["outage"] = serde_json::json!(outage);
+        }
     }
 
     /// The problems of the volume that is mounted on `dir`.

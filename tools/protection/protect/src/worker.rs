@@ -139,6 +139,15 @@ pub(crate) fn send_options(store: &JobStore, policy: &Policy, source: &Path) -> 
     })
 }
 
+/// The sets that the policies of a volume have delivered to another site.
+pub fn replicated_sets(store: &JobStore) -> Result<Vec<SendOptions>> {
+    let policies = Policies::read(store)?;
+    let delivered = store.records()?.into_iter().filter(|record| record.job.kind == JobKind::Replication && record.newest.is_some());
+    Ok(delivered
+        .filter_map(|Record { job, .. }| send_options(store, policies.owner_of(&job)?, &store.absolute(&job.source)).ok())
+        .collect())
+}
+
 impl Worker<'_> {
     fn files(&self, kind: JobKind) -> Result<VmFiles> {
         Inventory::of(self.store)?.vm(self.source, kind)

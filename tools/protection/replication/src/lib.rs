@@ -17,6 +17,7 @@ mod fingerprint;
 mod guests;
 mod images;
 mod incoming;
+pub mod inquiry;
 mod link;
 pub mod list;
 mod neighbors;

@@ -224,6 +224,14 @@ impl Link {
         }
     }
 
+    /// `None` if the other side closes the connection instead.
+    pub(crate) fn receive_unless_closed(&self) -> Result<Option<Message>> {
+        match self.receive() {
+            Err(error) if matches!(error.downcast_ref(), Some(Broken(Error::Closed))) => Ok(None),
+            received => received.map(Some),
+        }
+    }
+
     /// The first message of the next round. `None` if the other side closes the connection instead.
     pub(crate) fn receive_when_idle(&self) -> Result<Option<Message>> {
         match self.incoming.recv() {

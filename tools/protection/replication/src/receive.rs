@@ -287,7 +287,9 @@ impl Round<'_> {
                 has_writer: writers::is_set_written(self.store, state, points.last().map(|newest| &*newest.manifest)),
             }),
         }))?;
-        let Message::Begin(begin) = self.link.receive()? else { bail!(unexpected()) };
+        // A sender that has only asked whether it is still the primary site leaves here.
+        let Some(message) = self.link.receive_unless_closed()? else { return Ok(()) };
+        let Message::Begin(begin) = message else { bail!(unexpected()) };
         let manifest = Manifest::parse(begin.manifest.as_bytes())?;
         ensure!(manifest.primary.is_same(&self.hello.primary), "the recovery point was not taken by the sender");
         let time_ms = manifest.time_ms.max(hello_ms).min(now_ms());

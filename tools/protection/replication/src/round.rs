@@ -190,6 +190,8 @@ impl<'a> Round<'a> {
 
         let mut set = self.lock_as_primary()?;
         ensure!(set.state.primary.is_same(&state.primary), "the images were restored in the meantime");
+        // A full volume must not keep the round from freeing space.
+        let _ = set.lock.note_acceptance(&inventory);
         let common: Vec<Point> = set.points.iter().filter(|point| inventory.points.contains(&point.id())).cloned().collect();
         let is_intact = |point: &&Point| point.open_all(self.store).is_ok();
         let resumed = set.own().filter(|point| inventory.partial == Some(point.id())).find(is_intact).cloned();

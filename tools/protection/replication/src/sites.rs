@@ -38,12 +38,19 @@ fn read_set(directory: &Path) -> Result<Option<Set>> {
         _ if state.is_restoring => standby(),
         // The other site has no recovery point of this epoch.
         (Role::Primary, None) => Site::Only,
-        (Role::Primary, Some(first_ms)) => {
-            Status::read(&store).map_or(Site::Unknown, |status| Site::Primary { confirmed_ms: status.delivered_ms.unwrap_or(first_ms) })
-        }
+        (Role::Primary, Some(first_ms)) => match Status::read(&store) {
+            Ok(status) if status.has_ended => Site::Ended,
+            Ok(status) => Site::Primary { confirmed_ms: status.last_word_ms().unwrap_or(first_ms) },
+            Err(_) => Site::Unknown,
+        },
         (Role::Replica | Role::Superseded, _) => standby(),
     };
     Ok(Some(Set { since_ms: state.successor.unwrap_or(state.primary).since_ms, disks: state.disks, site }))
+}
+
+/// Nothing replicates this set any more, so its VM no longer waits for the other site.
+pub fn note_ended(directory: &Path) -> Result<()> {
+    Store::open(directory)?.lock_state()?.update_status(|status| status.has_ended = true)
 }
 
 impl Sites {
@@ -77,6 +84,7 @@ impl Sites {
             Site::Standby(_) => i64::MIN,
             Site::Unknown => i64::MIN + 1,
             Site::Primary { confirmed_ms } => *confirmed_ms,
+            Site::Ended => i64::MAX - 1,
             Site::Only => i64::MAX,
         };
         sites.min_by_key(rank).unwrap_or(&self.otherwise).clone()

@@ -2,7 +2,7 @@
 
 use super::store::{StateLock, Store};
 use crate::rules::manifest::Manifest;
-use crate::rules::message::Site;
+use crate::rules::message::{Inventory, Site};
 use anyhow::Result;
 use luna_client::local_time::now_ms;
 use serde::{Deserialize, Serialize};
@@ -31,6 +31,10 @@ pub(super) struct Status {
     pub manifest: Option<Manifest>,
     /// On the primary site: when the transfer of the newest recovery point ended.
     pub delivered_ms: Option<i64>,
+    /// On the primary site: when the other site has last accepted it as that.
+    pub accepted_ms: Option<i64>,
+    /// On the primary site: the administrator has ended the replication since.
+    pub has_ended: bool,
     /// On the primary site: what the receiver has said about its site.
     pub target: Option<Site>,
     /// On the primary site: which needs of the manifest the receiver has said that it lacks.
@@ -38,12 +42,27 @@ pub(super) struct Status {
 }
 
 impl Status {
+    /// When the other site has last confirmed that this is the primary one.
+    pub(super) fn last_word_ms(&self) -> Option<i64> {
+        self.accepted_ms.max(self.delivered_ms)
+    }
+
     pub(super) fn read(store: &Store) -> Result<Self> {
         Ok(store.read(STATUS_FILE, MAX_STATUS_BYTES)?.and_then(|(bytes, _)| serde_json::from_slice(&bytes).ok()).unwrap_or_default())
     }
 }
 
 impl StateLock<'_> {
+    /// A target without recovery points may be the wrong one, and so proves nothing. The time grows even if the clock was set back.
+    pub(super) fn note_acceptance(&self, inventory: &Inventory) -> Result<()> {
+        self.update_status(|status| {
+            status.has_ended = false;
+            if !inventory.points.is_empty() {
+                status.accepted_ms = Some(status.last_word_ms().map_or(0, |last_ms| last_ms + 1).max(now_ms()));
+            }
+        })
+    }
+
     pub(super) fn update_status(&self, change: impl FnOnce(&mut Status)) -> Result<()> {
         let before = Status::read(self.store)?;
         let mut status = before.clone();

@@ -3,13 +3,18 @@
 use super::world::{FAILOVER_S, GIB, Phase, World};
 use crate::*;
 
-pub(super) const ALL: [fn(); 21] = [
+pub(super) const ALL: [fn(); 26] = [
     a_dead_host_loses_its_vms_after_twenty_seconds,
     a_path_failover_keeps_its_patience,
     a_host_whose_vms_nobody_can_take_keeps_its_patience,
     a_bystander_without_the_lun_blocks_no_restart,
     a_reinstalled_host_erases_no_record,
-    a_vm_that_has_lost_its_cover_is_still_reported,
+    a_vm_with_a_local_disk_comes_back_only_at_home,
+    a_first_failover_and_a_blackout_count_against_no_vm,
+    a_host_that_boots_after_a_shutdown_gets_its_own_vms,
+    each_priority_gets_its_head_start,
+    drained_vms_return_unless_they_were_moved_since,
+    a_return_separates_a_group,
     a_vm_that_leaves_the_cluster_is_not_restarted,
     a_suspended_vm_is_killed_only_when_another_host_asks_for_its_disks,
     an_outage_within_the_long_limit_restarts_nothing,
@@ -257,10 +262,104 @@ fn a_reinstalled_host_erases_no_record() {
     assert_eq!(world.runner(0), Some(0));
 }
 
-fn a_vm_that_has_lost_its_cover_is_still_reported() {
+fn a_vm_with_a_local_disk_comes_back_only_at_home() {
     let mut world = World::running(2, 1);
-    world.power_off(0);
-    world.record(0).profile.obstacle = Some(Obstacle::ForeignDisk("scratch".into()));
+    world.obstacle = Some(Obstacle::ForeignDisk("scratch".into()));
+    world.pass(1);
     lose(&mut world, 0);
-    assert_eq!(condition(&world, 0), Condition::Down(Err(Hindrance::Uncovered)));
+    assert_eq!(condition(&world, 0), Condition::Down(Err(Hindrance::NoHost)));
+    world.connect(0);
+    world.pass(8);
+    assert_eq!(world.runner(0), Some(0));
+}
+
+fn is_suspect(world: &World) -> bool {
+    let placements = world.cluster.failover(&world.runner(0).unwrap().to_string(), world.now_s as i64 * 1000);
+    matches!(placements[0].hosts, Err(Hindrance::Suspect { .. }))
+}
+
+fn a_first_failover_and_a_blackout_count_against_no_vm() {
+    let mut world = World::running(3, 1);
+    world.enter(0, 0, Phase::Ended(Ending::Deliberate));
+    world.pass(1);
+    world.prepare(0, 0, Phase::Prepared);
+    world.pass(3);
+    lose(&mut world, 0);
+    assert!(!is_suspect(&world));
+    for host in [0, 1, 2] {
+        (0..3).for_each(|host| world.power_off(host));
+        (0..3).for_each(|host| world.evict(host));
+        let now_ms = world.now_s as i64 * 1000;
+        assert!(world.record(0).is_on_probation(now_ms));
+        world.record(0).end_probation();
+        world.connect(host);
+        world.pass(190);
+        assert_eq!((world.runner(0), world.record(0).failures.lost_hosts.len()), (Some(host), 0));
+    }
+}
+
+fn a_host_that_boots_after_a_shutdown_gets_its_own_vms() {
+    let mut world = World::running(2, 1);
+    world.enter(0, 0, Phase::Ended(Ending::Interrupted(Cause::HostShutdown)));
+    world.account(0, 0);
+    (0..2).for_each(|host| world.power_off(host));
+    (0..2).for_each(|host| world.connect(host));
+    world.kill_service(0);
+    world.pass(8);
+    world.connect(0);
+    world.pass(8);
+    assert_eq!(world.runner(0), Some(0));
+}
+
+fn each_priority_gets_its_head_start() {
+    let mut world = World::running(2, 6);
+    world.priority_delay_ms = 90_000;
+    world.record(0).settings.priority = Priority::Low;
+    world.record(4).settings.priority = Priority::High;
+    lose(&mut world, 0);
+    world.pass(200);
+    let [high_s, normal_s, low_s] = [4, 2, 0].map(|vm| world.vms[vm].launches_s[1]);
+    assert!((90..100).contains(&(normal_s - high_s)) && (90..100).contains(&(low_s - normal_s)));
+}
+
+fn migrate(world: &mut World, vm: usize, destination: usize) {
+    let source = world.runner(vm).unwrap();
+    world.prepare(destination, vm, Phase::Incoming { source, is_persistent: true });
+    world.pass(4);
+}
+
+fn drain(world: &mut World, vm: usize, destination: usize) {
+    let record = world.record(vm);
+    record.plan_move([record.origins(), std::slice::from_ref(&record.home)].concat(), &destination.to_string());
+    migrate(world, vm, destination);
+}
+
+fn returns<'a>(world: &'a World, host: &str) -> Vec<&'a str> {
+    world.cluster.returns(host).into_iter().map(|vm| vm.uuid).collect()
+}
+
+fn drained_vms_return_unless_they_were_moved_since() {
+    let mut world = World::running(4, 1);
+    drain(&mut world, 0, 1);
+    drain(&mut world, 0, 2);
+    assert_eq!([returns(&world, "0"), returns(&world, "1"), returns(&world, "3")], [vec!["0"], vec!["0"], vec![]]);
+    lose(&mut world, 2);
+    assert_eq!((world.runner(0), returns(&world, "0")), (Some(0), vec![]));
+    assert!(returns(&world, "1").is_empty(), "it is where it began");
+    drain(&mut world, 0, 1);
+    migrate(&mut world, 0, 3);
+    migrate(&mut world, 0, 1);
+    assert!(returns(&world, "0").is_empty());
+}
+
+fn a_return_separates_a_group() {
+    let mut world = World::running(3, 2);
+    (0..2).for_each(|vm| world.record(vm).settings.apart = Some("db".into()));
+    migrate(&mut world, 1, 0);
+    assert_eq!(returns(&world, "1"), ["0", "1"]);
+    migrate(&mut world, 0, 1);
+    assert!(returns(&world, "1").is_empty());
+    drain(&mut world, 1, 2);
+    migrate(&mut world, 0, 0);
+    assert!(returns(&world, "0").is_empty(), "it would join its sibling");
 }

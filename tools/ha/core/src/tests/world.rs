@@ -121,6 +121,9 @@ pub(super) struct World {
     pub(super) writes: Writes,
     pub(super) is_traced: bool,
     pub(super) has_quick_restart: bool,
+    pub(super) priority_delay_ms: u64,
+    /// That of each VM.
+    pub(super) obstacle: Option<Obstacle>,
     /// As on a real volume, QEMU locks its images, and a host does not resume one that another host has opened for writing.
     pub(super) guards_images: bool,
     /// The times of the disks are of no use.
@@ -318,7 +321,11 @@ impl World {
         };
         let local = Local {
             run,
-            profile: (domain.definition.is_some() || run == Run::Running).then(|| Profile { memory_bytes: GIB, ..Profile::default() }),
+            profile: (domain.definition.is_some() || run == Run::Running).then(|| Profile {
+                memory_bytes: GIB,
+                obstacle: self.obstacle.clone(),
+                ..Profile::default()
+            }),
             has_migrated_definition: domain.process.as_ref().is_some_and(|process| process.has_migrated_definition),
             has_rejoined: domain.process.as_ref().is_some_and(|process| process.incarnation != incarnation),
         };
@@ -452,7 +459,11 @@ impl World {
                 self.cluster.replaceable_by(&host.to_string()).contains(&peer.name);
         }
         let has_work = peers.iter().any(|peer| peer.is_absent) && self.cluster.has_work(&self.cluster.members, self.now_s as i64 * 1000);
-        let limits = Limits { fencing_ms: 16_400, quick_restart_ms: self.has_quick_restart.then_some(QUICK_RESTART_MS) };
+        let limits = Limits {
+            fencing_ms: 16_400,
+            quick_restart_ms: self.has_quick_restart.then_some(QUICK_RESTART_MS),
+            priority_delay_ms: self.priority_delay_ms,
+        };
         let scheduler = self.hosts[host].service.as_mut().unwrap();
         if !scheduler.observe(&peers, has_work, limits, self.now_s * 1000) {
             return;

@@ -64,7 +64,8 @@ impl Checks {
         if std::mem::replace(&mut self.names, names) != self.names || is_renewal {
             self.checked.values_mut().for_each(|checked| _ = checked.due.get_or_insert(began));
         }
-        let records = survey.cluster.records.iter().filter(|(_, record)| record.is_covered() && record.is_wanted);
+        let is_candidate = |record: &Record| record.is_wanted && (record.is_covered() || record.may_run_on(&volume.host));
+        let records = survey.cluster.records.iter().filter(|(_, record)| is_candidate(record));
         let wanted: BTreeMap<&String, &Record> = records.collect();
         self.checked.retain(|uuid, _| wanted.contains_key(uuid));
         let mut queue = Vec::from_iter(wanted.into_iter().filter_map(|(uuid, record)| match self.checked.get(uuid) {

@@ -66,15 +66,6 @@ impl LocalVms {
         volume.marks.get(uuid).is_some() || self.domains.get(uuid).is_some_and(|domain| domain.activity != Activity::Stopped)
     }
 
-    /// Whether a VM has ended or changed since the last round.
-    pub(super) fn has_unsaved_changes(&self, volume: &Volume, keeper: &Keeper) -> bool {
-        volume.marks.all().iter().any(|(uuid, mark)| {
-            let last = self.followed.get(uuid).and_then(|followed| followed.last.as_ref());
-            let has_changed = last.is_none_or(|last| last.stamp != self.domains.get(uuid).map(|domain| keeper.stamp(domain)));
-            has_changed || volume.marks.ending(uuid, mark).is_some()
-        })
-    }
-
     /// One VM's error must not hold up the others.
     pub(super) fn note<T>(&mut self, uuid: &str, result: Result<T>) -> Option<T> {
         let name = self.domains.get(uuid).map_or(uuid, |domain| &domain.name);

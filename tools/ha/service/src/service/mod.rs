@@ -2,6 +2,7 @@
 
 mod advance;
 mod haste;
+mod inquiry;
 mod local_vms;
 mod presence;
 mod rounds;

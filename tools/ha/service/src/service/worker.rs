@@ -1,9 +1,10 @@
 //! The rounds of the service on one volume.
 //!
-//! Invariant: this thread never hastens the eviction of a silent host. It stays away once a host is late unless a VM is down, and the
-//! daemon counts its accesses as background work.
+//! Invariant: this thread never cuts the failover time of a silent host short. It stays away during that time unless a VM is down, and
+//! the daemon counts its accesses as background work.
 
 use super::advance::Checks;
+use super::inquiry::Inquiry;
 use super::local_vms::LocalVms;
 use super::presence::{Prober, announce};
 use super::rounds;
@@ -45,6 +46,7 @@ struct Worker {
     examined: Option<Membership>,
     demand: Option<JoinHandle<()>>,
     releases: takeover::Releases,
+    inquiry: Inquiry,
     /// By UUID.
     starts: BTreeMap<String, JoinHandle<()>>,
 }
@@ -74,12 +76,12 @@ pub(super) fn run(root: &Path) {
 }
 
 impl Worker {
-    /// Whether a VM is waiting for a restart or for its record, as far as is known without reading the volume.
+    /// Whether a round is justified although a host is absent, as far as is known without reading the volume.
     fn has_work(&self, volume: &Volume) -> bool {
+        // A host without the LUN can stay for good. Once its failover time is over, it must not keep the records from being read.
         let is_overdue = volume.require_changeable().is_ok();
-        let Some((survey, keeper)) = &self.survey else { return self.epoch.is_none() && is_overdue };
-        // A host without the LUN can stay for good, and a restart would then go by records that are long outdated.
-        if is_overdue && self.local.has_unsaved_changes(volume, keeper) {
+        let Some((survey, _)) = &self.survey else { return self.epoch.is_none() && is_overdue };
+        if is_overdue {
             return true;
         }
         let has_crashed =
@@ -91,7 +93,8 @@ impl Worker {
         let peers = Vec::from_iter(volume.status.members.iter().map(|host| volume.peer(host)));
         let has_work = volume.status.has_absent_member() && self.has_work(volume);
         let quick_restart_ms = self.survey.as_ref().and_then(|(survey, _)| volume.quick_restart_ms(&survey.policy));
-        let limits = Limits { fencing_ms: volume.status.timing.wait, quick_restart_ms };
+        let priority_delay_ms = self.survey.as_ref().map_or(0, |(survey, _)| survey.policy.priority_delay_ms);
+        let limits = Limits { fencing_ms: volume.status.timing.wait, quick_restart_ms, priority_delay_ms };
         if !volume.is_usable() || !self.scheduler.observe(&peers, has_work, limits, uptime.as_millis() as u64) {
             return Ok(());
         }
@@ -119,6 +122,7 @@ impl Worker {
         if self.demand.as_ref().is_none_or(JoinHandle::is_finished) {
             self.demand = takeover::demand(&volume.host, survey);
         }
+        self.inquiry.advance(volume, survey);
         // Nothing is hurt by a plan that is outdated, and the upkeep can take a while.
         let mut planned = self.scheduler.starts(&survey.cluster, &volume.host, now_ms());
         planned.retain(|uuid| !self.starts.contains_key(uuid) && !self.local.is_active(volume, uuid));
@@ -147,19 +151,18 @@ impl Worker {
         let (Some((survey, keeper)), Some(how)) = (&self.survey, Return::of(volume)) else { return Ok(()) };
         self.checks = Checks::default();
         let surroundings = self.checks.surroundings(volume, keeper, &self.local.domains);
-        let mut awaits_site = false;
-        for (uuid, record) in survey.cluster.records.iter().filter(|(_, record)| record.is_covered()) {
+        for (uuid, record) in survey.cluster.records.iter().filter(|(_, record)| !record.is_left_alone()) {
             let site = surroundings.next_definition(uuid, record).map_or(Site::Only, |domain| surroundings.site(&domain));
-            if how == Return::Reverted || site != Site::Only {
-                awaits_site |= record.is_wanted && !self.local.is_active(volume, uuid);
+            let is_on_probation = record.is_on_probation(now_ms());
+            if how == Return::Reverted || site != Site::Only || is_on_probation {
                 volume.change(uuid, |record, _| {
                     how.apply(record, &site);
+                    if is_on_probation {
+                        record.end_probation();
+                    }
                     Ok(())
                 })?;
             }
-        }
-        if awaits_site {
-            doubts::hasten_replication(volume).unwrap_or_else(|error| progress::warn(one_line(&error)));
         }
         self.refresh(volume, true)
     }

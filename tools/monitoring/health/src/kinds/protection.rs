@@ -28,7 +28,7 @@ pub(super) const HA_AT_RISK: Explanation = Explanation {
     response: "HA keeps restarting the VMs that it can, and notices by itself when the cause is gone.",
     steps: &[
         "Apply the remedy that `luna ha` names. `luna setup` repairs the configuration of a host.",
-        "A VM that is a suspect needs no action. Its host has failed soon after starting it, and the suspicion ends after five minutes.",
+        "A VM that is a suspect needs no action. Two of its hosts have failed in quick succession, and the suspicion ends after five minutes.",
         "If the reserve is too small, stop or exclude some VMs, add a host, end a drain with `--undrain`, or allow more with \
          `--overcommit`.",
     ],

@@ -92,6 +92,17 @@ impl Keeper {
         Some(self.volume.resolver.resolve(path)).filter(|resolved| resolved.place == Place::Host).map(|resolved| resolved.path)
     }
 
+    /// A backing file of a domain that no other host can see.
+    pub fn local_base(&self, domain: &Domain) -> Option<String> {
+        let mut bases = domain.disks().iter().flat_map(|disk| &disk.backing).map(|layer| &layer.path);
+        bases.find(|path| path.is_absolute() && self.on_host(path).is_some()).map(|path| path.to_string_lossy().into_owned())
+    }
+
+    /// Whether installing the firmware state of a domain would replace that of another one.
+    pub fn share_firmware(&self, domain: &Domain, other: &Domain) -> bool {
+        domain.guest.states.iter().any(|state| other.guest.states.contains(state) && self.on_host(state.path()).is_some())
+    }
+
     fn history(&self, uuid: &str) -> Result<History> {
         History::read(Directory::with_key(&self.store, uuid))
     }

@@ -17,6 +17,7 @@ pub struct Explanation {
 pub fn explain(refusal: &Refusal, name: &str, host: &str, root: &Path) -> Explanation {
     let word = paste::word(name);
     let start = format!("luna ha {} {word} --start", paste::path(root));
+    let start_waiting = format!("luna ha {} --start-waiting", paste::path(root));
     let discard = format!("to boot it afresh, run 'virsh managedsave-remove {word}' on {host}");
     let (cause, remedy) = match refusal {
         Refusal::Active(other) => (format!("it is running or starting on {other}"), format!("see 'luna ha {}'", paste::path(root))),
@@ -41,8 +42,11 @@ pub fn explain(refusal: &Refusal, name: &str, host: &str, root: &Path) -> Explan
             ),
         ),
         Refusal::LeftImage { image, successor } => (
-            format!("its definition names {image}, but its latest writes are in {successor}, and would be lost"),
-            format!("define it with {successor}, or rename that file to give those writes up"),
+            format!("its definition names {image}, but that drive changed to {successor} while it ran, as with a snapshot or a block job"),
+            format!(
+                "define it with {successor}; to give up what it has written there, or if the two disks are unrelated, rename that file \
+                 until the VM has started"
+            ),
         ),
         Refusal::UnexplainedDrive(drive) => (
             format!("its drive {drive} last had another image than its saved definition says, as after an external snapshot or a restore"),
@@ -50,13 +54,16 @@ pub fn explain(refusal: &Refusal, name: &str, host: &str, root: &Path) -> Explan
         ),
         Refusal::Doubt(Doubt::ColdStart { .. }) => (
             "all hosts were down, so it may have failed over to the other site".into(),
-            format!("it starts when replication has reached that site; if it does not run there, use: {start}"),
+            format!("it starts when that site has answered; if no VM runs there, use: {start_waiting}"),
         ),
         Refusal::Doubt(Doubt::Reverted) => ("the LUN was reverted or copied".into(), format!("if it runs nowhere else, use: {start}")),
         Refusal::Doubt(Doubt::Unmounted) => {
             ("its host unmounted the volume without recording how it ended".into(), "decide with --start or --stop".into())
         }
-        Refusal::NameTaken => (format!("{host} has another VM with its name"), "rename one with 'virsh domrename'".into()),
+        Refusal::NameTaken => (
+            format!("{host} has another VM with its name, or with the same file for its UEFI variables"),
+            "rename one with 'virsh domrename', or give it another <nvram>".into(),
+        ),
         Refusal::MissingFile(file) => (
             format!("{host} lacks {file}"),
             "provide that file, with the same mount points on all hosts, or remove it from the definition".into(),
