@@ -21,6 +21,7 @@ mod reports;
 mod repository;
 mod restored_guests;
 mod restores;
+mod reused_paths;
 mod service;
 mod shared_repository;
 mod successors;

@@ -1,15 +1,18 @@
 //! Deletes the expired backups of a set, and the exports that no backup needs.
 //!
-//! Invariant: each guest of a set has its own retention. One whose path a later guest has taken is a removed VM like any other.
+//! Invariants:
+//! - Each guest of a set has its own retention. One whose path a later guest has taken is a removed VM like any other.
+//! - Counts that are given for the removed guests of one VM never reach its present guest, even if it has no removed ones.
 
 use super::catalog::Catalog;
 use super::holds;
 use super::inventory::Presence;
-use super::long_term::{Counts, Period};
+use super::long_term::{Counts, Period, union};
 use super::manifest::{DAY_MS, Manifest, SavedFile, sequence_of};
+use super::owners::Names;
 use super::pending_marks;
 use super::retention::{Retention, with_bases};
-use super::set::{self, BackupSet, DAMAGED_SUFFIX, MANIFEST_SUFFIX};
+use super::set::{self, BackupSet, DAMAGED_SUFFIX, MANIFEST_SUFFIX, Specified};
 use super::share_files::sync_directory;
 use anyhow::{Context, Result, bail, ensure};
 use luna_client::daemon;
@@ -17,11 +20,13 @@ use luna_client::escape::escaped;
 use luna_client::failure::one_line;
 use luna_client::held_locks;
 use luna_client::local_time::now_ms;
-use luna_client::progress;
 use luna_client::vms::GuestNumber;
+use luna_client::vms::selection::shown_source;
+use luna_client::{paste, progress};
 use serde::Serialize;
 use std::cell::LazyCell;
 use std::collections::BTreeSet;
+use std::path::Path;
 
 /// The settings of `luna backup prune`.
 #[derive(Clone, Debug, Default)]
@@ -33,7 +38,7 @@ pub struct PruneOptions {
     /// The last backups of disks that have left the VM expire like the others.
     pub drops_departed_disks: bool,
     /// A VM that is gone, or that other sets continue, loses its backups once the newest one has expired, apart from those for
-    /// the periods that have not expired by the calendar.
+    /// the periods that have not expired by the calendar. If a VM is specified, the new counts apply only to its removed guests.
     pub drops_removed_vms: bool,
     /// Only report.
     pub is_dry_run: bool,
@@ -71,8 +76,10 @@ pub(crate) struct Periods<'a> {
 
 /// Prunes a set that the selector has returned.
 pub fn prune(catalog: &Catalog, selected: &BackupSet, options: &PruneOptions) -> Result<Pruned> {
-    if let Some(name) = selected.selected_name.as_ref().filter(|_| !options.drops_removed_vms) {
-        bail!("{} is an earlier guest of {}; to delete its expired backups, add --removed-vms", escaped(name), escaped(&selected.source));
+    if let Specified::ByName(name) = &selected.specified
+        && !options.drops_removed_vms
+    {
+        bail!(refusal_of_name(selected, name));
     }
     let _lock = set::lock(&selected.directory)?;
     let mut set = BackupSet::read(&selected.directory)?;
@@ -84,18 +91,29 @@ pub fn prune(catalog: &Catalog, selected: &BackupSet, options: &PruneOptions) ->
         Err(error) => progress::warn(format!("cannot look on the volume for known damage: {}", one_line(&error))),
     }
     set.describe_orphans(set.owner()).into_iter().for_each(progress::warn);
-    let days = options.keep_days.or(set.backups.last().map(|newest| newest.keep_days)).unwrap_or(u32::MAX);
-    let mut counts = set.long_term_counts()?;
+    let stored_days = set.backups.last().map_or(u32::MAX, |newest| newest.keep_days);
+    let stored_counts = set.long_term_counts()?;
+    let mut days = options.keep_days.unwrap_or(stored_days);
+    let mut counts = stored_counts.clone();
     counts.extend(&options.keep_periods);
-    let fate_of = |owner| {
-        let is_selected = !selected.is_former || selected.owners().contains(&owner) && owner != set.owner();
-        if is_selected { decide_fate(catalog, &set, owner, days, options) } else { Fate::Untouched }
+    let has_counts = options.keep_days.is_some() || !options.keep_periods.is_empty();
+    let only_removed = match &selected.specified {
+        Specified::ByName(word) => Some(removed_guests(catalog, &set, word, options)),
+        Specified::ByPath(word) if options.drops_removed_vms && has_counts => Some(removed_guests(catalog, &set, word, options)),
+        Specified::ByPath(_) | Specified::InBulk => None,
     };
+    let is_selected = |owner| only_removed.as_ref().is_none_or(|removed| removed.contains(&owner));
+    let fate_of = |owner| if is_selected(owner) { decide_fate(catalog, &set, owner, days, options) } else { Fate::Untouched };
     let pruned = apply(&set, Periods { counts: &counts, days }, fate_of, options.is_dry_run)?;
     // The stored retention is that of the last guest. It is written last, because a full share has no room for it before.
     let Some(newest) = set.backups.iter().rfind(|backup| !pruned.deleted.contains(&backup.name)) else { return Ok(pruned) };
-    if selected.is_former || options.is_dry_run {
+    if !is_selected(set.owner()) || options.is_dry_run {
         return Ok(pruned);
+    }
+    if only_removed.is_some() {
+        // The next guest at this path would inherit a shorter retention.
+        days = days.max(stored_days);
+        counts = union(&stored_counts, &counts);
     }
     if newest.keep_days != days {
         set.write(&Manifest { keep_days: days, ..newest.clone() })?;
@@ -104,6 +122,43 @@ pub fn prune(catalog: &Catalog, selected: &BackupSet, options: &PruneOptions) ->
         set.store_long_term_counts(&counts)?;
     }
     Ok(pruned)
+}
+
+fn refusal_of_name(set: &BackupSet, name: &str) -> String {
+    let named = set.owners_called(name, Names::Last);
+    if !named.is_empty() && !named.contains(&set.owner()) {
+        return format!(
+            "{} is an earlier guest of {}; to delete its expired backups, add --removed-vms",
+            escaped(name),
+            escaped(&set.source)
+        );
+    }
+    format!(
+        "'luna backup prune' takes a name or an ID only with --removed-vms, which prunes the removed guests; to prune the present guest too, specify {}",
+        paste::path(&Path::new(".").join(&set.source))
+    )
+}
+
+/// The removed ones among the guests of a set that have the name `word`, or among all if none has it. Says which guests it leaves out.
+fn removed_guests(catalog: &Catalog, set: &BackupSet, word: &str, options: &PruneOptions) -> BTreeSet<Option<GuestNumber>> {
+    let named = set.owners_called(word, Names::Last);
+    let mut removed = BTreeSet::new();
+    for owner in if named.is_empty() { set.owners() } else { named.clone() } {
+        let Some(newest) = set.backups_of(owner).next_back() else { continue };
+        let source = shown_source(&set.source);
+        if let Some(new_path) = catalog.new_path_of(newest).filter(|_| named.contains(&owner)) {
+            let path = paste::path(&Path::new(".").join(&set.source));
+            progress::notice(format!("{word} has moved to {new_path}; to prune its backups from before the move, specify {path}"));
+        } else if set.is_of_former_guest(newest) || has_ended(catalog, set, newest, options.drops_departed_disks) {
+            removed.insert(owner);
+        } else {
+            let guest = newest.guest_name().map(|name| format!(" ({name})")).unwrap_or_default();
+            progress::notice(format!(
+                "the last guest of {source}{guest} does not count as removed, so its backups and its retention stay as they are"
+            ));
+        }
+    }
+    removed
 }
 
 fn decide_fate(catalog: &Catalog, set: &BackupSet, owner: Option<GuestNumber>, days: u32, options: &PruneOptions) -> Fate {

@@ -3,7 +3,7 @@
 //! Invariants:
 //! - A VM is identified by its volume and its path, because several clusters may use one repository.
 //! - A name selects only the backups of its own guest, even after another guest has taken its ID or its path.
-//! - Pruning takes a VM only by its path, unless a later guest has that path. A path is refused if it is also the name of another VM.
+//! - A selection for pruning has whole sets, and records how each was specified. A path is refused if it is also the name of another VM.
 //! - A selection for pruning has the sets of at most one volume, and a copy of a set only if its directory is named.
 
 use super::catalog::Catalog;
@@ -11,7 +11,7 @@ use super::inventory::Presence;
 use super::manifest::Manifest;
 use super::mounted::Mounted;
 use super::owners::Names;
-use super::set::{BackupSet, Placement};
+use super::set::{BackupSet, Placement, Specified};
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use luna_client::escape::escaped;
 use luna_client::failure::one_line;
@@ -81,6 +81,26 @@ fn keep_named_file(sets: &mut Vec<BackupSet>, name: &Path, purpose: Purpose) -> 
     let path = matches.first().map(|path| path.as_str()).unwrap_or_default().to_owned();
     keep_file(sets, &path, purpose);
     Ok(())
+}
+
+/// Records that `word` is the path of a VM, if one of the sets has that `source`. Otherwise it is a directory of VMs.
+fn note_path(sets: &mut [BackupSet], word: &Path, source: &Path) {
+    if sets.iter().any(|set| Path::new(&set.source) == source) {
+        for set in sets {
+            set.specified = Specified::ByPath(word.to_string_lossy().into_owned());
+        }
+    }
+}
+
+/// Reduces the sets to those that have a guest with this name, or else to the `chosen` ones, whose paths end in it.
+fn keep_named_for_pruning(sets: &mut Vec<BackupSet>, name: &str, chosen: Vec<BackupSet>) {
+    sets.retain(|set| !set.owners_called(name, Names::Last).is_empty());
+    if sets.is_empty() {
+        *sets = chosen;
+    }
+    for set in sets {
+        set.specified = Specified::ByName(name.to_owned());
+    }
 }
 
 fn volumes_of(sets: &[BackupSet]) -> BTreeSet<String> {
@@ -240,18 +260,18 @@ impl Selector<'_> {
         let is_chosen = |guest: &Description| !lives_on && files().any(|file| Path::new(&file.path) == guest.source);
         selector.require_agreement(word, &selected, &Vec::from_iter(self.guests.iter().filter(|guest| !is_chosen(guest)).cloned()))?;
         match (selected.reading, chosen.first()) {
-            (Reading::Directory | Reading::Path, _) => *sets = chosen,
+            (Reading::Directory, Some(set)) => {
+                let source = PathBuf::from(&set.source);
+                *sets = chosen;
+                note_path(sets, word, &source);
+            }
+            (Reading::Directory | Reading::Path, _) => {
+                *sets = chosen;
+                note_path(sets, word, word.strip_prefix(".").unwrap_or(word));
+            }
             (Reading::Name, _) if word.is_absolute() => self.keep_absolute_path(sets, word, purpose)?,
-            (Reading::Name, None) if purpose == Purpose::Prune => {
-                for set in sets.iter_mut() {
-                    set.select_guest(&word.to_string_lossy(), Names::Last);
-                }
-                sets.retain(|set| set.is_former);
-            }
+            (Reading::Name, _) if purpose == Purpose::Prune => keep_named_for_pruning(sets, &word.to_string_lossy(), chosen),
             (Reading::Name, None) => keep_named_file(sets, word, purpose)?,
-            (Reading::Name, Some(set)) if purpose == Purpose::Prune => {
-                bail!("'luna backup prune' takes a VM only by its path; specify {}", paste::path(&Path::new(".").join(&set.source)))
-            }
             (Reading::Name, Some(_)) => sets.retain(|set| chosen.iter().any(|own| self.is_same_vm(own, set))),
         }
         Ok(selected.reading)
@@ -338,6 +358,10 @@ impl Selector<'_> {
             anyhow!("there is no backup of {}: {}, or specify the VM as {} shows it", escaped(vm), one_line(&error), self.list_command())
         })?;
         let source = store.relative(&path);
+        // The mount point stands for the volume, even if a VM has its images there.
+        if !source.is_empty() {
+            note_path(sets, vm, source.as_ref());
+        }
         let is_below = |set: &BackupSet| Path::new(&set.source).starts_with(&source);
         let has_file = |set: &BackupSet| set.backups.iter().flat_map(|backup| &backup.files).any(|file| file.path == source);
         if purpose != Purpose::Prune && !sets.iter().any(is_below) && sets.iter().any(has_file) {

@@ -33,6 +33,18 @@ pub enum Placement {
     Elsewhere,
 }
 
+/// How the command line of a pruning has selected a set.
+#[derive(Clone, Debug, Default)]
+pub(crate) enum Specified {
+    /// As one of the VMs of a volume or a directory.
+    #[default]
+    InBulk,
+    /// By this path of its VM or of its own directory.
+    ByPath(String),
+    /// By this name or ID of one of its guests, or this end of its path.
+    ByName(String),
+}
+
 /// The content of the directory when it was read.
 #[derive(Clone, Debug, Default)]
 pub struct BackupSet {
@@ -50,6 +62,8 @@ pub struct BackupSet {
     pub placement: Placement,
     /// The name by which its backups were selected.
     pub(crate) selected_name: Option<String>,
+    /// How a pruning has selected it.
+    pub(crate) specified: Specified,
     /// It is reduced to the backups of a guest whose path another one has taken.
     pub(crate) is_former: bool,
     /// The backups of earlier releases whose owners have not been stored yet.

@@ -55,6 +55,9 @@ pub struct VmReport {
 /// The field names are the keys of `luna protect --json`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Report {
+    /// The directory is excluded, or lies in one that is.
+    #[serde(skip)]
+    pub is_excluded: bool,
     /// Those that apply in the tree.
     pub policies: Vec<Policy>,
     /// The hosts on which the service runs.
@@ -171,6 +174,7 @@ impl Report {
         let hosts = Presence::all(store, now_ms)?.into_iter().map(|presence| presence.host).collect();
         let mut report = Self { hosts, errors: survey.errors.clone(), ..Self::default() };
         let own_scope = policies.scope(&store.relative(directory));
+        report.is_excluded = matches!(own_scope, Scope::Excluded);
         let applies = |policy: &&Policy| {
             store.absolute(&policy.directory).starts_with(directory) || matches!(own_scope, Scope::Covered(own) if own == *policy)
         };

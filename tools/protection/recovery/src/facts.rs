@@ -193,6 +193,8 @@ pub enum PlatformRecord {
 pub struct Guest {
     /// What it is called.
     pub identity: Identity,
+    /// The name that a guest of Proxmox VE has beside its ID.
+    pub title: Option<String>,
     /// Which one it is. `None` if no copy can be its own.
     pub owner: Option<GuestNumber>,
     /// Its snapshots and checkpoints on this host.

@@ -53,6 +53,8 @@ pub enum Note {
     SharedDiskKept { path: PathBuf, guests: Vec<String> },
     /// A disk changes without the rest of its guest.
     DiskChanges { path: PathBuf, guest: String },
+    /// The file was last a disk of another guest, which no host has reported since.
+    DiskOfUndefined { path: PathBuf, guest: String },
     /// The guest has a disk that the copy lacks, which stays as it is.
     NewerDisk { path: PathBuf, guest: String },
     /// The restored definition no longer has this disk.
@@ -135,7 +137,7 @@ pub enum Cause {
     /// Its definition and its firmware state are on these hosts.
     WrongHost { guest: String, hosts: Vec<String> },
     /// Another guest has the name or the ID.
-    NameTaken { name: String },
+    NameTaken { holder: Identity, title: Option<String> },
     /// Another guest keeps its firmware state in this file.
     FirmwareTaken { path: PathBuf, guest: String },
     /// The copy would make root write to a path of its own choice.

@@ -1,6 +1,6 @@
 //! The rules of a recovery. The *subject* of a definition is the guest that it belongs to, as that guest is now.
 
-use crate::facts::{Definition, Disk, Facts, File, Guest, Identity, Kind, PlatformRecord, Presence, Request, Role, SavedMemory};
+use crate::facts::{Definition, Disk, Facts, File, Guest, Identity, Kind, Platform, PlatformRecord, Presence, Request, Role, SavedMemory};
 use crate::outcome::{Action, Cause, Note, Plan, Refusal, Standing, Step};
 use std::path::{Path, PathBuf};
 
@@ -125,18 +125,20 @@ impl<'a> Planner<'a> {
         self.request.identity(&self.definitions[definition], self.subject(definition))
     }
 
-    fn has_rival(&self, definition: usize) -> bool {
-        self.others().any(|guest| guest.is_here && guest.identity.has_name_of(self.identity(definition)))
+    fn rival(&self, definition: usize) -> Option<&'a Guest> {
+        self.others().find(|guest| guest.is_here && guest.identity.has_name_of(self.identity(definition)))
     }
 
     fn require_free_name(&self, definition: usize) -> Result<(), Cause> {
         let identity = self.identity(definition);
         // Two domains with one name cannot migrate to each other's hosts. A failover must not wait for that.
         let is_new = self.subject(definition).is_none() && self.request.kind != Kind::Failover;
-        let is_new_namesake = is_new && self.bystanders().any(|guest| guest.identity.has_name_of(identity));
-        let is_taken = is_new_namesake || self.has_rival(definition);
-        if self.request.registers && is_taken && self.applies(Rule::TakenNames) {
-            return Err(Cause::NameTaken { name: identity.name.clone() });
+        let namesake = self.bystanders().find(|guest| is_new && guest.identity.has_name_of(identity));
+        if let Some(holder) = namesake.or_else(|| self.rival(definition))
+            && self.request.registers
+            && self.applies(Rule::TakenNames)
+        {
+            return Err(Cause::NameTaken { holder: holder.identity.clone(), title: holder.title.clone() });
         }
         Ok(())
     }
@@ -189,13 +191,15 @@ impl<'a> Planner<'a> {
             (Role::Saved, Kind::Restore) => {}
             (role, kind) => return role == Role::Saved && kind == Kind::NewVm,
         }
-        let is_renamed =
-            self.definitions.iter().enumerate().any(|(index, definition)| definition.identity.name != self.identity(index).name);
+        let identities = || self.definitions.iter().enumerate().map(|(index, definition)| (&definition.identity, self.identity(index)));
+        let is_renamed = identities().any(|(saved, present)| saved.name != present.name);
+        // The restored files would look newer than the definition of the stopped domain, and so keep their outdated UUID.
+        let is_defined_anew = identities().any(|(saved, present)| saved.platform == Platform::Libvirt && saved.uuid != present.uuid);
         let is_of_other = !self.definitions.is_empty() && self.others().any(|guest| guest.saved_files.contains(&file.path));
         let is_beside = |saved: &PathBuf| saved.parent() == file.path.parent();
         let has_moved = self.all_subjects().any(|guest| !guest.saved_files.is_empty() && !guest.saved_files.iter().any(is_beside));
         let is_newer = file.presence == Presence::Different && !self.request.replaces;
-        is_renamed || has_moved || is_of_other || is_newer
+        is_renamed || is_defined_anew || has_moved || is_of_other || is_newer
     }
 
     fn is_shared(&self, file: &File, disk: &Disk) -> bool {
@@ -317,7 +321,7 @@ impl<'a> Planner<'a> {
             return Ok(Standing::Unchanged);
         }
         if !defines {
-            return Ok(if is_here || self.has_rival(index) { Standing::Different } else { Standing::Unknown });
+            return Ok(if is_here || self.rival(index).is_some() { Standing::Different } else { Standing::Unknown });
         }
         self.check_uncopied_disks(index)?;
         if !definition.removed_devices.is_empty() {
@@ -487,7 +491,7 @@ impl<'a> Planner<'a> {
                 self.plan.notes.push(Note::Undefined { guest: name });
             } else if !is_subject && !guest.is_recovered_too {
                 // It may have moved to a host that has not reported it yet.
-                self.plan.notes.extend(changed.iter().map(|file| Note::DiskChanges { path: file.path.clone(), guest: name.clone() }));
+                self.plan.notes.extend(changed.iter().map(|file| Note::DiskOfUndefined { path: file.path.clone(), guest: name.clone() }));
             }
             return Ok(());
         }

@@ -33,6 +33,9 @@ impl Display for Note {
             Self::DiskChanges { path, guest } => {
                 write!(f, "{} is a disk of guest {guest}, whose other disks and firmware state stay as they are", path.display())
             }
+            Self::DiskOfUndefined { path, guest } => {
+                write!(f, "{} was last a disk of another guest ({guest}), which is no longer defined on any known host", path.display())
+            }
             Self::NewerDisk { path, guest } => write!(f, "guest {guest} also has {}, which stays as it is", path.display()),
             Self::DiskUnused { path, guest } => {
                 write!(f, "guest {guest} no longer uses {}; Luna does not delete it", path.display())
@@ -138,7 +141,14 @@ impl Cause {
             }
             Self::Running { guest, host } => format!("guest {guest} is running, or its disks are in use, on {host}"),
             Self::WrongHost { guest, hosts } => format!("guest {guest} is defined on {}, but not on this host", hosts.join(" and ")),
-            Self::NameTaken { name } => format!("another guest has the name or ID {name}"),
+            Self::NameTaken { holder, title } => {
+                let which = match (title, &holder.uuid) {
+                    (Some(title), _) => format!(" (it is called {title})"),
+                    (None, Some(uuid)) => format!(" (its UUID is {uuid})"),
+                    (None, None) => String::new(),
+                };
+                format!("another guest has the name or ID {}{which}", holder.name)
+            }
             Self::FirmwareTaken { path, guest } => format!("guest {guest} also keeps its firmware state in {}", path.display()),
             Self::UnusualFirmwarePath { path } => {
                 format!("the definition has its firmware state in {}, which is outside libvirt's directories", path.display())
@@ -149,6 +159,19 @@ impl Cause {
             }
             Self::NoDefinition => "this copy does not have the definition of exactly one guest".to_owned(),
         }
+    }
+}
+
+/// The advice that leaves the other guest alone comes first.
+fn way_around_name(platform: Platform, kind: Kind) -> String {
+    let (argument, last_resort) = match platform {
+        Platform::Libvirt => ("NAME", "rename that guest if it has files of its own, or else undefine it"),
+        Platform::Proxmox => ("ID", "remove that guest if you no longer need it"),
+    };
+    match kind {
+        Kind::Restore => format!("restore this one as a new VM with --as {argument}, or {last_resort}"),
+        Kind::Failover => format!("start this one as a new VM with 'luna replica test --as {argument}', or {last_resort}"),
+        _ => last_resort.to_owned(),
     }
 }
 
@@ -201,7 +224,7 @@ impl Refusal {
             (Cause::Running { .. }, _) => format!("stop it first{or_new_vm}"),
             (Cause::WrongHost { .. }, _) => "run the command there, or first bring it here with 'luna vm register'".into(),
             (Cause::NameTaken { .. }, Kind::NewVm) => "give --as another one".into(),
-            (Cause::NameTaken { .. }, _) => format!("undefine that guest, or rename it if it has files of its own{or_new_vm}"),
+            (Cause::NameTaken { holder, .. }, kind) => way_around_name(holder.platform, kind),
             (Cause::FirmwareTaken { .. }, _) => format!("give that guest a file of its own with 'virsh edit'{or_new_vm}"),
             (Cause::UnusualFirmwarePath { .. }, _) => "omit --register, read the restored definition, and run 'luna vm register'".into(),
             (Cause::StrayReference(_), _) => {

@@ -81,9 +81,17 @@ Examples:
   luna backup mount /mnt/backup web /mnt/view --at yesterday --allow-other")]
     Mount(MountArgs),
     /// Delete expired backups, or change the retention, for one volume at a time
-    #[command(after_help = "Examples:
+    #[command(
+        after_help = "Specify a VM by its path. Its name or ID works only with --removed-vms, and then selects only removed guests. \
+With a VM and --removed-vms, the counts apply only to its removed guests, and its present guest keeps its backups and its retention. For a \
+directory or a volume, the counts apply to all guests.
+
+Examples:
   luna backup prune /mnt/backup --volume /srv/vms --keep 14 --dry-run
-  luna backup prune /mnt/backup --volume /srv/vms --removed-vms")]
+  luna backup prune /mnt/backup --volume /srv/vms --removed-vms
+  luna backup prune /mnt/backup payroll --removed-vms --keep 1 --keep-yearly 0"
+    )]
+    #[command(mut_arg("vm", |arg| arg.help("The path of a VM or of a directory of VMs, or with --removed-vms the ID or name of a guest; an absolute path also selects its volume [default: all]")))]
     Prune(PruneArgs),
     /// Keep a backup of each selected VM beyond its retention
     #[command(after_help = "Examples:

@@ -34,6 +34,8 @@ struct Row<'a> {
     #[serde(skip)]
     guest: String,
     presence: Presence,
+    #[serde(skip)]
+    new_path: Option<&'a str>,
     volume: &'a str,
     volume_label: Option<&'a str>,
     backup: &'a str,
@@ -70,12 +72,14 @@ impl<'a> Row<'a> {
     fn new(catalog: &'a Catalog, set: &'a BackupSet, verified: &Verified, backup: &'a Manifest, result: &Result<()>) -> Self {
         let files =
             backup.files.iter().map(|file| FileJson { path: &file.path, size: file.size, export: set.top_of(file).display().to_string() });
+        let presence = if set.is_of_former_guest(backup) { Presence::Forgotten } else { catalog.presence(set) };
         Self {
             set,
             vm: &set.source,
             names: &backup.names,
             guest: guest_of(backup),
-            presence: if set.is_of_former_guest(backup) { Presence::Forgotten } else { catalog.presence(set) },
+            presence,
+            new_path: if presence == Presence::Current { None } else { catalog.new_path_of(backup) },
             volume: &backup.volume,
             volume_label: catalog.label(&backup.volume),
             verified_ms: verified.since_ms(backup),
@@ -101,7 +105,11 @@ impl<'a> Row<'a> {
         let state = if self.retained_as.is_empty() { state } else { format!("{state} ({})", self.retained_as.join(", ")) };
         let holder = if self.is_being_restored { " by a restore" } else { "" };
         let state = if self.held { format!("{state} (held{holder})") } else { state };
-        let state = if matches!(self.presence, Presence::Removed | Presence::Forgotten) { format!("{state} (VM deleted)") } else { state };
+        let state = match (self.presence, self.new_path) {
+            (Presence::Current | Presence::Unscheduled, _) => state,
+            (_, Some(path)) => format!("{state} (VM moved to {})", escaped(listed_source(path))),
+            (_, None) => format!("{state} (VM deleted)"),
+        };
         let kind = if self.full { "full" } else { "incremental" };
         let taken = from_unix_ms(self.time_ms).unwrap_or_default();
         [

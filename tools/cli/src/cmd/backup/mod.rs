@@ -118,11 +118,25 @@ struct PruneOutcome {
     dry_run: bool,
     #[serde(flatten)]
     pruned: Pruned,
+    /// One for each deleted backup.
+    #[serde(skip)]
+    lines: Vec<String>,
+}
+
+/// The name of a backup, and whose it is.
+fn describe_backup(set: &BackupSet, name: &str) -> String {
+    let Some(backup) = set.backups.iter().find(|backup| backup.name == name) else { return name.to_owned() };
+    match (backup.guest_name(), set.is_of_former_guest(backup)) {
+        (Some(guest), true) => format!("{name} (earlier guest {guest})"),
+        (Some(guest), false) => format!("{name} (guest {guest})"),
+        (None, true) => format!("{name} (earlier guest)"),
+        (None, false) => name.to_owned(),
+    }
 }
 
 impl Outcome for PruneOutcome {
     fn text(&self) -> String {
-        let names: String = self.pruned.deleted.iter().map(|name| format!("\n  {}", escaped(name))).collect();
+        let names: String = self.lines.iter().map(|line| format!("\n  {}", escaped(line))).collect();
         let note = if self.dry_run { " (dry run)" } else { "" };
         format!("{} deleted, {} freed{note}{names}", self.pruned.deleted.len(), human(self.pruned.freed_bytes))
     }
@@ -138,8 +152,11 @@ fn prune(args: &PruneArgs) -> Result<()> {
     };
     let catalog = args.selection.catalog()?;
     let sets = sets(&args.selection, &catalog, Purpose::Prune)?;
-    let prune_one =
-        |set: &BackupSet| luna_backup::prune::prune(&catalog, set, &options).map(|pruned| PruneOutcome { dry_run: args.dry_run, pruned });
+    let prune_one = |set: &BackupSet| {
+        let pruned = luna_backup::prune::prune(&catalog, set, &options)?;
+        let lines = pruned.deleted.iter().map(|name| describe_backup(set, name)).collect();
+        Ok(PruneOutcome { dry_run: args.dry_run, pruned, lines })
+    };
     report(sets.iter().map(|set| (set.source.clone(), prune_one(set))), args.selection.json)
 }
 

@@ -86,6 +86,7 @@ pub(crate) fn run(args: &RestoreArgs) -> Result<()> {
         "no Luna volume is mounted on {}; mount it first. A test copy cannot be registered, because its definition names the real disks; use --as NAME",
         escaped(&into)
     );
+    destination.check_mount()?;
     destination.inform(&mut catalog);
     let guests = match destination.in_place().filter(|_| selection.vm.as_deref().is_some_and(is_plain_word)) {
         Some(store) => Host::default().known_guests(store).context("cannot tell which guest has this name; specify the VM by its path")?,

@@ -14,7 +14,9 @@ pub(super) fn print(store: &JobStore, report: &Report, lists_vms: bool) {
     for policy in &report.policies {
         println!("policy   {} {}", paste::path(&store.absolute(&policy.directory)), escaped(options(policy).join(" ")));
     }
-    if report.policies.is_empty() {
+    if report.policies.is_empty() && report.is_excluded {
+        println!("policy   none, because this path is excluded; --remove ends an exclusion");
+    } else if report.policies.is_empty() {
         println!("policy   none applies here; set one with --snapshots, --backup or --replicate");
     } else if report.hosts.is_empty() && luna_client::system::is_active("luna-protect.service") {
         println!("service  running on this host; it takes up a new policy within a minute");

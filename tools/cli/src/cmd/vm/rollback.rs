@@ -49,7 +49,7 @@ struct RollbackJson<'a> {
 pub fn run(args: &RollbackArgs) -> Result<()> {
     warn_if_in_future(args.at.as_deref());
     let volume = Volume::open(&args.dir)?;
-    let source = volume.select(&args.vm)?;
+    let source = volume.select(&args.vm).or_else(|error| args.at.as_ref().and_then(|at| volume.kept_as(&args.vm, at)).ok_or(error))?;
     let shown = escaped(&args.vm);
     let site = volume.site(Kind::Rollback, args.overrides.with_force(false))?;
     let result = roll_back(&site, &volume.inventory, &source, args.at.as_deref(), args.dry_run);
@@ -60,7 +60,7 @@ pub fn run(args: &RollbackArgs) -> Result<()> {
         let verb = if args.dry_run { "would roll" } else { "rolled" };
         println!("{shown}: {verb} back to the snapshot {}", escaped(&result.snapshot));
         result.files.iter().for_each(|file| println!("  {}", file.line(args.dry_run)));
-        result.outcome.lines(args.dry_run).iter().for_each(|line| println!("  {line}"));
+        result.lines(args.dry_run).iter().for_each(|line| println!("  {line}"));
     }
     if let Some(defect) = result.outcome.defects.first() {
         bail!("{shown} cannot start: {defect}");

@@ -9,7 +9,7 @@ use luna_client::paste;
 use luna_client::vms::selection::{Candidate, Reach, VmSelector};
 use luna_client::vms::{Description, Inventory};
 use luna_guests::Host;
-use luna_guests::recovery::Site;
+use luna_guests::recovery::{Site, has_undo_snapshot};
 use luna_lun::Reminder;
 use luna_recovery::{Kind, Overrides, Request};
 use std::collections::BTreeSet;
@@ -60,6 +60,17 @@ impl Volume {
         let vm = &candidates[*selected.indexes.first().with_context(unknown)?];
         selector.point_out_guest(word, vm, &self.guests);
         Ok(self.store.root.join(&vm.source))
+    }
+
+    /// The source of the guest called `word`, if it is the only one that a recovery has kept as this snapshot. That recovery may have
+    /// left images behind in a directory with the same name, which makes the word alone ambiguous.
+    pub(super) fn kept_as(&self, word: &Path, snapshot: &str) -> Option<PathBuf> {
+        let has_name = |guest: &Description| guest.names.iter().any(|name| Path::new(name) == word);
+        let could_be_meant = |guest: &&Description| has_name(guest) || guest.source.ends_with(word);
+        let mut kept = self.guests.iter().filter(could_be_meant).filter(|guest| has_undo_snapshot(&self.store, guest, snapshot));
+        let guest = kept.next()?;
+        let is_unique = has_name(guest) && kept.all(|other| other.source == guest.source);
+        self.sources.get(&self.store.root.join(&guest.source)).filter(|_| is_unique).cloned()
     }
 
     pub(super) fn site(&self, kind: Kind, overrides: Overrides) -> Result<Rc<Site>> {

@@ -14,6 +14,7 @@ use luna_client::images::vm::{Role, Usage};
 use luna_client::jobs::JobStore;
 use luna_client::local_time::{DayBound, from_unix_ms, is_in_future, is_latest, now_ms, parse_local};
 use luna_client::progress;
+use luna_client::vms::GuestNumber;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
@@ -76,6 +77,11 @@ fn earlier_holder(catalog: &Catalog, set: &BackupSet, at: &str) -> Option<Backup
     catalog.earlier_history(set).into_iter().find(|earlier| earlier.backups.iter().rfind(is_found).is_some_and(is_better))
 }
 
+/// The last name of a guest, after a space. It is empty for a VM without a definition.
+fn name_in_parentheses(set: &BackupSet, owner: Option<GuestNumber>) -> String {
+    set.backups_of(owner).filter_map(Manifest::guest_name).next_back().map(|name| format!(" ({name})")).unwrap_or_default()
+}
+
 impl Choice {
     /// Like [`choose`], but it also looks at the earlier history of the VM.
     pub fn find(catalog: &Catalog, set: &BackupSet, at: Option<&str>) -> Result<Self> {
@@ -87,9 +93,15 @@ impl Choice {
         let is_comparable =
             holder.directory == set.directory || backup.sighting.is_defined() && set.backups.iter().any(|own| own.sighting.is_defined());
         if is_comparable && set.is_of_former_guest(&backup) {
-            let guest = holder.backups_of(backup.owner).filter_map(Manifest::guest_name).next_back();
-            let guest = guest.map(|name| format!(" ({name})")).unwrap_or_default();
-            progress::warn(format!("the backup {} is of an earlier guest{guest} than the last one at {}", backup.name, set.source));
+            let first_ms = set.backups_of(set.owner()).next().map(|first| first.time_ms);
+            progress::warn(format!(
+                "the backup {} is of an earlier guest{}; another guest{} has had the path {} since its first backup at {}",
+                backup.name,
+                name_in_parentheses(&holder, backup.owner),
+                name_in_parentheses(set, set.owner()),
+                set.source,
+                first_ms.and_then(from_unix_ms).unwrap_or_default()
+            ));
         }
         Ok(Self { set: holder, backup })
     }

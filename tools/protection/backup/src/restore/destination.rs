@@ -6,9 +6,11 @@ use crate::settings::QuotaLimits;
 use crate::share_files::sync_directory;
 use anyhow::{Context, Result, bail, ensure};
 use luna_client::escape::escaped;
+use luna_client::file_flags::require_unprotected;
 use luna_client::jobs::{JobStore, STORE_DIRECTORY};
 use luna_client::snapshots::attribute::volume_of;
 use luna_client::snapshots::names::dir_of;
+use luna_client::{fstab, mounts, progress};
 use rustix::fs::{Mode, OFlags};
 use std::fs::{self, DirBuilder, File};
 use std::os::unix::fs::DirBuilderExt;
@@ -46,6 +48,23 @@ impl Destination {
         let real = existing.canonicalize().with_context(|| format!("cannot read {}", escaped(existing)))?;
         let volume = JobStore::holding(&real).and_then(|(store, _)| Ok(HostVolume { uuid: volume_of(&real)?, store })).ok();
         Ok(Self { path: real.join(absolute.strip_prefix(existing)?).components().collect(), volume })
+    }
+
+    /// Notices that it lies on the bare mount point of a volume. `luna setup` makes that immutable, and without the flag, a restore to the
+    /// local disk may be intended.
+    pub fn check_mount(&self) -> Result<()> {
+        if self.volume.is_some() {
+            return Ok(());
+        }
+        for entry in fstab::read().unwrap_or_default() {
+            let mount_point = entry.dir.canonicalize().unwrap_or(entry.dir);
+            if self.path.starts_with(&mount_point) && mounts::at(&mount_point)?.is_none() {
+                let problem = format!("the volume that /etc/fstab has for {} is not mounted", escaped(&mount_point));
+                ensure!(require_unprotected(nearest_existing(&self.path)).is_ok(), "{problem}; mount it first");
+                progress::warn(format!("{problem}, so the files go to this host's own storage"));
+            }
+        }
+        Ok(())
     }
 
     /// Adds to a catalog what the destination's volume knows about its own past.

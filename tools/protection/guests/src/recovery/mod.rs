@@ -28,7 +28,7 @@ pub use copy::{CopiedFile, VmCopy};
 pub use new_vm::NewVm;
 pub use outcome::{Outcome, Registration, RestoredFile};
 pub use planning::Recovery;
-pub use rollback::{RolledBack, roll_back};
+pub use rollback::{RolledBack, has_undo_snapshot, roll_back};
 pub use site::Site;
 pub use stamps::Stamps;
 pub use stored::{read_head, record_snapshot, register, register_restored};

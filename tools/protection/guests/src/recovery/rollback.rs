@@ -25,10 +25,10 @@ use luna_client::snapshots::new_file::{NewFile, NewKind, make_durable};
 use luna_client::snapshots::rollback::{self, keep_content};
 use luna_client::snapshots::source::Source;
 use luna_client::snapshots::users::require_unused;
-use luna_client::vms::Inventory;
 use luna_client::vms::description::Layer;
+use luna_client::vms::{Description, Inventory};
 use luna_client::{paste, progress};
-use luna_recovery::{Action, Presence, Role};
+use luna_recovery::{Action, Presence, Role, Standing};
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -45,6 +45,17 @@ pub struct RolledBack {
     /// What follows them.
     #[serde(flatten)]
     pub outcome: Outcome,
+    /// The snapshot has no definition.
+    #[serde(skip)]
+    has_only_disks: bool,
+}
+
+impl RolledBack {
+    /// What the text output says after the files.
+    pub fn lines(&self, is_dry_run: bool) -> Vec<String> {
+        let is_definition_kept = self.has_only_disks && self.outcome.guests.iter().all(|guest| guest.state == Standing::Unchanged);
+        if is_definition_kept { self.outcome.steps.clone() } else { self.outcome.lines(is_dry_run) }
+    }
 }
 
 /// The snapshots with one name.
@@ -56,11 +67,24 @@ struct VmSnapshot {
     instant: Option<Instant>,
 }
 
+fn instants_of(store: &JobStore, guest: &Description) -> Result<Vec<Instant>> {
+    let mut recorded = instants::read(&Directory::of(store, guest))?;
+    for instant in &mut recorded {
+        instant.follow_moves(&store.root, guest);
+    }
+    Ok(recorded)
+}
+
+/// Whether a recovery has kept a guest as the snapshot with this name.
+pub fn has_undo_snapshot(store: &JobStore, guest: &Description, name: &str) -> bool {
+    instants::read(&Directory::of(store, guest)).is_ok_and(|all| all.iter().any(|instant| instant.is_undo && instant.name == name))
+}
+
 /// The recorded instants, and the other names that all present disks have. The oldest comes first.
 fn snapshots_of(root: &Path, recorded: Vec<Instant>, disks: &[PathBuf]) -> Result<Vec<VmSnapshot>> {
     let mut found = Vec::new();
     for instant in recorded.into_iter().filter(|instant| instant.lost_snapshots(root).len() < instant.snapshots.len()) {
-        let images = instant.snapshots.keys().map(|image| root.join(image)).collect();
+        let images = instant.snapshots.keys().map(|image| instant.moves.locate(root, image)).collect();
         found.push(VmSnapshot {
             name: instant.name.clone(),
             time_ms: (!instant.is_undo).then_some(instant.time_ms),
@@ -113,8 +137,9 @@ pub fn roll_back(site: &Rc<Site>, inventory: &Inventory, source: &Path, at: Opti
     let store = site.store().context("only root can roll back a VM")?;
     let lock_name = format!("rollback-{}", short_hash(&[&store.relative(source)]));
     let _lock = (!is_dry_run).then(|| store.try_lock(&lock_name)?.context("another command is rolling it back")).transpose()?;
-    let directory = inventory.catalog.descriptions().get(source).map(|guest| Directory::of(&store, guest));
-    let recorded = directory.as_ref().map(instants::read).transpose()?.unwrap_or_default();
+    let guest = inventory.catalog.descriptions().get(source);
+    let directory = guest.map(|guest| Directory::of(&store, guest));
+    let recorded = guest.map(|guest| instants_of(&store, guest)).transpose()?.unwrap_or_default();
     let snapshots = snapshots_of(&store.root, recorded, &inventory.disks(source)?)?;
     let rollback = Rollback { site, store, inventory, source, directory };
     let mut marks: Vec<PathBuf> = snapshots.iter().flat_map(|snapshot| &snapshot.images).map(|image| rollback.mark_beside(image)).collect();
@@ -140,8 +165,9 @@ pub fn roll_back(site: &Rc<Site>, inventory: &Inventory, source: &Path, at: Opti
         require_unprotected(&file.path)?;
         require_unused(&file.path)?;
     }
+    let has_only_disks = snapshot.instant.is_none();
     if is_dry_run {
-        return Ok(RolledBack { snapshot: snapshot.name.clone(), files, outcome: recovery.preview() });
+        return Ok(RolledBack { snapshot: snapshot.name.clone(), files, outcome: recovery.preview(), has_only_disks });
     }
     recovery.require_unchanged(&stamps)?;
     let occasion = format!("rollback-{}", time_as_name(std::time::SystemTime::now().try_into()?));
@@ -156,7 +182,7 @@ pub fn roll_back(site: &Rc<Site>, inventory: &Inventory, source: &Path, at: Opti
         std::fs::remove_file(mark)?;
         make_durable(mark)?;
     }
-    Ok(RolledBack { snapshot: snapshot.name.clone(), files, outcome })
+    Ok(RolledBack { snapshot: snapshot.name.clone(), files, outcome, has_only_disks })
 }
 
 fn write(file: &RestoredFile, name: &str) -> Result<()> {
@@ -196,7 +222,7 @@ impl Rollback<'_> {
         if let Some(lost) = instant.lost_snapshots(&self.store.root).first() {
             bail!("{} has been deleted or replaced; choose another snapshot with --at", escaped(lost));
         }
-        for (path, time) in instant.backing_files.iter().map(|(path, time)| (self.store.root.join(path), time)) {
+        for (path, time) in instant.backing_files.iter().map(|(path, time)| (instant.moves.locate(&self.store.root, path), time)) {
             ensure!(path.exists(), "its backing file {} no longer exists; restore that first", escaped(&path));
             ensure!(
                 modified(&path) == Some(*time) || self.site.request.overrides.ignores_overlays,
@@ -220,7 +246,14 @@ impl Rollback<'_> {
         };
         copy.owner.volume = volume_of(root)?;
         copy.owner.sighting.images = images;
-        for image in &snapshot.images {
+        let origins: Vec<&Path> = match &snapshot.instant {
+            Some(instant) => {
+                copy.moves = instant.moves.clone();
+                instant.snapshots.keys().map(PathBuf::as_path).collect()
+            }
+            None => snapshot.images.iter().map(|image| image.strip_prefix(root)).collect::<Result<_, _>>()?,
+        };
+        for (image, origin) in snapshot.images.iter().zip(origins) {
             let path = snapshot_path(image, &snapshot.name);
             let presence = match image.symlink_metadata() {
                 Err(_) => Presence::Absent,
@@ -228,14 +261,15 @@ impl Rollback<'_> {
                 Ok(_) if is_unchanged(&File::open(&path)?, image)? => Presence::Same,
                 Ok(_) => Presence::Different,
             };
-            copy.add(root, image.strip_prefix(root)?, Role::Own, presence, Content::File(path));
+            copy.add(root, origin, Role::Own, presence, Content::File(path));
         }
         let catalog = &self.inventory.catalog;
         let (Some(directory), Some(present)) = (&self.directory, catalog.descriptions().get(self.source)) else { return Ok(copy) };
         let guest = if let Some(instant) = &snapshot.instant {
             let read = |(suffix, name): (&String, &String)| Ok((suffix.clone(), directory.read_version(suffix, name)?));
-            copy.add_guest(root, &instant.description, instant.versions.iter().map(read).collect::<Result<_>>()?, catalog)?;
-            instant.description.clone()
+            let guest = Description { source: present.source.clone(), ..instant.description.clone() };
+            copy.add_guest(root, &guest, instant.versions.iter().map(read).collect::<Result<_>>()?, catalog)?;
+            guest
         } else {
             progress::warn(format!(
                 "the snapshot {} has only the disks, so the definition and the firmware state stay as they are",
@@ -258,8 +292,8 @@ impl Rollback<'_> {
             copy.add_guest(root, &guest, state, catalog)?;
             guest
         };
-        for disk in guest.disks.iter().filter(|disk| disk.layers.first().is_none_or(|top| !snapshot.images.contains(&root.join(&top.path))))
-        {
+        let is_in_snapshot = |layer: &Layer| snapshot.images.contains(&copy.moves.locate(root, &layer.path));
+        for disk in guest.disks.iter().filter(|disk| !disk.layers.first().is_some_and(is_in_snapshot)) {
             progress::warn(format!("the disk {} ({}) is not in the snapshot, and stays as it is", disk.label, disk.name));
         }
         Ok(copy)

@@ -172,6 +172,7 @@ impl Site {
             let Some(id) = GuestId::of_file(&description.definition) else { continue };
             let mut facts = planner::Guest {
                 identity: identity(&id, description.uuid.as_deref()),
+                title: title_of(&id, &description.names),
                 owner: description.owner,
                 ..planner::Guest::default()
             };
@@ -196,6 +197,7 @@ impl Site {
         let is_rolled_back = self.request.kind == Kind::ImageRollback && lock == Some("rollback");
         planner::Guest {
             identity: guest.identity(),
+            title: title_of(&guest.id, &guest.names()),
             is_here: true,
             lock: lock.filter(|task| *task != "suspended").map(String::from),
             running_on: guest.is_running.then(|| own_host.to_owned()),
@@ -279,6 +281,10 @@ impl Site {
         let foreign = all.get(base).into_iter().flatten().filter(|path| !self.all_files.contains(*path));
         foreign.map(|path| Overlay { path: path.clone(), is_outdated: modified(path) < modified(base) }).collect()
     }
+}
+
+fn title_of(id: &GuestId, names: &[String]) -> Option<String> {
+    if matches!(id, GuestId::Proxmox(_)) { names.iter().skip(1).next_back().cloned() } else { None }
 }
 
 /// `own_host` knows better than its last report, unless the domain is transient.

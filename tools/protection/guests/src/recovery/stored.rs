@@ -10,7 +10,7 @@ use crate::host::modified;
 use crate::owners::Owner;
 use crate::store::directory::{DEFINITION_SUFFIX, Directory, lock};
 use crate::store::hosts::Members;
-use crate::store::instants::Instant;
+use crate::store::instants::{Instant, Moves};
 use crate::store::versions::{History, Origin};
 use anyhow::{Context, Result};
 use luna_client::escape::escaped;
@@ -45,13 +45,15 @@ pub(super) struct StoredCopy {
     pub(super) time: Option<SystemTime>,
     pub(super) taken_ms: Option<i64>,
     pub(super) owner: Owner,
+    /// The files that are no longer where they were when the copy was made.
+    pub(super) moves: Moves,
     contents: Vec<Content>,
 }
 
 impl StoredCopy {
     pub(super) fn add(&mut self, root: &Path, origin: &Path, role: Role, presence: Presence, content: Content) {
         if self.files.iter().all(|file| file.origin != origin) {
-            self.files.push(CopiedFile { origin: origin.to_owned(), path: root.join(origin), role, presence });
+            self.files.push(CopiedFile { origin: origin.to_owned(), path: self.moves.locate(root, origin), role, presence });
             self.contents.push(content);
         }
     }
@@ -59,8 +61,11 @@ impl StoredCopy {
     /// Adds the state of a guest, and those of its files that stay as they are.
     pub(super) fn add_guest(&mut self, root: &Path, guest: &Description, mut state: State, catalog: &Catalog) -> Result<()> {
         let source = root.join(&guest.source);
-        for origin in guest.layers().map(|layer| &layer.path).chain(&guest.firmware).filter(|origin| root.join(origin).is_file()) {
-            let path = root.join(origin);
+        for origin in guest.layers().map(|layer| &layer.path).chain(&guest.firmware) {
+            let path = self.moves.locate(root, origin);
+            if !path.is_file() {
+                continue;
+            }
             let role = if catalog.owner_of(&path) == Some(&source) { Role::Own } else { Role::Borrowed };
             self.add(root, origin, role, Presence::Uncopied, Content::File(path));
         }

@@ -1,6 +1,6 @@
 //! Ties versions of a guest's definition and firmware state to the snapshots of its disks.
 //!
-//! Invariant: an instant lasts as long as any of its snapshots, and keeps its versions from expiring.
+//! Invariant: an instant lasts as long as any of its snapshots, and keeps its versions from expiring. It follows them when they are moved.
 
 use super::directory::Directory;
 use anyhow::Result;
@@ -39,6 +39,24 @@ pub(crate) struct Instant {
     pub(crate) images: BTreeSet<FileId>,
     /// When each backing file without a snapshot had last been written.
     pub(crate) backing_files: BTreeMap<PathBuf, SystemTime>,
+    /// Where its files are now, as far as [`Self::follow_moves`] has found them elsewhere.
+    #[serde(skip)]
+    pub(crate) moves: Moves,
+}
+
+/// The present paths of files that have been moved, by their earlier ones. Both are relative to the root of the volume.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Moves(BTreeMap<PathBuf, PathBuf>);
+
+impl Moves {
+    /// The absolute path of the file that was at `origin`.
+    pub(crate) fn locate(&self, root: &Path, origin: &Path) -> PathBuf {
+        root.join(self.0.get(origin).map_or(origin, PathBuf::as_path))
+    }
+}
+
+fn files_of(guest: &Description) -> impl Iterator<Item = &PathBuf> {
+    guest.layers().map(|layer| &layer.path).chain(&guest.firmware)
 }
 
 impl Instant {
@@ -60,17 +78,39 @@ impl Instant {
             snapshots,
             images: images.iter().filter_map(|image| FileId::of(image).ok()).collect(),
             backing_files,
+            moves: Moves::default(),
         })
+    }
+
+    /// Looks for the snapshots that have left their paths beside the files that the guest has at `present`.
+    pub(crate) fn follow_moves(&mut self, root: &Path, present: &Description) {
+        let mut moves = BTreeMap::new();
+        for (image, id) in &self.snapshots {
+            let has_snapshot = |path: &PathBuf| FileId::of(&snapshot_path(&root.join(path), &self.name)).is_ok_and(|found| found == *id);
+            if !has_snapshot(image) {
+                let file_name = image.file_name().unwrap_or_default();
+                let mut candidates = files_of(present).flat_map(|path| [path.clone(), path.with_file_name(file_name)]);
+                moves.extend(candidates.find(has_snapshot).map(|path| (image.clone(), path)));
+            }
+        }
+        // Backing files and firmware have no snapshots to recognize them by, but move with the directory of an image.
+        let is_abandoned = |file: &&PathBuf| !self.snapshots.contains_key(*file) && files_of(present).all(|own| own != *file);
+        for file in files_of(&self.description).filter(is_abandoned) {
+            let moved_like = |(old, new): (&PathBuf, &PathBuf)| Some(new.parent()?.join(file.strip_prefix(old.parent()?).ok()?));
+            let found = moves.iter().filter_map(moved_like).find(|path| root.join(path).exists());
+            moves.extend(found.map(|path| (file.clone(), path)));
+        }
+        self.moves = Moves(moves);
     }
 
     /// The snapshots that have been deleted or replaced.
     pub(crate) fn lost_snapshots(&self, root: &Path) -> Vec<PathBuf> {
-        let paths = self.snapshots.iter().map(|(image, id)| (snapshot_path(&root.join(image), &self.name), id));
+        let paths = self.snapshots.iter().map(|(image, id)| (snapshot_path(&self.moves.locate(root, image), &self.name), id));
         paths.filter(|(path, id)| FileId::of(path).ok().as_ref() != Some(id)).map(|(path, _)| path).collect()
     }
 
     fn has_expired(&self, root: &Path) -> bool {
-        self.snapshots.keys().all(|image| matches!(snapshot_path(&root.join(image), &self.name).try_exists(), Ok(false)))
+        self.snapshots.keys().all(|image| matches!(snapshot_path(&self.moves.locate(root, image), &self.name).try_exists(), Ok(false)))
     }
 }
 
@@ -87,6 +127,9 @@ pub(crate) fn versions_of(instants: &[Instant]) -> BTreeSet<String> {
 pub(crate) fn add(directory: &Directory, root: &Path, new: Instant) -> Result<BTreeSet<String>> {
     let mut instants = read(directory)?;
     let needed_before = versions_of(&instants);
+    for old in instants.iter_mut().filter(|old| old.has_expired(root)) {
+        old.follow_moves(root, &new.description);
+    }
     instants.retain(|old| old.name != new.name && !old.has_expired(root));
     instants.push(new);
     directory.write_list(FILE, &instants)?;

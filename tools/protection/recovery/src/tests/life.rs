@@ -168,13 +168,13 @@ impl Life<'_> {
                 Cause::OtherDisks { .. } => request.registers = true,
                 Cause::SavedMemory { guest, .. } => vms.filter(|vm| vm.name == guest.name).for_each(|vm| vm.has_saved_memory = false),
                 // Nobody can give a guest of Proxmox VE another ID.
-                Cause::NameTaken { name } if self.site.platform == Platform::Proxmox => {
+                Cause::NameTaken { holder: Identity { name, .. }, .. } if self.site.platform == Platform::Proxmox => {
                     require(vms.filter(|vm| vm.name == name).all(|vm| vm.uuid != uuid), Violation::NotRecovered)?;
                     self.seen.insert("ReusedId".into());
                     backup = self.site.for_new_vm(&backup);
                     request = Request { kind: Kind::NewVm, registers: true, ..Request::default() };
                 }
-                Cause::NameTaken { name } => {
+                Cause::NameTaken { holder: Identity { name, .. }, .. } => {
                     vms.filter(|vm| vm.name == name && vm.uuid != uuid).for_each(|vm| vm.name = format!("old-{}", self.rng.u64(..)))
                 }
                 Cause::WrongHost { .. } => {

@@ -96,7 +96,7 @@ fn disks_that_other_guests_use() {
         (&[SECOND_WRITER], "DiskTaken"),
         (&[SECOND_WRITER, |facts| facts.request.overrides.keeps_shared = true], KEPT),
         (&[SECOND_WRITER, |facts| facts.request.overrides.overwrites_shared = true], NAMED),
-        (&[SECOND_WRITER, |facts| facts.guests[1].is_here = false], NAMED),
+        (&[SECOND_WRITER, |facts| facts.guests[1].is_here = false], "Replace Replace InstallFirmware DiskOfUndefined"),
         (&[SECOND_WRITER, UNCHANGED, EDITED, |facts| facts.guests[0].disks.truncate(1)], "DiskTaken"),
         (&[SECOND_WRITER, SHAREABLE], KEPT),
         (&[SECOND_WRITER, SHAREABLE, WITH_DB], PLAIN),
