@@ -1,6 +1,7 @@
 //! Everything that a repository holds: the sets of all volumes, and how those volumes are related.
 
 use super::inventory::{Inventory, Predecessor, Presence};
+use super::manifest::Manifest;
 use super::owners::Names;
 use super::repository::Repository;
 use super::set::{BackupSet, Placement};
@@ -162,6 +163,20 @@ impl Catalog {
         let mut others = sets.iter().filter(|other| other.source != set.source).filter_map(|other| other.backups.last());
         others
             .any(|later| later.owner == last.owner && later.time_ms > last.time_ms && self.lineage(&later.volume).contains(&&*last.volume))
+    }
+
+    /// The path of the VM that the guest of a backup is now, if that guest still exists and has moved.
+    pub fn new_path_of(&self, backup: &Manifest) -> Option<&str> {
+        let continues = |set: &&BackupSet| {
+            let Some(newest) = set.backups.last() else { return false };
+            let exists = matches!(self.presence(set), Presence::Current | Presence::Unscheduled);
+            exists && newest.owner == backup.owner && self.lineage(&newest.volume).contains(&backup.volume.as_str())
+        };
+        // The number of a VM without a definition holds only within its set.
+        if !backup.sighting.is_defined() {
+            return None;
+        }
+        self.sets.iter().filter(|set| set.source != backup.source).find(continues).map(|set| set.source.as_str())
     }
 
     /// What helps an administrator to recognize a volume. It is not escaped.

@@ -2,8 +2,6 @@
 //!
 //! Invariant: the backups of earlier releases get their owners when they are read, and those are stored before any backup is deleted.
 
-use super::catalog::Catalog;
-use super::inventory::Presence;
 use super::manifest::{GuestFacts, Manifest};
 use super::set::BackupSet;
 use anyhow::Result;
@@ -34,22 +32,6 @@ impl GuestFacts {
             names: name.into_iter().cloned().collect(),
             first_copy,
         }
-    }
-}
-
-impl Catalog {
-    /// The path of the VM that the guest of a backup is now, if that guest still exists and has moved.
-    pub fn new_path_of(&self, backup: &Manifest) -> Option<&str> {
-        let continues = |set: &&BackupSet| {
-            let Some(newest) = set.backups.last() else { return false };
-            let exists = matches!(self.presence(set), Presence::Current | Presence::Unscheduled);
-            exists && newest.owner == backup.owner && self.lineage(&newest.volume).contains(&backup.volume.as_str())
-        };
-        // The number of a VM without a definition holds only within its set.
-        if !backup.sighting.is_defined() {
-            return None;
-        }
-        self.sets.iter().filter(|set| set.source != backup.source).find(continues).map(|set| set.source.as_str())
     }
 }
 
