@@ -34,7 +34,9 @@ snapshot() { virsh -q snapshot-list $vm --name | sort | awk -v pick=$pick 'NF { 
 await_job() { until virsh domjobinfo $vm | grep 'Job type: *None'; do sleep 0.1; done; }
 "#;
 
-/// Writes a marker to each disk of a running VM, and prints its state. libvirt puts the time into the names of some overlays.
+/// Writes a marker to each disk of a running VM, notes its images, and prints its state.
+///
+/// libvirt puts the time into the names of some overlays, so that is masked.
 const OBSERVE: &str = r#"
 state=$(virsh -q domstate $vm)
 if [ "$state" = running ]; then
@@ -45,6 +47,7 @@ if [ "$state" = running ]; then
         qemu-io -r -U -c "read -q $marker" $image >&2
     done
 fi
+[ "$state" = 'shut off' ] || virsh -q domblklist $vm | awk '{ print $2 }' >$dir/last-run
 {
     echo "$state"
     virsh -q dominfo $vm | grep -E '^(Persistent|Autostart|Managed save)'
@@ -185,7 +188,7 @@ struct DeliberateRefusal {
     what: &'static str,
     /// The command contains one of these.
     commands: &'static [&'static str],
-    /// Succeeds if the refusal is justified. `$refusal` is the message, and `$since_run` has the commands since the VM last ran.
+    /// Succeeds if the refusal is justified. `$refusal` is the message, and `$since_run` has the successful commands since the last run.
     evidence: &'static str,
 }
 
@@ -201,6 +204,13 @@ const DELIBERATE_REFUSALS: &[DeliberateRefusal] = &[
         commands: &[RESTORE],
         evidence: r#"saved=$(virsh save-image-dumpxml $dir/saved | sed -n "s/^      <source file='\([^']*\).*/\1/p")
                      for file in $(grep -vxF -e "$(image sda)" -e "$(image sdb)" <<<$saved); do [[ $refusal != *$file* ]] || exit 0; done
+                     false"#,
+    },
+    DeliberateRefusal {
+        what: "a definition that did not follow the running VM to another image, as after a restore of older memory",
+        commands: &[START, RESTORE, "virsh create", "snapshot-delete"],
+        evidence: r#"[[ $since_run != *snapshot-revert* ]] || exit 1
+                     for file in $(image sda) $(image sdb); do grep -qxF $file $dir/last-run || [[ $refusal != *$file* ]] || exit 0; done
                      false"#,
     },
     DeliberateRefusal {
@@ -314,7 +324,11 @@ fn compare(site: &Site, seed: u64) -> Result {
         luna.await_agreement(&state)?;
         let on_luna = luna.observe(step)?;
         ensure!(on_luna == state, "the VMs differ:\nlocal: {state}\nLuna: {on_luna}");
-        since_run = if is_off(&state) { since_run + &script } else { String::new() };
+        if !is_off(&state) {
+            since_run.clear();
+        } else if actual.code == 0 {
+            since_run += &script;
+        }
     }
     for twin in [&local, &luna] {
         let remove = "virsh destroy $vm || true; virsh undefine $vm --managed-save --snapshots-metadata --checkpoints-metadata; rm -r $dir";
