@@ -1,6 +1,6 @@
 //! Brings a record into line with what libvirt has on one host. The hook and the service both do that, and repeating it changes nothing.
 
-use crate::record::{Actor, Cause, Doubt, Failures, Profile, Record, Role};
+use crate::record::{Actor, Cause, Doubt, Failures, Obstacle, Profile, Record, Role};
 use crate::rules::Rule;
 use serde::{Deserialize, Serialize};
 
@@ -90,7 +90,9 @@ impl Record {
         }
         // A host with a claim may have installed the stored state already.
         let is_claimed = self.live_hosts(&actor.members).any(|other| other != host && self.is_starting_on(other));
-        let may_save = self.is_covered() && !is_claimed && local.run != Run::Ended(Ending::FailedStart);
+        // `--hosts` can cover such a VM after its home has failed.
+        let may_get_cover = self.obstacle() == Some(&Obstacle::HostDevice) && !self.is_left_alone();
+        let may_save = (self.is_covered() || may_get_cover) && !is_claimed && local.run != Run::Ended(Ending::FailedStart);
         let is_current = self.is_current_on(host) || !Rule::OnlyHomeSaves.applies();
         let has_arrived = has_run && self.home == host && local.run != Run::Absent;
         match local.run {

@@ -1,7 +1,7 @@
 //! Lists a host in the record before a QEMU starts there, whether the service, a user or a migration has asked for it.
 
 use crate::check::{Facts, Firmware, Refusal, Starter, check};
-use crate::record::{Actor, Record, Role};
+use crate::record::{Actor, Move, Record, Role};
 use crate::rules::Rule;
 
 /// The result of [`Record::claim`].
@@ -38,7 +38,7 @@ impl Record {
     pub fn admit_installed(&mut self, actor: &Actor) -> bool {
         let has_claim = self.role(&actor.host) == Some(&Role::Claimed);
         if has_claim {
-            self.plan_move(self.origins().to_vec(), &actor.host);
+            self.plan_move(&actor.host, Move::Other);
             self.begin_start(actor);
         }
         has_claim

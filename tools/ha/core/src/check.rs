@@ -133,12 +133,11 @@ fn refuse_if(rule: Rule, refusal: Option<Refusal>) -> Result<(), Refusal> {
 pub fn check(record: Option<&Record>, host: &str, starter: Starter, facts: &Facts) -> Result<Firmware, Refusal> {
     let covered = record.filter(|record| record.is_covered() && !record.home.is_empty());
     let is_elsewhere = covered.is_some_and(|record| !record.is_current_on(host));
-    if let Some(record) = covered {
-        match starter {
-            Starter::User => check_against_record(record, host, facts)?,
-            Starter::Autostart => check_against_record(record, host, facts).and_then(|()| check_doubt(record, facts))?,
-            Starter::Service => {}
-        }
+    if let Some(record) = covered.filter(|_| starter != Starter::Service) {
+        check_against_record(record, host, facts)?;
+    }
+    if let Some(record) = record.filter(|record| starter == Starter::Autostart && !record.is_left_alone() && !record.home.is_empty()) {
+        check_doubt(record, facts)?;
     }
     if let Site::Standby(set) = &facts.site {
         refuse_if(Rule::RefuseStandby, Some(Refusal::Standby(set.clone())))?;

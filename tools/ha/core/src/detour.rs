@@ -3,18 +3,18 @@
 //! Invariant: any move that HA has not planned ends the detour.
 
 use crate::placement::{Cluster, Placement};
-use crate::record::{Detour, Record};
+use crate::record::{Move, Record};
 
 impl Record {
     /// The drained hosts that it has not returned to.
     pub fn origins(&self) -> &[String] {
-        self.detour.as_ref().filter(|detour| detour.host == self.home).map_or(&[], |detour| &detour.origins)
+        &self.detour.origins
     }
 
-    /// Call it before HA moves the VM. A host that it returns to ends the part of the detour that began there.
-    pub fn plan_move(&mut self, mut origins: Vec<String>, destination: &str) {
-        origins.truncate(origins.iter().position(|origin| origin == destination).unwrap_or(origins.len()));
-        self.detour = (!origins.is_empty()).then(|| Detour { host: destination.to_owned(), origins });
+    /// Call it before HA moves the VM. It changes nothing else until the VM has arrived, so the move may fail or be interrupted.
+    pub fn plan_move(&mut self, destination: &str, reason: Move) {
+        let matters = reason == Move::Drain || !self.origins().is_empty();
+        self.detour.next = (matters && self.home != destination).then(|| (destination.to_owned(), reason));
     }
 }
 

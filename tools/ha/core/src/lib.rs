@@ -28,6 +28,6 @@ pub use check::{Change, Facts, Firmware, Refusal, Site, Starter, check};
 pub use images::{Chain, Images};
 pub use isolation::{Contact, Treatment, treatment};
 pub use placement::{Capacity, Cluster, Condition, Hindrance, Placement};
-pub use record::{Actor, Cause, Doubt, Membership, Obstacle, Outage, Priority, Profile, Record, Settings};
+pub use record::{Actor, Cause, Doubt, Membership, Move, Obstacle, Outage, Priority, Profile, Record, Settings};
 pub use rules::Rule;
 pub use scheduler::{Limits, Peer, QUICK_RESTART_MS, RENEWAL_MS, Scheduler};

@@ -124,12 +124,39 @@ pub(crate) struct Instance {
 }
 
 /// Where drains have taken a VM from.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
 pub(crate) struct Detour {
-    /// Where HA has sent the VM. The detour counts only while that is its home.
-    pub(crate) host: String,
     /// The drained hosts, the first one first.
     pub(crate) origins: Vec<String>,
+    /// The host to which HA is about to move it, and why.
+    pub(crate) next: Option<(String, Move)>,
+}
+
+/// Why HA moves a VM.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Move {
+    /// Its host is being drained.
+    Drain,
+    /// It is restarted, or returns after a drain.
+    Other,
+}
+
+impl Detour {
+    fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
+
+    /// A move that HA has not planned ends the detour, and a return to a drained host ends the part that began there.
+    fn note_move(&mut self, source: &str, destination: &str) {
+        match self.next.take().filter(|(planned, _)| planned == destination) {
+            Some((_, Move::Drain)) => self.origins.push(source.to_owned()),
+            Some((_, Move::Other)) => {}
+            None => self.origins.clear(),
+        }
+        self.origins.truncate(self.origins.iter().position(|origin| origin == destination).unwrap_or(self.origins.len()));
+    }
 }
 
 /// Why the record of a VM may no longer say what its user wants.
@@ -203,8 +230,8 @@ pub struct Record {
     /// The service of its home has seen the definition disappear.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_undefined: bool,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) detour: Option<Detour>,
+    #[serde(skip_serializing_if = "Detour::is_empty")]
+    pub(crate) detour: Detour,
     /// By host.
     pub(crate) instances: BTreeMap<String, Instance>,
     /// The hosts that must not start it from what they have. Right after a migration, the home is one of them.
@@ -339,7 +366,9 @@ impl Record {
     }
 
     pub(crate) fn is_held(&self) -> bool {
-        self.failures.lost_hosts.len() >= MAX_LOST_HOSTS && Rule::HoldSuspect.applies()
+        // A VM with a device of its host cannot cost a second one, but could crash the first one for ever.
+        let has_device = self.obstacle() == Some(&Obstacle::HostDevice) && self.profile.local_base.is_none();
+        self.failures.lost_hosts.len() >= if has_device { 1 } else { MAX_LOST_HOSTS } && Rule::HoldSuspect.applies()
     }
 
     pub(crate) fn role(&self, host: &str) -> Option<&Role> {
@@ -358,8 +387,8 @@ impl Record {
         let former = std::mem::replace(&mut self.home, host.to_owned());
         self.is_undefined = false;
         if former != host && !former.is_empty() {
+            self.detour.note_move(&former, host);
             self.stale.insert(former);
-            self.detour.take_if(|detour| detour.host != host);
         }
     }
 

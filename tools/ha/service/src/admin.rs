@@ -155,10 +155,14 @@ pub fn start(volume: &Volume, vm: &str, objections: Objections) -> Result<()> {
 pub fn start_waiting(volume: &Volume) -> Result<()> {
     let is_lifted = |doubt: &mut Doubt| matches!(doubt, Doubt::ColdStart { .. } | Doubt::Reverted);
     let cluster = volume.survey()?.cluster;
+    // Without its doubt, such a VM would start by itself in the middle of a failback.
+    let has_failed_over = |uuid: &str| cluster.receivers.values().any(|host| matches!(host.refusals.get(uuid), Some(Refusal::Standby(_))));
     let mut waiting = Vec::new();
     for (uuid, record) in cluster.records.iter().filter(|(_, record)| record.doubt.is_some() && record.is_wanted && !record.is_left_alone())
     {
-        if volume.change(uuid, |record, _| Ok(record.doubt.take_if(is_lifted)))?.is_some() {
+        if has_failed_over(uuid) {
+            progress::notice(format!("{} stays off, because it has failed over to the other site", escaped(&record.profile.name)));
+        } else if volume.change(uuid, |record, _| Ok(record.doubt.take_if(is_lifted)))?.is_some() {
             waiting.push((uuid, record));
         }
     }

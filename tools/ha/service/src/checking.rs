@@ -30,7 +30,7 @@ pub(crate) fn image_facts(keeper: &Keeper, domain: &Domain, disks: &[Disk], reco
 impl Surroundings<'_> {
     /// The definition that [`Keeper::install`] would leave.
     pub(crate) fn next_definition(&self, uuid: &str, record: &Record) -> Option<Arc<Domain>> {
-        // HA does not keep the stored definition of any other VM current.
+        // The stored definition of such a VM may be from before it got a local disk.
         if !record.is_covered() {
             return self.domains.get(uuid).cloned();
         }

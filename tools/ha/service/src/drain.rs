@@ -14,7 +14,7 @@ use luna_client::progress::{self, Progress};
 use luna_control::ha::HaEvent;
 use luna_guests::Host;
 use luna_guests::domains::{Activity, DomainCache};
-use luna_ha_core::{Cluster, Placement};
+use luna_ha_core::{Cluster, Move, Placement};
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
@@ -47,20 +47,17 @@ fn migrate(volume: &Volume, survey: &Survey, uuid: &str, source: &str, destinati
     libvirt::virsh(&arguments, MAX_MIGRATION_TIME).map(drop)
 }
 
-/// Migrates a VM to the best host of its placement. `origins` are the drained hosts that it may later return to.
-fn relocate(volume: &Volume, survey: &Survey, vm: Placement<'_>, origins: Vec<String>) -> Result<()> {
+/// Migrates a VM to the best host of its placement.
+fn relocate(volume: &Volume, survey: &Survey, vm: Placement<'_>, reason: Move) -> Result<()> {
     let record = &survey.cluster.records[vm.uuid];
     let name = &record.profile.name;
-    let plan = |origins, destination| {
-        volume.change(vm.uuid, |record, _| {
-            record.plan_move(origins, destination);
-            Ok(())
-        })
-    };
     let migrated = vm.hosts.map_err(|hindrance| anyhow!(hindrance_text(volume, record, &hindrance))).and_then(|hosts| {
         progress::notice(format!("migrating {name} to {}", hosts[0]));
-        plan(origins, hosts[0])?;
-        migrate(volume, survey, vm.uuid, &record.home, hosts[0]).inspect_err(|_| _ = plan(record.origins().to_vec(), &record.home))
+        volume.change(vm.uuid, |record, _| {
+            record.plan_move(hosts[0], reason);
+            Ok(())
+        })?;
+        migrate(volume, survey, vm.uuid, &record.home, hosts[0])
     });
     migrated.inspect_err(|error| progress::warn(format!("cannot migrate {name}: {}", one_line(error))))
 }
@@ -115,8 +112,7 @@ pub fn drain(volume: &Volume, host: &str) -> Result<()> {
         let is_movable = |uuid: &str| !tried.contains(uuid) && survey.cluster.records[uuid].is_current_on(host);
         if let Some(vm) = survey.cluster.evacuation(host).into_iter().find(|vm| is_movable(vm.uuid)) {
             let uuid = vm.uuid;
-            let origins = [survey.cluster.records[uuid].origins(), &[host.to_owned()]].concat();
-            if relocate(volume, &survey, vm, origins).is_err() {
+            if relocate(volume, &survey, vm, Move::Drain).is_err() {
                 failed.insert(uuid.to_owned());
             }
             tried.insert(uuid.to_owned());
@@ -195,7 +191,7 @@ fn bring_back(volume: &Volume, host: &str) -> Result<()> {
     while let Some(vm) = survey.cluster.returns(host).into_iter().find(|vm| !tried.contains(vm.uuid)) {
         let uuid = vm.uuid.to_owned();
         let record = &survey.cluster.records[&uuid];
-        let has_moved = relocate(volume, &survey, vm, record.origins().to_vec()).is_ok();
+        let has_moved = relocate(volume, &survey, vm, Move::Other).is_ok();
         failed.extend((!has_moved).then(|| escaped(&record.profile.name)));
         progress.advance(1);
         let has_arrived = |cluster: &Cluster| cluster.records.get(&uuid).is_none_or(|record| record.is_current_on(host));

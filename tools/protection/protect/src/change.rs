@@ -236,7 +236,7 @@ fn update(store: &JobStore, directory: &Path, change: impl FnOnce(&mut Policies,
         }
         let new_replica = if let Scope::Covered(new) = after.scope(&job.source) { new.own_replica(&job.source) } else { None };
         if job.kind == JobKind::Replication && policy.own_replica(&job.source) != new_replica {
-            end_replication(store, policy, record);
+            end_replication(store, policy, record, new_replica.is_some());
         }
     }
     Ok(())
@@ -252,7 +252,7 @@ fn pass_on_history(store: &JobStore, old: &Record, policy: &Policy) -> Result<()
     store.save(&Record { history: old.history.clone(), ..store.record(&job) })
 }
 
-fn end_replication(store: &JobStore, policy: &Policy, record: &Record) {
+fn end_replication(store: &JobStore, policy: &Policy, record: &Record, has_successor: bool) {
     let vm = &record.job.source;
     // The directory of a job that has never succeeded may be that of another VM with the same name.
     if let Some(replica) = policy
@@ -261,7 +261,7 @@ fn end_replication(store: &JobStore, policy: &Policy, record: &Record) {
         .map(|replica| store.absolute(&replica))
         .filter(|replica| replica.exists())
     {
-        let noted = luna_replication::sites::note_ended(&replica);
+        let noted = if has_successor { Ok(()) } else { luna_replication::sites::note_ended(&replica) };
         noted.unwrap_or_else(|error| progress::warn(format!("after a power failure, {vm} will wait for the other site: {error:#}")));
         progress::notice(format!(
             "{vm} is no longer replicated, but a failover would still restore it; unless you need its recovery points, delete {} at the \
@@ -395,7 +395,7 @@ pub fn forget(store: &JobStore, directory: &Path, now_ms: i64) -> Result<usize> 
         count += 1;
         if has_ended {
             store.forget(job)?;
-            replicating.inspect(|policy| end_replication(store, policy, record));
+            replicating.inspect(|policy| end_replication(store, policy, record, false));
             continue;
         }
         let mut record = store.record(job);

@@ -51,7 +51,7 @@ pub fn ask(settings: &SendOptions) -> Result<()> {
     match answer {
         Ok(inventory) => {
             ensure!(!inventory.points.is_empty(), "that site has no recovery point for {}, so only a transfer counts", escaped(directory));
-            lock.note_acceptance(&inventory)
+            lock.note_acceptance()
         }
         Err(error) => {
             if let Some(other) = error.downcast_ref().and_then(|refusal: &Refusal| refusal.primary.as_ref()) {

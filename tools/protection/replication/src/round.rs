@@ -26,10 +26,13 @@ use luna_client::progress::Progress;
 use luna_client::snapshots::changes::is_unchanged;
 use luna_client::snapshots::users::require_unused;
 use luna_format::pressure::{MIN_FREE_PERCENT_FOR_REPLICATION, MIN_FREE_PERCENT_TO_RESUME_REPLICATION};
+use std::cell::Cell;
 use std::fs::File;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 const FAIL_BACK: &str = "To fail back, run 'luna protect --replicate' on that site, stop the VM, and run 'luna replica handover' there";
+
+const ACCEPTANCE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// How often the snapshots are taken if the files of the set keep changing.
 const MAX_SNAPSHOT_ATTEMPTS: usize = 5;
@@ -67,6 +70,8 @@ pub(crate) struct Round<'a> {
 /// The receiver, and what it has told in this round.
 struct Peer<'a> {
     connection: &'a Connection,
+    /// It has recovery points of this set, and still takes this site for the primary one.
+    has_accepted: bool,
     /// The recovery points that both sites have.
     common: Vec<Point>,
     site: Option<Site>,
@@ -190,8 +195,11 @@ impl<'a> Round<'a> {
 
         let mut set = self.lock_as_primary()?;
         ensure!(set.state.primary.is_same(&state.primary), "the images were restored in the meantime");
-        // A full volume must not keep the round from freeing space.
-        let _ = set.lock.note_acceptance(&inventory);
+        let has_accepted = !inventory.points.is_empty();
+        if has_accepted {
+            // A full volume must not keep the round from freeing space.
+            let _ = set.lock.note_acceptance();
+        }
         let common: Vec<Point> = set.points.iter().filter(|point| inventory.points.contains(&point.id())).cloned().collect();
         let is_intact = |point: &&Point| point.open_all(self.store).is_ok();
         let resumed = set.own().filter(|point| inventory.partial == Some(point.id())).find(is_intact).cloned();
@@ -203,7 +211,7 @@ impl<'a> Round<'a> {
         let point = resumed.map_or_else(|| self.take_point(&mut set), Ok)?;
         drop(set);
 
-        let mut peer = Peer { connection, common, site: inventory.site, lacking: None, clock_skew_seconds };
+        let mut peer = Peer { connection, has_accepted, common, site: inventory.site, lacking: None, clock_skew_seconds };
         let counts = self.transfer(&mut peer, &point, self.options.checks && !is_resumed)?;
         // A nearly full site deletes the snapshots when it confirms them.
         let final_snapshots = (self.options.is_final && !is_resumed).then(|| point.open_all(self.store)).transpose()?;
@@ -318,7 +326,14 @@ impl<'a> Round<'a> {
         }
 
         let progress = Progress::begin("sending", all.iter().map(|snapshots| snapshots.size).sum());
+        let renewed = Cell::new(Instant::now());
         let watch = || {
+            // HA may have noticed a cold start only after this round began, and cannot ask the other site during the transfer.
+            if peer.has_accepted && renewed.get().elapsed() > ACCEPTANCE_INTERVAL {
+                renewed.set(Instant::now());
+                held_locks::require_all()?;
+                let _ = self.store.lock_state().and_then(|lock| lock.note_acceptance());
+            }
             if self.options.interval.is_some() {
                 let SourceSpace { space, name } = self.measure_space()?;
                 ensure!(space.allows_replication(), "less than {MIN_FREE_PERCENT_FOR_REPLICATION} % of {name} is free");

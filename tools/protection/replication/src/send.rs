@@ -374,7 +374,7 @@ impl<'a> Sender<'a> {
         let prepared = Round { store, catalog: &mut self.catalog, selection: &selection, options: self.options }.prepare();
         if self.settings.interval.is_some() {
             // A first copy can take days, and must be known to be late if the service stops in the middle of it.
-            self.record(store, |_| ());
+            self.record(store, |status| status.has_ended = false);
         }
         prepared?;
         let mut round = Round { store, catalog: &mut self.catalog, selection: &selection, options: self.options };

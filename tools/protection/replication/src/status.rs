@@ -2,7 +2,7 @@
 
 use super::store::{StateLock, Store};
 use crate::rules::manifest::Manifest;
-use crate::rules::message::{Inventory, Site};
+use crate::rules::message::Site;
 use anyhow::Result;
 use luna_client::local_time::now_ms;
 use serde::{Deserialize, Serialize};
@@ -53,14 +53,9 @@ impl Status {
 }
 
 impl StateLock<'_> {
-    /// A target without recovery points may be the wrong one, and so proves nothing. The time grows even if the clock was set back.
-    pub(super) fn note_acceptance(&self, inventory: &Inventory) -> Result<()> {
-        self.update_status(|status| {
-            status.has_ended = false;
-            if !inventory.points.is_empty() {
-                status.accepted_ms = Some(status.last_word_ms().map_or(0, |last_ms| last_ms + 1).max(now_ms()));
-            }
-        })
+    /// Only a target that has recovery points counts, because any other may be the wrong one. The time grows even if the clock was set back.
+    pub(super) fn note_acceptance(&self) -> Result<()> {
+        self.update_status(|status| status.accepted_ms = Some(status.last_word_ms().map_or(0, |last_ms| last_ms + 1).max(now_ms())))
     }
 
     pub(super) fn update_status(&self, change: impl FnOnce(&mut Status)) -> Result<()> {

@@ -3,7 +3,7 @@
 use super::world::{FAILOVER_S, GIB, Phase, World};
 use crate::*;
 
-pub(super) const ALL: [fn(); 26] = [
+pub(super) const ALL: [fn(); 27] = [
     a_dead_host_loses_its_vms_after_twenty_seconds,
     a_path_failover_keeps_its_patience,
     a_host_whose_vms_nobody_can_take_keeps_its_patience,
@@ -11,6 +11,7 @@ pub(super) const ALL: [fn(); 26] = [
     a_reinstalled_host_erases_no_record,
     a_vm_with_a_local_disk_comes_back_only_at_home,
     a_first_failover_and_a_blackout_count_against_no_vm,
+    a_vm_with_a_device_is_saved_and_does_not_crash_its_host_for_ever,
     a_host_that_boots_after_a_shutdown_gets_its_own_vms,
     each_priority_gets_its_head_start,
     drained_vms_return_unless_they_were_moved_since,
@@ -273,6 +274,21 @@ fn a_vm_with_a_local_disk_comes_back_only_at_home() {
     assert_eq!(world.runner(0), Some(0));
 }
 
+fn a_vm_with_a_device_is_saved_and_does_not_crash_its_host_for_ever() {
+    let mut world = World::running(2, 1);
+    world.obstacle = Some(Obstacle::HostDevice);
+    world.pass(1);
+    let latest = world.new_version();
+    world.domain(0, 0).firmware = latest;
+    for expected in [Some(0), None] {
+        world.pass(1);
+        lose(&mut world, 0);
+        world.connect(0);
+        world.pass(8);
+        assert_eq!((world.runner(0), world.vms[0].stored_firmware), (expected, latest));
+    }
+}
+
 fn is_suspect(world: &World) -> bool {
     let placements = world.cluster.failover(&world.runner(0).unwrap().to_string(), world.now_s as i64 * 1000);
     matches!(placements[0].hosts, Err(Hindrance::Suspect { .. }))
@@ -329,8 +345,7 @@ fn migrate(world: &mut World, vm: usize, destination: usize) {
 }
 
 fn drain(world: &mut World, vm: usize, destination: usize) {
-    let record = world.record(vm);
-    record.plan_move([record.origins(), std::slice::from_ref(&record.home)].concat(), &destination.to_string());
+    world.record(vm).plan_move(&destination.to_string(), Move::Drain);
     migrate(world, vm, destination);
 }
 
@@ -341,6 +356,8 @@ fn returns<'a>(world: &'a World, host: &str) -> Vec<&'a str> {
 fn drained_vms_return_unless_they_were_moved_since() {
     let mut world = World::running(4, 1);
     drain(&mut world, 0, 1);
+    // This return is interrupted.
+    world.record(0).plan_move("0", Move::Other);
     drain(&mut world, 0, 2);
     assert_eq!([returns(&world, "0"), returns(&world, "1"), returns(&world, "3")], [vec!["0"], vec!["0"], vec![]]);
     lose(&mut world, 2);

@@ -152,7 +152,9 @@ impl Worker {
         self.checks = Checks::default();
         let surroundings = self.checks.surroundings(volume, keeper, &self.local.domains);
         for (uuid, record) in survey.cluster.records.iter().filter(|(_, record)| !record.is_left_alone()) {
-            let site = surroundings.next_definition(uuid, record).map_or(Site::Only, |domain| surroundings.site(&domain));
+            // Only its home may know the disks of a VM that is not covered.
+            let otherwise = if record.is_covered() { Site::Only } else { Site::Unknown };
+            let site = surroundings.next_definition(uuid, record).map_or(otherwise, |domain| surroundings.site(&domain));
             let is_on_probation = record.is_on_probation(now_ms());
             if how == Return::Reverted || site != Site::Only || is_on_probation {
                 volume.change(uuid, |record, _| {
