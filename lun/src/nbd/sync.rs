@@ -25,9 +25,9 @@ use crate::{BLOCK_BYTES, Disk, Durability, Geometry, LunError, Result, check_ran
 const POOL: usize = 16;
 /// A connection that was unused for this long is closed.
 const IDLE_TIME: Duration = Duration::from_secs(10);
-/// After a failed attempt to add a connection, none is added for this many times the duration of the attempt. So a server that lets
-/// surplus clients wait costs at most 1 % of the time.
-const ADD_PAUSE: u32 = 100;
+/// After a failed attempt to add a connection, none is added for this many times the duration of the attempt, by the number of failures in
+/// a row. So a hiccup is soon forgotten, and a server that lets surplus clients wait finally costs at most 1 % of the time.
+const ADD_PAUSES: [u32; 3] = [2, 20, 100];
 /// Bytes of zeroes per request if the server cannot zero a range.
 const ZERO_CHUNK: usize = 1 << 20;
 
@@ -40,9 +40,21 @@ struct Pool {
     breaks: u64,
     /// The server did not accept a further connection: use the present ones until this time.
     full_until: Option<Instant>,
+    /// The attempts to add a connection that have failed since the last success.
+    failed_additions: usize,
 }
 
 impl Pool {
+    fn note_failed_addition(&mut self, attempt: Duration, now: Instant) {
+        self.made -= 1;
+        // Attempts that have overlapped count as one.
+        if self.full_until.is_some_and(|until| now < until) {
+            return;
+        }
+        self.full_until = Some(now + attempt * ADD_PAUSES[self.failed_additions.min(ADD_PAUSES.len() - 1)]);
+        self.failed_additions += 1;
+    }
+
     fn may_add(&self, limit: usize) -> bool {
         self.made == 0 || self.made < limit && self.full_until.is_none_or(|until| Instant::now() >= until)
     }
@@ -62,7 +74,7 @@ impl NbdDisk {
     pub(crate) fn new(target: Arc<Target>, first: Stream) -> Result<Self> {
         first.set_timeout(Some(target.options.request_timeout)).map_err(|e| LunError::io("connect", 0, e))?;
         let limit = if target.geometry.multi_conn { POOL } else { 1 };
-        let pool = Pool { idle: vec![Conn::new(first)], made: 1, breaks: 0, full_until: None };
+        let pool = Pool { idle: vec![Conn::new(first)], made: 1, breaks: 0, full_until: None, failed_additions: 0 };
         Ok(Self { target, pool: Mutex::new(pool), returned: Condvar::new(), limit })
     }
 
@@ -92,7 +104,7 @@ impl NbdDisk {
                 Err(LunError::Io { .. }) if self.do_without(begun) => continue,
                 // The server may be restarting: retry, as after a broken connection.
                 Err(LunError::Io { .. }) => self.target.reconnect(self.target.deadline()).and_then(|stream| self.replaced(stream)),
-                other => other.and_then(|stream| self.prepare(stream)),
+                other => other.inspect(|_| self.pool.lock().failed_additions = 0).and_then(|stream| self.prepare(stream)),
             };
             if made.is_err() {
                 self.return_connection(None);
@@ -107,8 +119,7 @@ impl NbdDisk {
         if pool.made == 1 {
             return false;
         }
-        pool.made -= 1;
-        pool.full_until = Some(Instant::now() + begun.elapsed() * ADD_PAUSE);
+        pool.note_failed_addition(begun.elapsed(), Instant::now());
         tracing::debug!(lun = %self.target.what, connections = pool.made, "the server accepts no further connection");
         true
     }
@@ -564,5 +575,16 @@ mod tests {
             assert!(flush.join().unwrap().is_err(), "a flush confirms lost data");
         });
         server.kill().and_then(|()| server.wait()).unwrap();
+    }
+
+    #[test]
+    fn only_repeated_failures_keep_the_pool_small_for_minutes() {
+        let mut pool = Pool { idle: Vec::new(), made: 16, breaks: 0, full_until: None, failed_additions: 0 };
+        let pauses_s = [(); 4].map(|()| {
+            let now = pool.full_until.unwrap_or_else(Instant::now);
+            (0..3).for_each(|_| pool.note_failed_addition(Duration::from_secs(5), now));
+            pool.full_until.map(|until| (until - now).as_secs())
+        });
+        assert_eq!(pauses_s, [10, 100, 500, 500].map(Some));
     }
 }
