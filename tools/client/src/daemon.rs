@@ -12,18 +12,13 @@ use crate::escape::escaped;
 use crate::mounts::{self, Mount};
 use crate::{earlier_sockets, processes};
 use anyhow::{Context, Result, anyhow, bail};
-use luna_control::{
-    AskError, Command, Reply, Status,
-    client::send,
-    disks::Disks,
-    reply::{Leaving, MetadataPaused, MetadataResumed},
-};
+use luna_control::{AskError, Command, Reply, Status, client::send, disks::Disks, reply::Leaving};
 use luna_sys::process::ProcessHandle;
 use luna_sys::procfs;
 use rustix::process::{Pid, Signal, geteuid};
 use serde::de::DeserializeOwned;
 use std::{
-    io::{BufRead, BufReader, Error, ErrorKind, Write},
+    io::{BufRead, BufReader, Error, ErrorKind},
     os::unix::{fs::MetadataExt, net::UnixStream},
     path::Path,
     time::Duration,
@@ -191,35 +186,6 @@ fn silence(dir: &Path, pid: Option<i32>) -> NoAnswer {
         None => format!("the daemon of {shown} does not reply; check it on the host"),
     };
     NoAnswer { absence: Absence::Silent, message }
-}
-
-/// Metadata changes are paused on all hosts until this is dropped or its time limit expires.
-pub struct MetadataPause {
-    stream: BufReader<UnixStream>,
-}
-
-/// Pauses metadata changes to the volume mounted on `dir`, for at most `limit`. First waits until changes in progress on all hosts are done.
-pub fn pause_metadata(dir: &Path, limit: Duration) -> Result<MetadataPause> {
-    let stream = connect(dir)?;
-    send(&stream, &Command::PauseMetadata { ms: limit.as_millis().try_into()? })
-        .with_context(|| format!("cannot send a command to the daemon of {}", escaped(dir)))?;
-    let mut stream = BufReader::new(stream);
-    let mut reply = String::new();
-    stream.read_line(&mut reply).with_context(|| format!("cannot freeze the volume on {}: the daemon does not reply", escaped(dir)))?;
-    match Reply::<MetadataPaused>::parse(&reply) {
-        Ok(reply) if reply.frozen => Ok(MetadataPause { stream }),
-        Err(AskError::Failed(error)) => Err(reported_error(dir, &error)),
-        _ => bail!("the daemon of {} cannot freeze the volume: it runs a different version of luna", escaped(dir)),
-    }
-}
-
-impl MetadataPause {
-    /// Ends the pause. True if it lasted until now; false if the time limit had expired, so metadata may have changed.
-    pub fn resume(mut self) -> bool {
-        let mut reply = String::new();
-        let replied = self.stream.get_mut().write_all(b"\n").is_ok() && self.stream.read_line(&mut reply).is_ok();
-        replied && serde_json::from_str(&reply).is_ok_and(|end: MetadataResumed| !end.expired)
-    }
 }
 
 /// A question to the daemon that it answers after the unmount: whether this host has left the cluster.
@@ -412,6 +378,7 @@ impl Daemon {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::io::Write;
 
     #[test]
     fn a_supervisor_is_found_before_it_has_its_command_line() -> Result<()> {

@@ -3,7 +3,7 @@
 //! Each finding is one line: code, severity, place, expected and found values. Each repair is one line: what was changed and what was lost.
 //! `docs/reference/fsck-codes.md` explains every code.
 //!
-//! - `-n` only checks. If a mounted volume has findings, it checks again while metadata changes are paused on all hosts.
+//! - `-n` only checks. If a mounted volume has findings, it checks again, and reports only those that recur.
 //! - `-p` (at boot) does a quick check first, and a full check only if that finds a reason. It repairs only if all repairs are safe.
 //! - `-y` makes all repairs. Only it takes back a LUN that was overwritten (`fsck_rescue`).
 //!
@@ -17,14 +17,14 @@ use anyhow::{Context, Result};
 use luna_client::escape::json_line;
 use luna_client::luns::open;
 use luna_client::size::human;
-use luna_client::{daemon, mounts};
+use luna_fsck::check::online::{Examination, Verdict};
 use luna_fsck::check::{self, CheckOptions, Finding, Progress, Quick, Severity, Summary};
 use luna_fsck::partitions::ForeignPartitions;
 use luna_fsck::repair::{self, Did, Event, Level, Outcome, RepairError, RepairOptions};
 use luna_fsck::rescue::Rescue;
 use luna_label::identity::Origin;
 use luna_lun::{Disk, LunSpec};
-use std::{io::Write, path::PathBuf, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, io::Write, sync::Arc, time::Duration};
 
 /// fsck(8): no errors.
 pub const CLEAN: u8 = 0;
@@ -37,12 +37,12 @@ pub const OPERATIONAL: u8 = 8;
 /// fsck(8): usage or syntax error.
 pub const USAGE: u8 = 16;
 
-/// Time limit for pausing metadata changes to a mounted volume during a check.
-const MAX_METADATA_PAUSE: Duration = Duration::from_secs(10);
 /// Interval for checking whether another host has finished its repair.
 const POLL: Duration = Duration::from_secs(1);
 /// Findings of one code that a check prints; further ones are only counted.
 const MAX_LINES: u64 = 1000;
+/// Findings of one code that the checks of a mounted volume compare.
+const MAX_COMPARED: u64 = 100_000;
 
 /// Arguments of `luna fsck`.
 #[derive(Clone, Debug, Default, clap::Args)]
@@ -55,7 +55,7 @@ Examples:
 pub struct FsckArgs {
     #[arg(value_name = "LUN", help = super::LUN_WITH_DIR_HELP)]
     pub lun: String,
-    /// Check only, never write. If a mounted volume has errors, its metadata is frozen for up to 10 s for a second check
+    /// Check only, never write. On a mounted volume, it pauses no guest, and reports only errors that further checks confirm
     #[arg(short = 'n', conflicts_with_all = ["preen", "yes"])]
     pub no_write: bool,
     /// Repair only if all repairs are safe (no data loss, no choice); otherwise change nothing. Waits while another host repairs the volume
@@ -137,12 +137,12 @@ fn check(args: &FsckArgs) -> Result<u8> {
         if sb.is_under_repair() {
             eprintln!("luna: {}: a repair was interrupted; no host can mount the volume until `luna fsck -y` has finished it", args.lun);
         }
-        let (summary, findings) = check_volume(args, disk, !args.json)?;
+        let (summary, findings) = check_volume(args, disk, Listing::ForUser)?;
         let preview = preview_repair(args, &lun.disk, &summary, &ForeignPartitions::default());
         return Ok(report(args, &summary, &findings, preview.as_ref()));
     };
     anyhow::ensure!(args.no_write, "{} is {usage}; use -n to check a volume that is in use", args.lun);
-    check_mounted(args, disk, &id, &usage)
+    check_mounted(args, disk, &usage)
 }
 
 /// What was found and repaired before the volume could be opened.
@@ -180,7 +180,7 @@ fn take_back(args: &FsckArgs, rescue: &Rescue, found: &[Finding]) -> Result<Opti
             }
             rescue.doubts.iter().for_each(|doubt| line(&format_args!("-y would ask first: {doubt}")));
         }
-        let (summary, findings) = check_volume(args, &*rescue.preview, !args.json)?;
+        let (summary, findings) = check_volume(args, &*rescue.preview, Listing::ForUser)?;
         let summary = with_found(summary);
         let preview = match luna_exclusive::in_use(&*rescue.preview, rescue.volume, &rescue.sb) {
             Ok(Some(usage)) => {
@@ -250,37 +250,27 @@ fn check_quickly(args: &FsckArgs, disk: &dyn Disk) -> Result<Option<u8>> {
     Ok(Some(CLEAN))
 }
 
-/// Checks a volume while hosts change it. The blocks are read at different times, so the first check may report errors that do not exist.
-/// If it has findings, a second check runs while metadata changes are paused on all hosts.
-fn check_mounted(args: &FsckArgs, disk: &dyn Disk, id: &luna_format::VolumeId, usage: &str) -> Result<u8> {
-    let (mut summary, mut findings) = check_volume(args, disk, false)?;
-    let mut unreliable = None;
-    if !summary.is_clean() {
-        if let Some(dir) = mounted_here(id) {
-            let pause = daemon::pause_metadata(&dir, MAX_METADATA_PAUSE)?;
-            let second = check_volume(args, disk, false);
-            let was_paused = pause.resume();
-            (summary, findings) = second?;
-            let why = || format!("the check took longer than {} s, the time limit for freezing the metadata", MAX_METADATA_PAUSE.as_secs());
-            unreliable = (!was_paused).then(why);
-        } else {
-            unreliable = Some(format!("it is {usage}, but not on this host (run the check on a host that has it mounted)"));
+/// Checks a volume while hosts change it, as often as [`Examination`] asks for.
+fn check_mounted(args: &FsckArgs, disk: &dyn Disk, usage: &str) -> Result<u8> {
+    let mut examination = Examination::default();
+    let Verdict { summary, mut findings, undecided } = loop {
+        let (summary, findings) = check_volume(args, disk, Listing::ForComparison)?;
+        if let Some(verdict) = examination.add(summary, findings) {
+            break verdict;
         }
+    };
+    if let Some(first) = undecided.first() {
+        let doubt = format!("{} findings may be changes in progress, such as \"{first}\"", undecided.len());
+        let advice = "check it again when it is less busy, or unmounted";
+        anyhow::ensure!(!summary.is_clean(), "cannot tell whether {} is clean, because it is {usage}, and {doubt}; {advice}", args.lun);
+        eprintln!("luna: {}: further {doubt}", args.lun);
     }
-    if let Some(why) = unreliable {
-        eprintln!("luna: {}: {why}; findings may be caused by changes in progress", args.lun);
-    }
+    let mut listed = BTreeMap::<_, u64>::new();
+    findings.retain(|finding| *listed.entry(finding.code).and_modify(|count| *count += 1).or_insert(1) <= MAX_LINES);
     if !args.json {
         findings.iter().for_each(|f| line(f));
     }
     Ok(report(args, &summary, &findings, None))
-}
-
-/// The mount point of the volume on this host.
-fn mounted_here(id: &luna_format::VolumeId) -> Option<PathBuf> {
-    let id = luna_client::luns::find::uuid(id).replace('-', "");
-    let is_volume = |dir: &PathBuf| daemon::status(dir).is_ok_and(|s| s.volume.id == id);
-    mounts::all_members().ok()?.into_iter().map(|m| m.dir).find(is_volume)
 }
 
 fn progress_bar() -> indicatif::ProgressBar {
@@ -381,14 +371,24 @@ fn size_of(s: &Summary) -> String {
     )
 }
 
+/// What the findings of a check are for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Listing {
+    /// The first ones of each code are printed as they are found.
+    ForUser,
+    /// Many more are kept, and none is printed.
+    ForComparison,
+}
+
 /// Checks the volume without repairs.
-fn check_volume(args: &FsckArgs, disk: &dyn Disk, print: bool) -> Result<(Summary, Vec<Finding>)> {
+fn check_volume(args: &FsckArgs, disk: &dyn Disk, listing: Listing) -> Result<(Summary, Vec<Finding>)> {
     let bar = progress_bar();
     let progress = |p: Progress| show_progress(&bar, p);
     let mut findings: Vec<Finding> = Vec::new();
-    let options = CheckOptions { progress: Some(&progress), max_per_code: MAX_LINES, is_clustered: true, ..CheckOptions::default() };
+    let max_per_code = if listing == Listing::ForUser { MAX_LINES } else { MAX_COMPARED };
+    let options = CheckOptions { progress: Some(&progress), max_per_code, is_clustered: true, ..CheckOptions::default() };
     let summary = check::run(disk, &options, &mut |f| {
-        if print {
+        if listing == Listing::ForUser && !args.json {
             bar.suspend(|| line(&f));
         }
         findings.push(f);

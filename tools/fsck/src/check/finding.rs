@@ -5,7 +5,7 @@ use luna_format::{BlockNo, CheckError, Ino, Slot};
 use std::collections::BTreeMap;
 
 /// Where something is wrong. Unknown parts are `None`.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Place {
     /// Address of the block.
     pub block: Option<BlockNo>,

@@ -21,6 +21,7 @@ pub(crate) mod inodes;
 mod lost;
 mod name_state;
 mod names;
+pub mod online;
 mod passes;
 mod quick;
 mod quota_state;
@@ -100,6 +101,8 @@ pub struct Summary {
     pub reached: u64,
     /// Number of findings per code, including those that were only counted.
     pub counts: BTreeMap<Code, u64>,
+    /// Some metadata was unreadable, so there may be more damage behind it.
+    pub has_skipped_metadata: bool,
 }
 
 impl Summary {

@@ -40,6 +40,7 @@ pub(crate) fn run_for_repair(
         (pass.run)(&mut check)?;
         check.progress(pass.name, 1, 1);
     }
+    check.summary.has_skipped_metadata = check.incomplete;
     check.summary.counts = check.reporter.counts;
     Ok((check.summary, check.quotas.fixes))
 }
