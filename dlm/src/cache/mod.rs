@@ -108,6 +108,11 @@ pub trait Hooks: Send + Sync {
     fn granted(&self, name: &Name, from: Mode, to: Mode, value: &ValueBlock);
     /// This host will release an EX lock within a short time. Work that the release needs can begin now. Must be fast.
     fn expect_release(&self, _name: &Name) {}
+    /// Another host has asked for this lock. Returns work that shortens the downgrade, and can be done while the lock is still in use. It
+    /// runs on a worker of the downgrades, and the request takes effect when it has ended. Must not wait for another thread.
+    fn preparation(&self, _name: &Name) -> Option<Job> {
+        None
+    }
     /// Another host wants to read a name that is in use here. Returns the newest value block for it. Must be fast.
     fn value(&self, _name: &Name) -> Option<ValueBlock> {
         None
@@ -483,6 +488,20 @@ impl LockCache {
     /// Another host needs `wanted`. If `polite`, downgrade only if the lock is not in use.
     pub fn bast(self: &Arc<Self>, name: &Name, wanted: Mode, polite: bool) {
         self.counts.basts.fetch_add(1, Relaxed);
+        let hooks = Arc::clone(&self.hooks.read());
+        let is_refused = polite && self.existing(name).is_some_and(|entry| entry.pins.load(SeqCst) > 0);
+        let preparation = if is_refused { None } else { hooks.preparation(name) };
+        let Some(preparation) = preparation else { return self.note_bast(name, wanted, polite) };
+        let cache = Arc::clone(self);
+        let name = *name;
+        let job: Job = Box::new(move || {
+            preparation();
+            cache.note_bast(&name, wanted, polite);
+        });
+        self.spawn_for(&name, job);
+    }
+
+    fn note_bast(self: &Arc<Self>, name: &Name, wanted: Mode, polite: bool) {
         self.update_entry(name, |state| {
             state.contests += 1;
             state.has_remote_request = true;
@@ -706,8 +725,12 @@ impl LockCache {
 
     fn start_downgrade(self: &Arc<Self>, entry: Arc<Entry>, from: Mode, to: Mode) {
         let cache = Arc::clone(self);
-        let class = entry.name.0[0];
-        let job: Job = Box::new(move || cache.downgrade_entry(&entry, from, to));
+        let name = entry.name;
+        self.spawn_for(&name, Box::new(move || cache.downgrade_entry(&entry, from, to)));
+    }
+
+    fn spawn_for(&self, name: &Name, job: Job) {
+        let class = name.0[0];
         match &self.threads {
             Some(threads) => threads.spawn(job),
             None => self.workers.lock().entry(class).or_insert_with(|| Workers::new(MAX_WORKERS)).push(job),

@@ -309,6 +309,16 @@ impl MetadataCache {
         self.dirty_addresses(lock).filter_map(|b| self.dirty_block(*b)).collect()
     }
 
+    /// Those at these addresses that are still dirty.
+    pub fn dirty_among(&self, addresses: &[BlockNo]) -> Vec<DirtyBlock> {
+        addresses.iter().filter(|block| self.dirty.contains(block)).filter_map(|block| self.dirty_block(*block)).collect()
+    }
+
+    /// The number of dirty blocks under a lock, up to `limit`.
+    pub fn count_dirty(&self, lock: &Name, limit: usize) -> usize {
+        self.dirty_addresses(lock).take(limit).count()
+    }
+
     /// Every fsync asks for these, so the cost must not grow with the clean part of a large extent tree.
     fn dirty_addresses(&self, lock: &Name) -> impl Iterator<Item = &BlockNo> {
         self.by_lock.get(lock).into_iter().flat_map(|blocks| blocks.intersection(&self.dirty))

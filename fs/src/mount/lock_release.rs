@@ -2,6 +2,7 @@
 //!
 //! - Inode, in this order: invalidate the attributes and the pages in the kernel (`file::pages`), write buffered appends, store the pending
 //!   modification time, write back the metadata, flush the data of the file, invalidate the caches of this host.
+//!   If much of its metadata is dirty, most of that is written back first, while the file is still in use.
 //! - Allocation group: write back its metadata, and make its pending frees durable.
 //! - Quota: write back its metadata.
 //! - Metadata change lock: write buffered appends, stop all changes of metadata, and make the earlier ones durable in the journal.
@@ -86,6 +87,14 @@ impl Hooks for FsHooks {
         {
             fs.prepare_release(ino);
         }
+    }
+
+    fn preparation(&self, name: &Name) -> Option<Job> {
+        let (Class::Inode, _) = lock_names::split(name)? else { return None };
+        let fs = self.0.upgrade().filter(|fs| fs.volume.has_long_write_back(name))?;
+        let name = *name;
+        // A persistent error will recur when the lock is released.
+        Some(Box::new(move || _ = fs.volume.write_back_early(&name)))
     }
 
     fn value(&self, name: &Name) -> Option<ValueBlock> {

@@ -24,6 +24,10 @@ use std::sync::Arc;
 const MAX_REQUEST_BLOCKS: usize = 256;
 /// Maximum number of blocks that are written back in one turn: about 50 ms on a LUN with a latency of 1 ms.
 const MAX_BLOCKS_PER_TURN: usize = 512;
+/// The guest of another image may be waiting for the next turn.
+const MAX_EARLY_BLOCKS_PER_TURN: usize = 8 * MAX_PARALLEL_REQUESTS;
+/// With more dirty blocks than this, a lock is written back before its users are stopped.
+const MAX_BLOCKS_AT_RELEASE: usize = 2 * MAX_PARALLEL_REQUESTS;
 /// Number of other blocks that a lock release writes back along with its own, in the same [`MAX_PARALLEL_REQUESTS`] requests. Their locks are probably
 /// the next ones to be released: a host that needs one new file of a directory soon needs the others.
 const MAX_EXTRA_BLOCKS: usize = 256;
@@ -75,6 +79,32 @@ impl Volume {
             self.journal.flush_to(seq).map_err(|e| self.journal_failed(&e))?;
         }
         self.reclaim(Some((start, start + len)))
+    }
+
+    /// Whether the write-back of a lock would take more than two rounds of requests. It says so too if it would have to wait for the answer.
+    pub(crate) fn has_long_write_back(&self, name: &Name) -> bool {
+        self.meta.try_lock().is_none_or(|meta| meta.count_dirty(name, MAX_BLOCKS_AT_RELEASE + 1) > MAX_BLOCKS_AT_RELEASE)
+    }
+
+    /// Writes back the blocks of a lock that is still in use, until few are left for its release.
+    ///
+    /// A pass follows another one only if that has halved the dirty blocks. So this ends beside any writer, after writing at most twice as
+    /// many blocks as were dirty at first.
+    pub(crate) fn write_back_early(&self, name: &Name) -> Result<(), FsError> {
+        let mut limit = usize::MAX;
+        loop {
+            let addresses = Vec::from_iter(self.meta.lock().dirty_blocks(name).iter().map(|dirty| dirty.block));
+            if addresses.len() <= MAX_BLOCKS_AT_RELEASE || addresses.len() > limit {
+                return Ok(());
+            }
+            limit = addresses.len() / 2;
+            for chunk in addresses.chunks(MAX_EARLY_BLOCKS_PER_TURN) {
+                let turn = self.writeback.take();
+                let dirty = self.meta.lock().dirty_among(chunk);
+                self.write_back_blocks(dirty, 0)?;
+                MutexGuard::unlock_fair(turn);
+            }
+        }
     }
 
     pub(super) fn write_back_lock(&self, name: &Name, group: Option<(BlockNo, u64)>) -> Result<(), FsError> {
@@ -266,6 +296,35 @@ mod tests {
         assert!(watch.most_writes() > MAX_PARALLEL_REQUESTS / 2, "only {} writes at the same time", watch.most_writes());
         let left = kit.vol.meta.lock().dirty_in(0..BlockNo::MAX, usize::MAX);
         assert!(left.is_empty(), "{} blocks were not written back", left.len());
+    }
+
+    /// The writer dirties as many blocks during each pass as the pass writes.
+    #[test]
+    fn an_early_write_back_ends_beside_a_fast_writer_and_loses_nothing() {
+        let (kit, watch) = kit_watched(256 << 20, 1);
+        let root = kit.sb().root_ino;
+        let lock = lock_names::inode(root);
+        let create = move |vol: &Volume, numbers: std::ops::Range<usize>| {
+            for number in numbers {
+                vol.run(|tx| op::create(tx, root, format!("{number:0200}").as_bytes(), 0o644, 0, &Cred::default())).expect("create");
+            }
+        };
+        create(&kit.vol, 0..600);
+        assert!(kit.vol.has_long_write_back(&lock));
+        let vol = Arc::downgrade(&kit.vol);
+        watch.once(
+            move |r| matches!(r, Request::Write(offset, _) if *offset == root * BLOCK_U64),
+            move || create(&vol.upgrade().expect("mounted"), 600..1200),
+        );
+        kit.vol.write_back_early(&lock).expect("the first write-back");
+        assert!(watch.is_done() && kit.vol.has_long_write_back(&lock), "it has chased the writer");
+        kit.vol.write_back_early(&lock).expect("the second write-back");
+        assert!(!kit.vol.has_long_write_back(&lock));
+        kit.vol.journal.persist_tail().expect("tail");
+        let kit = recover(Arc::new(kit.disk.snapshot()), 0);
+        let last = format!("{:0200}", 1199);
+        let again = kit.vol.run(|tx| op::create(tx, root, last.as_bytes(), 0o644, 0, &Cred::default()));
+        assert_eq!(again.err().map(|error| error.errno()), Some(libc::EEXIST));
     }
 
     /// Another host reads the attributes of many files that this host has just created, one after the other.

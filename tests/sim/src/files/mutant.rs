@@ -70,6 +70,10 @@ pub(super) fn hooks(inner: Arc<dyn Hooks>, fs: &Arc<Fs>, runtime: &Arc<SimRuntim
 }
 
 impl Hooks for ReportingHooks {
+    fn preparation(&self, name: &Name) -> Option<luna_dlm::Job> {
+        self.inner.preparation(name).filter(|_| self.broken.is_none())
+    }
+
     fn downgrade(&self, name: &Name, from: Mode, to: Mode) -> std::result::Result<Option<ValueBlock>, DowngradeError> {
         match (self.broken, self.fs.upgrade()) {
             (Some(Broken::GivesLocksBackDirty), Some(fs)) => {
