@@ -117,14 +117,13 @@ doctor_is_content() {
     [ -n "$2" ] && ! grep -qvE "$2" <<<"$answer"
 }
 
-# wait_for_health [EXPECTED_FINDING]. The doctor also reports each problem of `luna status`.
+# The doctor also reports each problem of `luna status`.
 wait_for_health() {
-    local host expected=$UNAVOIDABLE_FINDING
-    [ $# = 0 ] || expected+=${expected:+|}$1
+    local host
     for host in "${HOSTS[@]}"; do
         wait_until 180 "$host is in the cluster" says "$host" 'luna status || true' '^[A-Z]+: vms, 2 hosts'
         wait_until 180 "HA is ready on $host" says "$host" "luna ha $VOLUME || true" 'hosta: ready.*hostb: ready|hostb: ready.*hosta: ready'
-        wait_until 180 "the doctor has no complaint on $host" doctor_is_content "$host" "$expected"
+        wait_until 180 "the doctor has no complaint on $host" doctor_is_content "$host" "$UNAVOIDABLE_FINDING"
         must "$host" 'systemctl is-active firewalld && systemctl is-active luna-ha && systemctl is-active luna-protect'
         must "$host" 'systemctl is-system-running || ! systemctl --failed'
     done

@@ -13,7 +13,7 @@ const POLICY: &str = "protect VOLUME/images --backup SHARE --backup-chain 1 --ba
 /// Runs a command whose clock begins on this day of March 2021.
 fn run_on(host: &Platform<'_>, day: u8, line: &str) -> Result<Output> {
     let time = format!("2021-03-{day:02} 12:00");
-    host.run_by(&["env", "TZ=UTC", "NO_FAKE_STAT=1", "DONT_FAKE_MONOTONIC=1", "faketime", "-m", &time, &text(&luna_bin())], line)
+    host.run_by(&["env", "TZ=UTC", "NO_FAKE_STAT=1", "DONT_FAKE_MONOTONIC=1", "faketime", "-m", &time, &text(luna_bin())], line)
 }
 
 fn ok_on(host: &Platform<'_>, day: u8, line: &str) -> Result<Output> {
@@ -221,7 +221,7 @@ fn a_restore_onto_a_bare_mount_point_says_that_the_volume_is_not_mounted() -> Re
     host.write("fstab", "LABEL=vms HOST/vms luna defaults 0 0\n")?;
     fs::create_dir(host.root.join("vms"))?;
     let table = host.expand("LIBMOUNT_FSTAB=HOST/fstab");
-    let restore = || host.run_by(&["env", &table, &text(&luna_bin())], "vm restore SHARE --into HOST/vms");
+    let restore = || host.run_by(&["env", &table, &text(luna_bin())], "vm restore SHARE --into HOST/vms");
     let mount_point = File::open(host.root.join("vms"))?;
     let flags = rustix::fs::ioctl_getflags(&mount_point)?;
     ioctl_setflags(&mount_point, flags | IFlags::IMMUTABLE)?;

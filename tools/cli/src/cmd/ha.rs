@@ -87,7 +87,7 @@ pub struct HaArgs {
     #[arg(long = "return", requires = "undrain", conflicts_with_all = ["enable", "disable", "drain", "start_waiting", "vm", "of_vm"])]
     returns_vms: bool,
     /// Start all VMs that wait after an outage of the whole site; first make sure that they run nowhere else
-    #[arg(long, group = "of_volume")]
+    #[arg(long, group = "of_volume", conflicts_with = "force")]
     start_waiting: bool,
     /// Restart the VMs of a host that is silent on both the LUN and the network after 20 s, instead of after the failover time [default: on]
     #[arg(long, value_name = "on|off", hide_possible_values = true, conflicts_with_all = ["vm", "disable"])]

@@ -167,13 +167,14 @@ pub fn start_waiting(volume: &Volume) -> Result<()> {
         }
     }
     if waiting.is_empty() {
-        progress::notice("no VM is waiting");
+        progress::notice("no VM is waiting because it may be running elsewhere; --start starts any other one");
     }
     waiting.sort_by_key(|(_, record)| record.settings.priority);
     let progress = Progress::begin("starting", waiting.len() as u64);
     let lifted = Instant::now();
     let mut failures = 0;
     for (uuid, record) in &waiting {
+        progress::notice(format!("waiting for the start of {}", escaped(&record.profile.name)));
         if let Err(error) = await_start(volume, uuid, &record.profile.name, lifted) {
             progress::warn(one_line(&error));
             failures += 1;

@@ -5,7 +5,7 @@ use crate::libvirt;
 use crate::report::{drop_dead_services, hindrance_text, why_uncovered};
 use crate::store::Survey;
 use crate::volume::Volume;
-use anyhow::{Context, Result, anyhow, bail, ensure};
+use anyhow::{Result, anyhow, bail, ensure};
 use luna_client::escape::escaped;
 use luna_client::failure::one_line;
 use luna_client::paste;
@@ -23,7 +23,7 @@ const MAX_MIGRATION_TIME: Duration = Duration::from_secs(3600);
 /// For the records to show a migration, and for a start to finish.
 const MAX_SETTLING_TIME: Duration = Duration::from_secs(30);
 /// For a host that was just rebooted to mount the volume and start libvirt.
-const MAX_BOOT_TIME: Duration = Duration::from_secs(120);
+const MAX_BOOT_TIME: Duration = Duration::from_secs(900);
 const MAX_REPORT_DELAY: Duration = Duration::from_secs(5);
 
 /// Without `shared_filesystems`, libvirt wants `--unsafe`, and then takes the images away from QEMU unless it leaves their owners alone.
@@ -98,6 +98,10 @@ pub fn drain(volume: &Volume, host: &str) -> Result<()> {
     ensure!(is_known || survey.policy.drained.contains(host), "no host is called {}; the hosts are {members}", escaped(host));
     volume.store.change_policy(|policy| _ = policy.drained.insert(host.to_owned()))?;
     volume.tell(HaEvent::Drained, host);
+    let drained = Vec::from_iter(survey.policy.drained.iter().filter(|other| *other != host).map(escaped));
+    if !drained.is_empty() && survey.cluster.receivers.keys().all(|other| other == host) {
+        progress::warn(format!("no host restarts or receives VMs now; use --undrain for {}", enumerate(drained)));
+    }
     let progress = Progress::begin("migrating", survey.cluster.evacuation(host).len() as u64);
     let mut tried = BTreeSet::new();
     let mut failed = BTreeSet::new();
@@ -148,16 +152,20 @@ pub enum FormerVms {
 /// The host receives VMs again.
 pub fn undrain(volume: &Volume, host: &str, former_vms: FormerVms) -> Result<()> {
     let survey = volume.survey()?;
+    let command = format!("luna ha {} --undrain {} --return", paste::path(&volume.root), paste::word(host));
     if survey.policy.drained.contains(host) {
+        // A host that does not come back stays drained, and thus known.
+        if former_vms == FormerVms::Return {
+            await_host(volume, host, "mounted the volume", |cluster| cluster.members.contains(host))?;
+        }
         volume.store.change_policy(|policy| _ = policy.drained.remove(host))?;
         volume.tell(HaEvent::Undrained, host);
     } else {
         let is_known = survey.cluster.members.contains(host) || volume.status.lost.iter().any(|lost| lost.name == host);
         ensure!(is_known, "no host is called {}; 'luna ha' lists them", escaped(host));
     }
-    let command = format!("luna ha {} --undrain {} --return", paste::path(&volume.root), paste::word(host));
     if former_vms == FormerVms::Return {
-        return bring_back(volume, host).with_context(|| format!("not all VMs have returned; correct the cause, and run: {command}"));
+        return bring_back(volume, host).map_err(|error| anyhow!("{}; correct the cause, and run: {command}", one_line(&error)));
     }
     if !survey.cluster.returns(host).is_empty() {
         progress::notice(format!("no VM was moved; to bring back those that the drain has moved, run: {command}"));
@@ -178,13 +186,20 @@ fn await_survey(volume: &Volume, limit: Duration, is_met: impl Fn(&Cluster) -> b
     }
 }
 
-fn bring_back(volume: &Volume, host: &str) -> Result<()> {
-    let is_ready = |cluster: &Cluster| cluster.receivers.contains_key(host);
-    if !is_ready(&await_survey(volume, Duration::ZERO, is_ready)?.cluster) {
-        progress::notice(format!("waiting until {} is ready", escaped(host)));
+/// Waits for a step of the boot of a host.
+fn await_host(volume: &Volume, host: &str, step: &str, is_done: impl Fn(&Cluster) -> bool) -> Result<Survey> {
+    let shown = escaped(host);
+    let minutes = MAX_BOOT_TIME.as_secs() / 60;
+    if !is_done(&await_survey(volume, Duration::ZERO, &is_done)?.cluster) {
+        progress::notice(format!("waiting up to {minutes} minutes until {shown} has {step}"));
     }
-    let mut survey = await_survey(volume, MAX_BOOT_TIME, is_ready)?;
-    ensure!(is_ready(&survey.cluster), "{} is not ready, and 'luna ha' says why", escaped(host));
+    let survey = await_survey(volume, MAX_BOOT_TIME, &is_done)?;
+    ensure!(is_done(&survey.cluster), "{shown} has not {step} within {minutes} minutes");
+    Ok(survey)
+}
+
+fn bring_back(volume: &Volume, host: &str) -> Result<()> {
+    let mut survey = await_host(volume, host, "started libvirt and luna-ha", |cluster| cluster.receivers.contains_key(host))?;
     let progress = Progress::begin("migrating", survey.cluster.returns(host).len() as u64);
     let mut tried = BTreeSet::new();
     let mut failed = Vec::new();

@@ -153,7 +153,11 @@ pub(crate) fn hindrance_text(volume: &Volume, record: &Record, hindrance: &Hindr
             format!("it has failed {failures} times in a row, and the next attempt is in {}", approximate(delay_ms / 1000))
         }
         Hindrance::NoHost if !record.is_covered() => {
-            let wait = if record.may_run_on(&record.home) { "it starts when that is ready" } else { "--hosts does not allow that" };
+            let wait = if record.may_run_on(&record.home) {
+                "it starts when that host is ready and not drained"
+            } else {
+                "--hosts does not allow that"
+            };
             format!("only {} can run it, because {}; {wait}", record.home, why_uncovered(record))
         }
         Hindrance::NoHost if !record.settings.hosts.is_empty() => "no host that --hosts allows is ready for it".into(),
@@ -233,6 +237,7 @@ fn describe_vm(volume: &Volume, uuid: &str, record: &Record, condition: &Conditi
         (Condition::Stopped, _) if record.is_wanted && record.settings.is_excluded => {
             (VmState::Uncovered, format!("off since {}; not covered: it is excluded", last_cause(record)))
         }
+        (Condition::Stopped, _) if !record.is_covered() => (VmState::Uncovered, format!("stopped; not covered: {}", why_uncovered(record))),
         _ if !record.is_covered() => (VmState::Uncovered, format!("not covered: {}", why_uncovered(record))),
         (Condition::Running(_), Some((outage, time))) => {
             (VmState::Running, format!("running; restarted at {time}, because {}", cause_text(outage)))
@@ -347,6 +352,11 @@ impl Report {
         let mut vms = Vec::from_iter(
             survey.cluster.records.iter().map(|(uuid, record)| describe_vm(volume, uuid, record, &conditions[uuid.as_str()])),
         );
+        let is_delayed =
+            |vm: &&mut Vm| matches!(conditions[vm.uuid.as_str()], Condition::Down(Ok(_))) && vm.settings.priority != Priority::High;
+        for vm in vms.iter_mut().filter(is_delayed).filter(|_| survey.policy.priority_delay_ms > 0) {
+            vm.text += "; it waits for the delay after any higher priority, unless you use --start";
+        }
         let mut groups = BTreeMap::<_, Vec<&mut Vm>>::new();
         for vm in vms.iter_mut().filter(|vm| vm.state == VmState::Running) {
             let Some(group) = vm.settings.apart.clone() else { continue };
