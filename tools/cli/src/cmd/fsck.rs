@@ -253,7 +253,7 @@ fn check_quickly(args: &FsckArgs, disk: &dyn Disk) -> Result<Option<u8>> {
 /// Checks a volume while hosts change it, as often as [`Examination`] asks for.
 fn check_mounted(args: &FsckArgs, disk: &dyn Disk, usage: &str) -> Result<u8> {
     let mut examination = Examination::default();
-    let Verdict { summary, mut findings, undecided } = loop {
+    let Verdict { summary, mut findings, moving, undecided } = loop {
         let (summary, findings) = check_volume(args, disk, Listing::ForComparison)?;
         if let Some(verdict) = examination.add(summary, findings) {
             break verdict;
@@ -264,6 +264,9 @@ fn check_mounted(args: &FsckArgs, disk: &dyn Disk, usage: &str) -> Result<u8> {
         let advice = "check it again when it is less busy, or unmounted";
         anyhow::ensure!(!summary.is_clean(), "cannot tell whether {} is clean, because it is {usage}, and {doubt}; {advice}", args.lun);
         eprintln!("luna: {}: further {doubt}", args.lun);
+    }
+    if let Some(first) = moving.first() {
+        eprintln!("luna: {}: {} counts kept changing, and were not checked, such as that of {}", args.lun, moving.len(), first.place);
     }
     let mut listed = BTreeMap::<_, u64>::new();
     findings.retain(|finding| *listed.entry(finding.code).and_modify(|count| *count += 1).or_insert(1) <= MAX_LINES);

@@ -5,7 +5,8 @@
 //! Invariants:
 //! - A finding is *confirmed* only if [`CONFIRMATIONS`] checks have reported it word for word.
 //! - It is *dismissed* only if [`DISMISSALS`] checks that could have seen it have nothing with its code in its place, or if one check is clean.
-//! - The volume is clean only if every finding is dismissed. The number of checks is limited, whatever the hosts do.
+//! - A minor one is *moving* if as many checks have each reported it with other numbers, like the block counts of a busy image.
+//! - Any other finding is *undecided*, and then so is the volume. The number of checks is limited, whatever the hosts do.
 
 use super::{Code, Finding, Place, Severity, Summary};
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,7 +23,9 @@ pub struct Verdict {
     pub summary: Summary,
     /// The confirmed ones, and the notes of the last check.
     pub findings: Vec<Finding>,
-    /// Those that were neither confirmed nor dismissed, as they were last seen.
+    /// The counts that changed too fast to be checked.
+    pub moving: Vec<Finding>,
+    /// Like those, they are as they were last seen.
     pub undecided: Vec<Finding>,
 }
 
@@ -32,6 +35,12 @@ struct Suspect {
     texts: BTreeMap<String, usize>,
     /// How many complete checks have reported any.
     complete_sightings: usize,
+}
+
+impl Suspect {
+    fn is_moving(&self) -> bool {
+        self.last_seen.severity == Severity::Minor && self.texts.len() >= CONFIRMATIONS && self.texts.values().all(|count| *count == 1)
+    }
 }
 
 /// What the checks have found so far.
@@ -70,7 +79,7 @@ impl Examination {
     /// Adds the result of a check. `None` asks for another one.
     pub fn add(&mut self, summary: Summary, findings: Vec<Finding>) -> Option<Verdict> {
         if summary.is_clean() {
-            return Some(Verdict { summary, findings, undecided: Vec::new() });
+            return Some(Verdict { summary, findings, moving: Vec::new(), undecided: Vec::new() });
         }
         let has_listed_all = summary.counts.values().sum::<u64>() == findings.len() as u64;
         let (notes, mut confirmed): (Vec<_>, Vec<_>) = findings.into_iter().partition(|finding| finding.severity == Severity::Note);
@@ -82,7 +91,10 @@ impl Examination {
         });
         let settled = BTreeSet::from_iter(confirmed.iter().map(key));
         let is_open = |(key, suspect): &(&(Code, Place), &Suspect)| !settled.contains(key) && !is_dismissed(suspect);
-        let undecided = Vec::from_iter(self.suspects.iter().filter(is_open).map(|(_, suspect)| suspect.last_seen.clone()));
+        let open = Vec::from_iter(self.suspects.iter().filter(is_open).map(|(_, suspect)| suspect));
+        let [moving, undecided] = [true, false].map(|is_moving| {
+            Vec::from_iter(open.iter().filter(|suspect| suspect.is_moving() == is_moving).map(|suspect| suspect.last_seen.clone()))
+        });
         let is_decided = !confirmed.is_empty() || undecided.is_empty() && self.complete_checks >= DISMISSALS;
         if !is_decided && self.checks < MAX_CHECKS {
             return None;
@@ -92,7 +104,7 @@ impl Examination {
         for finding in &findings {
             *counts.entry(finding.code).or_default() += 1;
         }
-        Some(Verdict { summary: Summary { counts, ..summary }, findings, undecided })
+        Some(Verdict { summary: Summary { counts, ..summary }, findings, moving, undecided })
     }
 }
 
@@ -100,12 +112,12 @@ impl Examination {
 mod tests {
     use super::*;
 
-    /// Checks are separated by commas. A finding is the letter of its place and its text, and `?` marks a check that has skipped metadata.
+    /// Checks are separated by commas. A finding is the letter of its place and its text, which is minor for `m`, and `?` marks a check that has skipped metadata.
     /// Returns the number of checks that were needed, and the places of the confirmed and of the undecided findings.
     fn judge(checks: &str) -> (usize, String, String) {
         let finding = |word: &str| Finding {
             code: Code::B01,
-            severity: Severity::Error,
+            severity: if word.starts_with('m') { Severity::Minor } else { Severity::Error },
             place: Place::block(word.as_bytes()[0].into()),
             text: word[1..].to_owned(),
         };
@@ -135,6 +147,8 @@ mod tests {
             ("damage behind skipped metadata", "? b1, ? c1, a1, a1, a1", 5, "a", ""),
             ("a change that recurs", "a1 b1, b2, b3, a1 b4, a1 b5, a1 b6", 6, "", "b"),
             ("a count that keeps changing", "a1, a2, a3, a4, a5, a6", 6, "", "a"),
+            ("the block count of a busy image", "m1, m2, m3", 3, "", ""),
+            ("that of an idle one", "m1, m2, m2, m2", 4, "m", ""),
             ("no complete check", "? a1, ? b1, ? c1, ? a2, ? b2, ? c2", 6, "", "abc"),
         ] {
             assert_eq!(judge(checks), (count, confirmed.into(), undecided.into()), "{case}");
