@@ -48,7 +48,7 @@ fn a_disk_that_is_only_plugged_in_costs_no_cover_and_a_reboot_without_the_servic
     Site::run(Layout::default(), |site| {
         site.define(0, "web", "<controller type='scsi' model='virtio-scsi'/>")?;
         site.sh(0, "virsh start web; truncate -s 1M /tmp/scratch.raw; virsh attach-disk web /tmp/scratch.raw sdb --live --targetbus scsi")?;
-        site.until(1, "luna ha /srv/vms | grep scratch.raw")?;
+        site.until(1, "grep -q scratch.raw /srv/vms/.luna-protect/ha/vms/* && luna ha /srv/vms | grep '^web .* running'")?;
         site.kill_service(1)?;
         site.power_off(0)?;
         site.boot(0)?;
