@@ -223,11 +223,16 @@ fn a_trim_makes_room_for_writes_that_wait() -> Result {
 /// Appends more than the storage can take, so that the last data waits in the daemon's buffer. Returns the content.
 fn overfill(disk: &SmallDisk, path: &Path) -> Result<Vec<u8>> {
     let free = rustix::fs::statvfs(&disk.0)?;
-    let data = vec![1; (free.f_bavail * free.f_bsize) as usize + (4 << 20)];
+    let data = vec![1; (free.f_bavail * free.f_bsize) as usize - (4 << 20)];
+    let (stored, last) = data.split_at(data.len() - (64 << 10));
     // An append whose allocation has to wait is not buffered, so write(2) itself would wait for space.
     let file = File::create(path)?;
     rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::KEEP_SIZE, 0, data.len() as u64)?;
-    file.write_all_at(&data, 0)?;
+    file.write_all_at(stored, 0)?;
+    file.sync_all()?;
+    // A further write(2) could come after the daemon has found the storage full, so a single one goes beyond it.
+    disk.fill()?;
+    File::options().write(true).open(path)?.write_all_at(last, stored.len() as u64)?;
     Ok(data)
 }
 
