@@ -2,7 +2,7 @@
 
 use crate::bookkeeping::{Entry, record_root};
 use crate::checking::Surroundings;
-use crate::report::{drop_dead_services, hindrance_text, why_uncovered};
+use crate::report::{hindrance_text, live_survey, why_uncovered};
 use crate::store::Survey;
 use crate::volume::Volume;
 use anyhow::{Context, Result, bail, ensure};
@@ -189,8 +189,7 @@ fn await_start(volume: &Volume, uuid: &str, name: &str, requested: Instant) -> R
     let shown = escaped(name);
     let began = Instant::now();
     loop {
-        let mut survey = volume.survey()?;
-        drop_dead_services(&mut survey);
+        let survey = live_survey(volume)?;
         let limit = MAX_START_WAIT + Duration::from_millis(survey.policy.priority_delay_ms);
         ensure!(began.elapsed() < limit, "{shown} has not started within {} s; see 'journalctl -u luna-ha' on the hosts", limit.as_secs());
         let record = survey.cluster.records.get(uuid).with_context(|| format!("{shown} was undefined meanwhile"))?;

@@ -56,9 +56,10 @@ impl Surroundings<'_> {
         let is_known = |path: &Path| open.iter().any(|disk| disk.image() == Some(path));
         // Below a mount point that is not mounted yet, there may be an outdated file with the same name.
         let unshared = domain.defined_disks.iter().find(|disk| record.is_covered() && disk.image().and_then(root_of).is_none());
-        let missing_base = record.profile.local_base.clone().filter(|base| record.home != self.volume.host && !Path::new(base).exists());
-        let is_rival =
-            |other: &Domain| other.name == domain.name || record.home != self.volume.host && keeper.share_firmware(domain, other);
+        let is_away = record.home != self.volume.host;
+        let missing_base = record.profile.local_base.clone().filter(|base| is_away && !Path::new(base).exists());
+        let loses_firmware = |other: &Domain| is_away && keeper.share_firmware(domain, other);
+        let is_rival = |other: &Domain| other.name == domain.name || loses_firmware(other);
         Facts {
             is_name_taken: self.domains.values().any(|other| other.uuid != domain.uuid && is_rival(other)),
             missing_file: unshared.map(|disk| disk.source.clone()).or(missing_base).or_else(|| keeper.missing_file(domain, is_known)),

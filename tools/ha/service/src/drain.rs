@@ -2,7 +2,7 @@
 
 use crate::admin::POLL_INTERVAL;
 use crate::libvirt;
-use crate::report::{drop_dead_services, hindrance_text, why_uncovered};
+use crate::report::{hindrance_text, live_survey, why_uncovered};
 use crate::store::Survey;
 use crate::volume::Volume;
 use anyhow::{Result, anyhow, bail, ensure};
@@ -66,8 +66,7 @@ fn relocate(volume: &Volume, survey: &Survey, vm: Placement<'_>, reason: Move) -
 fn require_no_other_vms(volume: &Volume, host: &str) -> Result<()> {
     let deadline = Instant::now() + MAX_REPORT_DELAY;
     loop {
-        let mut survey = volume.survey()?;
-        drop_dead_services(&mut survey);
+        let mut survey = live_survey(volume)?;
         let names = if host == volume.host {
             let domains = DomainCache::default().list(&Host::default())?.into_values();
             Some(domains.filter(|domain| domain.activity != Activity::Stopped).map(|domain| domain.name.clone()).collect())
@@ -90,12 +89,17 @@ fn require_no_other_vms(volume: &Volume, host: &str) -> Result<()> {
     }
 }
 
+/// Whether the report lists this host.
+fn is_known(volume: &Volume, survey: &Survey, host: &str) -> bool {
+    let has_failed = volume.status.lost.iter().any(|lost| lost.name == host);
+    survey.cluster.members.contains(host) || survey.policy.drained.contains(host) || has_failed
+}
+
 /// From now on, the host receives no VMs. Fails unless it then runs none at all.
 pub fn drain(volume: &Volume, host: &str) -> Result<()> {
     let survey = volume.survey()?;
-    let is_known = survey.cluster.members.contains(host) || volume.status.lost.iter().any(|lost| lost.name == host);
     let members = enumerate(Vec::from_iter(survey.cluster.members.clone()));
-    ensure!(is_known || survey.policy.drained.contains(host), "no host is called {}; the hosts are {members}", escaped(host));
+    ensure!(is_known(volume, &survey, host), "no host is called {}; the hosts are {members}", escaped(host));
     volume.store.change_policy(|policy| _ = policy.drained.insert(host.to_owned()))?;
     volume.tell(HaEvent::Drained, host);
     let drained = Vec::from_iter(survey.policy.drained.iter().filter(|other| *other != host).map(escaped));
@@ -107,8 +111,7 @@ pub fn drain(volume: &Volume, host: &str) -> Result<()> {
     let mut failed = BTreeSet::new();
     let mut last_migration = Instant::now();
     loop {
-        let mut survey = volume.survey()?;
-        drop_dead_services(&mut survey);
+        let survey = live_survey(volume)?;
         if !survey.cluster.members.contains(host) {
             return Ok(());
         }
@@ -152,6 +155,7 @@ pub enum FormerVms {
 /// The host receives VMs again.
 pub fn undrain(volume: &Volume, host: &str, former_vms: FormerVms) -> Result<()> {
     let survey = volume.survey()?;
+    ensure!(is_known(volume, &survey, host), "no host is called {}; 'luna ha' lists them", escaped(host));
     let command = format!("luna ha {} --undrain {} --return", paste::path(&volume.root), paste::word(host));
     if survey.policy.drained.contains(host) {
         // A host that does not come back stays drained, and thus known.
@@ -160,9 +164,6 @@ pub fn undrain(volume: &Volume, host: &str, former_vms: FormerVms) -> Result<()>
         }
         volume.store.change_policy(|policy| _ = policy.drained.remove(host))?;
         volume.tell(HaEvent::Undrained, host);
-    } else {
-        let is_known = survey.cluster.members.contains(host) || volume.status.lost.iter().any(|lost| lost.name == host);
-        ensure!(is_known, "no host is called {}; 'luna ha' lists them", escaped(host));
     }
     if former_vms == FormerVms::Return {
         return bring_back(volume, host).map_err(|error| anyhow!("{}; correct the cause, and run: {command}", one_line(&error)));
@@ -177,8 +178,7 @@ pub fn undrain(volume: &Volume, host: &str, former_vms: FormerVms) -> Result<()>
 fn await_survey(volume: &Volume, limit: Duration, is_met: impl Fn(&Cluster) -> bool) -> Result<Survey> {
     let began = Instant::now();
     loop {
-        let mut survey = volume.survey()?;
-        drop_dead_services(&mut survey);
+        let survey = live_survey(volume)?;
         if is_met(&survey.cluster) || began.elapsed() > limit {
             return Ok(survey);
         }

@@ -333,9 +333,16 @@ fn timing_text(volume: &Volume, survey: &Survey) -> String {
 }
 
 /// A service plans with those too, so that a wrong clock cannot prevent a restart.
-pub(crate) fn drop_dead_services(survey: &mut Survey) {
+fn drop_dead_services(survey: &mut Survey) {
     survey.presences.retain(|_, presence| presence.time_ms.abs_diff(now_ms()) <= MAX_PRESENCE_AGE_MS);
     survey.cluster.receivers.retain(|host, _| survey.presences.contains_key(host));
+}
+
+/// The survey for a command, which counts only on the services that are running.
+pub(crate) fn live_survey(volume: &Volume) -> Result<Survey> {
+    let mut survey = volume.survey()?;
+    drop_dead_services(&mut survey);
+    Ok(survey)
 }
 
 impl Report {

@@ -387,7 +387,8 @@ fn mark_premature(set: &BackupSet, complete: &Manifest, record: &Record, filling
         let is_own = backup.owner == complete.owner;
         // While Proxmox VE restores a guest, its new disks look like the beginning of another one.
         let lacks_definition = complete.sighting.is_defined() && !backup.sighting.is_defined() && (is_own || backup.disks().all(is_kept));
-        if lacks_definition || is_own && backup.disks().any(has_advanced) {
+        let was_being_filled = is_own && backup.disks().any(has_advanced);
+        if lacks_definition || was_being_filled {
             let mut marked = Manifest { is_premature: true, owner: complete.owner, ..backup.clone() };
             marked.notes.push(format!("its disks may have been incomplete, so it was repeated as {}", complete.name));
             set.write(&marked)?;

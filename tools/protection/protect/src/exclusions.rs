@@ -43,10 +43,12 @@ fn subject(excluded: &Path, guest: &Description, saved: &[Description]) -> Optio
 /// Whether an exclusion applies to the guest that is in its place now.
 fn still_applies(bound: &Identity, present: &Identity, subject: Subject) -> bool {
     let shares_image = !bound.images.is_disjoint(&present.images);
-    match bound.owner.zip(present.owner) {
-        Some((one, other)) => one == other || subject == Subject::Image && shares_image,
+    let has_same_uuid = bound.uuid.is_some() && bound.uuid == present.uuid;
+    match (bound.owner.zip(present.owner), subject) {
+        (Some((one, other)), Subject::Guest) => one == other,
+        (Some((one, other)), Subject::Image) => one == other || shares_image,
         // Release 0.6.0 has bound it. It gets its number now.
-        None => shares_image || bound.uuid.is_some() && bound.uuid == present.uuid,
+        (None, _) => shares_image || has_same_uuid,
     }
 }
 

@@ -4,27 +4,17 @@
 
 use super::catalog::read_state;
 use super::connection::{Connection, Target};
+use super::round::hello_to;
 use super::send::SendOptions;
 use super::store::Store;
-use crate::rules::message::{Hello, Inventory, Message, Refusal, unexpected};
+use crate::rules::message::{Inventory, Message, Refusal, unexpected};
 use crate::rules::primary::{Role, SetState};
 use anyhow::{Context, Result, bail, ensure};
 use luna_client::escape::escaped;
-use luna_client::local_time::now_ms;
 
 fn greet(settings: &SendOptions, target: &Target, state: &SetState) -> Result<Inventory> {
     let connection = Connection::open(target, settings.via.as_deref(), settings.timeout)?;
-    let hello = Message::Hello(Hello {
-        directory: target.directory.clone(),
-        set: state.set.clone(),
-        primary: state.primary.clone(),
-        sequence: state.sequence,
-        host: luna_lun::host::host_name(),
-        keep_days: None,
-        interval_seconds: None,
-        timeout_ms: u64::try_from(settings.timeout.as_millis())?,
-        time_ms: Some(now_ms()),
-    });
+    let hello = Message::Hello(hello_to(target, state, settings.timeout)?);
     match connection.link.send(&hello).and_then(|()| connection.link.receive()) {
         Ok(Message::Inventory(inventory)) => Ok(inventory),
         Ok(_) => bail!(unexpected()),

@@ -86,7 +86,9 @@ pub(crate) fn superseded_among(sets: &[(PathBuf, Point)]) -> Vec<(PathBuf, PathB
     for (directory, manifest, earlier) in &guests {
         let is_successor = |(_, later, guest): &&(&PathBuf, &Manifest, Description)| {
             // One UUID cannot be defined twice, even if two volumes have given it different numbers.
-            let is_same = guest.owner.is_some() && guest.owner == earlier.owner || guest.uuid.is_some() && guest.uuid == earlier.uuid;
+            let has_same_uuid = guest.uuid.is_some() && guest.uuid == earlier.uuid;
+            let has_same_number = guest.owner.is_some() && guest.owner == earlier.owner;
+            let is_same = has_same_uuid || has_same_number;
             // A guest with disks on two volumes has a set for each.
             let is_whole = || guest.disks.iter().all(|disk| !disk.layers.is_empty());
             is_same && continues(later, manifest) && (is_whole() || manifest.primary.volume == later.primary.volume)

@@ -5,7 +5,7 @@
 
 use super::ancestry::Search;
 use super::catalog::{Catalog, Point, describe, set_id, this_site};
-use super::connection::Connection;
+use super::connection::{Connection, Target};
 use super::decision::NeedsDecision;
 use super::fingerprint;
 use super::images::{Selected, Selection, former_members, members};
@@ -93,6 +93,21 @@ impl Locked<'_> {
     }
 }
 
+/// How this site introduces itself. It changes no setting of the target.
+pub(crate) fn hello_to(target: &Target, state: &SetState, timeout: Duration) -> Result<Hello> {
+    Ok(Hello {
+        directory: target.directory.clone(),
+        set: state.set.clone(),
+        primary: state.primary.clone(),
+        sequence: state.sequence,
+        host: luna_lun::host::host_name(),
+        keep_days: None,
+        interval_seconds: None,
+        timeout_ms: u64::try_from(timeout.as_millis())?,
+        time_ms: Some(now_ms()),
+    })
+}
+
 impl<'a> Round<'a> {
     fn measure_space(&self) -> Result<SourceSpace> {
         SourceSpace::measure(self.store, &self.selection.paths())
@@ -172,15 +187,9 @@ impl<'a> Round<'a> {
         let sent_before = link.sent_bytes();
         let (state, stored) = self.introduce()?;
         link.send(&Message::Hello(Hello {
-            directory: connection.target.directory.clone(),
-            set: state.set.clone(),
-            primary: state.primary.clone(),
-            sequence: state.sequence,
-            host: luna_lun::host::host_name(),
             keep_days: self.options.keep_days,
             interval_seconds: self.options.interval.map(|interval| interval.as_secs()),
-            timeout_ms: u64::try_from(self.options.timeout.as_millis())?,
-            time_ms: Some(now_ms()),
+            ..hello_to(&connection.target, &state, self.options.timeout)?
         }))?;
         let Message::Inventory(inventory) = link.receive()? else { bail!(unexpected()) };
         let clock_skew_seconds = clock_skew_seconds(inventory.site.as_ref().map(|site| site.time_ms));
