@@ -164,21 +164,19 @@ fn a_frozen_volume_is_consistent_and_does_not_change() {
     let (disk, hosts) = cluster(3);
     let top = hosts[0].sb().root_ino;
     let dirs = [top, hosts[1].run(|tx| mkdir(tx, top, b"d", 0o755, &Cred::default())).unwrap().ino];
-    let done = std::sync::atomic::AtomicUsize::new(0);
-    let over = || done.load(std::sync::atomic::Ordering::Relaxed) == 6;
     let (mut freezes, mut changed, mut live) = (0, 0, 0);
     std::thread::scope(|s| {
+        // The hosts work until this is dropped, also by a failed assertion.
+        let checking = Arc::new(());
         for (h, v) in hosts.iter().enumerate() {
             for t in 0..2 {
-                let (dirs, done) = (&dirs, &done);
-                s.spawn(move || {
-                    work(v, (h * 2 + t) as u64 + 1, dirs, 500);
-                    done.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
-                });
+                let (dirs, checking) = (&dirs, Arc::downgrade(&checking));
+                let seeds = ((h * 2 + t) as u64 + 1..).step_by(6).take_while(move |_| checking.strong_count() > 0);
+                s.spawn(move || seeds.for_each(|seed| drop(work(v, seed, dirs, 50))));
             }
         }
         let mut before = None;
-        while !over() {
+        while changed < 20 {
             live += usize::from(!findings(&disk).is_empty());
             let frozen = hosts[freezes % 3].pause_metadata().unwrap();
             assert_eq!(hosts[freezes % 3].pause_metadata().err().map(|e| e.errno()), Some(libc::EINVAL), "only one freeze at a time");
@@ -189,10 +187,10 @@ fn a_frozen_volume_is_consistent_and_does_not_change() {
             drop(frozen);
             changed += usize::from(before.replace(now.clone()) != Some(now));
             freezes += 1;
+            assert!(freezes < 10_000, "the hosts have changed something before only {changed} freezes");
         }
     });
     println!("{freezes} freezes, {changed} with changes before them; {live} checks without a freeze found errors");
-    assert!(changed > 2, "the hosts changed something between the {freezes} freezes: {changed}");
     assert_eq!(findings(&disk), Vec::<String>::new());
 }
 

@@ -103,6 +103,11 @@ impl IoLock {
         self.state.load(Ordering::Acquire) & APPENDS != 0
     }
 
+    #[cfg(test)]
+    pub(in crate::file) fn is_shared(&self) -> bool {
+        self.state.load(Ordering::Acquire) & !(EXCLUSIVE | APPENDS) != 0
+    }
+
     /// Waits for shared access. Call it through `FileIo`, which first writes buffered appends.
     pub(in crate::file) fn lock_shared(self: &Arc<Self>) -> SharedGuard {
         debug_assert!(!self.has_appends(), "buffered appends must be written first");
