@@ -5,9 +5,10 @@ use std::path::Path;
 use std::process::Command;
 
 /// What the binary is built from, relative to the root of the tree. Uncommitted changes to it add `-dirty` to the commit.
-const PRODUCT: [&str; 14] = [
+const PRODUCT: [&str; 15] = [
     "Cargo.lock",
     "Cargo.toml",
+    "client",
     "cluster",
     "control",
     "dlm",

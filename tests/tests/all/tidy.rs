@@ -1,6 +1,6 @@
 //! The structure of the code: allowed dependencies between crates and layers, maximum lengths, and where `unsafe` and `async` may appear.
 //!
-//! Each rule is a table or a constant. A violation is reported with its file and line.
+//! Each rule is a table, a constant or the diagram in the manual. A violation is reported with its file and line.
 
 use anyhow::{Context, ensure};
 use luna_tests::Result;
@@ -12,98 +12,25 @@ use std::{
 const MAX_FILE_LINES: usize = 800;
 const MAX_FUNCTION_LINES: usize = 100;
 
-/// Which crates a crate may name among its dependencies (development dependencies are not arrows).
-const ARROWS: &[(&str, &[&str])] = &[
-    ("format", &[]),
-    ("sys", &[]),
-    ("lun", &["sys", "format"]),
-    ("tools/nbd-server", &["lun", "sys"]),
-    ("dlm", &["format"]),
-    ("journal", &["lun", "sys", "format"]),
+/// The first code block on this page is the diagram of the crates.
+const ARCHITECTURE: &str = "docs/internals/architecture.md";
+
+/// Crates that may use less than the diagram allows, each with all that it may use.
+const SELF_CONTAINED: &[(&str, &[&str])] = &[
+    // These do no I/O on a LUN.
     ("cluster", &["format"]),
-    ("label", &["lun", "format"]),
-    ("tools/import/vmfs", &[]),
-    ("tools/import/descriptors", &[]),
-    ("tools/import/engine", &["format", "lun", "sys", "fsck", "label", "vmfs", "descriptors", "exclusive", "guests", "client"]),
-    ("tools/fsck", &["label", "journal", "lun", "format"]),
-    ("tools/certify", &["lun"]),
-    ("fs", &["dlm", "journal", "lun", "sys", "format"]),
+    ("dlm", &["format"]),
     ("control", &[]),
-    ("node", &["control", "cluster", "label", "fs", "dlm", "journal", "lun", "sys", "format"]),
-    ("tools/protection/protect", &["backup", "schedule", "replication", "guests", "client"]),
-    ("tools/protection/backup", &["guests", "recovery", "export", "client", "format"]),
-    ("tools/protection/export", &["client", "format"]),
-    ("tools/protection/guests", &["ha-core", "recovery", "client", "control", "format"]),
-    ("tools/protection/recovery", &["client"]),
-    ("tools/protection/schedule", &["guests", "client", "lun", "format"]),
-    ("tools/ha/core", &[]),
-    ("tools/ha/service", &["ha-core", "guests", "protect", "replication", "client", "control", "sys"]),
-    ("tools/setup", &["guests", "client", "control", "lun"]),
-    ("tools/monitoring/health", &["setup", "ha", "protect", "client", "control", "replication", "label", "lun", "sys", "format"]),
-    ("tools/monitoring/web", &["health", "ha", "protect", "client", "control"]),
-    ("tools/protection/replication", &["ha-core", "guests", "recovery", "client", "control", "lun", "format"]),
-    ("tools/csi", &["client", "control", "sys", "format"]),
-    ("tools/exclusive", &["client", "cluster", "fsck", "label", "lun", "format"]),
-    ("supervisor", &["client", "node", "control", "lun", "sys"]),
-    ("tools/client", &["control", "label", "lun", "sys", "format"]),
-    (
-        "tools/cli",
-        &[
-            "web",
-            "health",
-            "setup",
-            "ha",
-            "schedule",
-            "protect",
-            "backup",
-            "guests",
-            "recovery",
-            "export",
-            "supervisor",
-            "exclusive",
-            "client",
-            "node",
-            "control",
-            "certify",
-            "fsck",
-            "label",
-            "import",
-            "replication",
-            "journal",
-            "serve",
-            "lun",
-            "sys",
-            "format",
-        ],
-    ),
-    ("tests/sim", &["node", "cluster", "fsck", "fs", "dlm", "journal", "lun", "sys", "format"]),
-    ("tests", &["node", "control", "vmfs", "fs", "journal", "lun", "sys", "format", "prerequisite", "wait"]),
-    ("tests/seeds", &[]),
-    ("tests/wait", &[]),
-    ("tests/prerequisite", &[]),
-    ("tests/bench", &["tests", "node", "control", "fsck", "label", "fs", "dlm", "journal", "serve", "lun", "sys", "format"]),
-    (
-        "tests/fuzz",
-        &[
-            "node",
-            "control",
-            "cluster",
-            "fsck",
-            "label",
-            "vmfs",
-            "descriptors",
-            "replication",
-            "fs",
-            "dlm",
-            "journal",
-            "serve",
-            "lun",
-            "format",
-        ],
-    ),
-    // beside the program: it must not borrow what it is to judge
+    ("sys", &[]),
+    ("tools/platform/ha-core", &[]),
+    ("tools/import/descriptors", &[]),
+    ("tools/import/vmfs", &[]),
+    // A model must not borrow the code that it is to judge.
     ("tests/model", &[]),
 ];
+
+/// The crates of the daemon. Only `tools/cli` and the tests link them, so `tools/fsck` cannot repeat a mistake of `fs`.
+const DAEMON: &[&str] = &["supervisor", "node", "fs"];
 
 /// The layers of `fs/src`, each a folder (or a file), from the top down; and which others each may import. Unit tests may import all.
 const FS_LAYERS: &[(&str, &[&str])] = &[
@@ -145,6 +72,75 @@ const ROOMS: &[(&str, &[&str])] = &[
 
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().map(Path::to_path_buf).unwrap_or_default()
+}
+
+/// A member of the workspace.
+struct Crate {
+    /// Its directory below the root.
+    dir: String,
+    /// The directories of the members that it depends on. Development dependencies do not count.
+    uses: Vec<String>,
+}
+
+impl Crate {
+    fn is_test(&self) -> bool {
+        Path::new(&self.dir).starts_with("tests")
+    }
+}
+
+/// The directories of the workspace's members, with each `DIRECTORY/*` expanded.
+fn member_dirs(workspace: &str) -> Result<Vec<String>> {
+    let (_, rest) = workspace.split_once("\nmembers = [").context("Cargo.toml lists no members")?;
+    let (list, _) = rest.split_once(']').context("the list of members in Cargo.toml has no end")?;
+    let mut dirs = Vec::new();
+    for member in list.split('"').skip(1).step_by(2) {
+        let Some(parent) = member.strip_suffix("/*") else {
+            dirs.push(member.to_owned());
+            continue;
+        };
+        for entry in fs::read_dir(root().join(parent))? {
+            dirs.push(format!("{parent}/{}", entry?.file_name().display()));
+        }
+    }
+    dirs.sort();
+    Ok(dirs)
+}
+
+/// The names of Luna's crates among the dependencies and build dependencies in a manifest.
+fn luna_dependencies(manifest: &str) -> Vec<&str> {
+    let mut names = Vec::new();
+    let mut is_in_dependencies = false;
+    for line in manifest.lines() {
+        if line.starts_with('[') {
+            is_in_dependencies = line.ends_with("dependencies]") && !line.ends_with("dev-dependencies]");
+        } else if is_in_dependencies && line.starts_with("luna-") {
+            names.extend(line.split(['.', ' ', '=']).next());
+        }
+    }
+    names
+}
+
+/// The directory that the manifest of the workspace gives for the crate `name`.
+fn dir_of_crate<'a>(workspace: &'a str, name: &str) -> Option<&'a str> {
+    let (_, rest) = workspace.split_once(&format!("\n{name} = {{ path = \""))?;
+    rest.split('"').next()
+}
+
+fn crates() -> Result<Vec<Crate>> {
+    let workspace = fs::read_to_string(root().join("Cargo.toml"))?;
+    let mut crates = Vec::new();
+    for dir in member_dirs(&workspace)? {
+        let manifest = fs::read_to_string(root().join(&dir).join("Cargo.toml")).with_context(|| format!("{dir} has no manifest"))?;
+        let mut uses = Vec::new();
+        for name in luna_dependencies(&manifest) {
+            let used = dir_of_crate(&workspace, name).with_context(|| format!("{dir} uses {name}, which Cargo.toml does not list"))?;
+            uses.push(used.to_owned());
+        }
+        crates.push(Crate { dir, uses });
+    }
+    let dependencies: usize = crates.iter().map(|member| member.uses.len()).sum();
+    ensure!(dependencies > 100, "only {dependencies} dependencies found: the search is broken");
+    Ok(crates)
 }
 
 /// One source file.
@@ -189,8 +185,8 @@ impl Source {
 pub(crate) fn sources() -> Result<Vec<Source>> {
     let root = root();
     let mut found = Vec::new();
-    for (dir, _) in ARROWS {
-        let mut todo = vec![root.join(dir)];
+    for member in crates()? {
+        let mut todo = vec![root.join(member.dir)];
         while let Some(dir) = todo.pop() {
             for entry in fs::read_dir(&dir).with_context(|| format!("cannot list {}", dir.display()))? {
                 let path = entry?.path();
@@ -218,26 +214,86 @@ fn code_after_a_test_module_is_checked() {
     assert_eq!(functions, ["fn a() {}", "fn c() {}"]);
 }
 
-#[test]
-fn arrows() -> Result {
-    let mut found = Vec::new();
-    for (dir, may) in ARROWS {
-        let manifest = fs::read_to_string(root().join(dir).join("Cargo.toml"))?;
-        let mut section = "";
-        for line in manifest.lines() {
-            if line.starts_with('[') {
-                section = line;
-            } else if section == "[dependencies]"
-                && let Some(rest) = line.strip_prefix("luna-")
-            {
-                let name = rest.split(['.', ' ', '=']).next().unwrap_or(rest);
-                if !may.contains(&name) {
-                    found.push(format!("{dir} -> {name}"));
-                }
+/// Where a diagram contradicts the crates. Each word of the diagram is a crate or a directory of crates, and may use only the words after it.
+fn diagram_errors(diagram: &str, crates: &[Crate]) -> Vec<String> {
+    let entries: Vec<&str> = diagram.split_whitespace().collect();
+    let mut errors = Vec::new();
+    for entry in &entries {
+        if !crates.iter().any(|member| Path::new(&member.dir).starts_with(entry)) {
+            errors.push(format!("{entry} has no crate"));
+        }
+    }
+    for member in crates.iter().filter(|member| !member.is_test()) {
+        let Some(own) = entries.iter().position(|entry| Path::new(&member.dir).starts_with(entry)) else {
+            errors.push(format!("{} is missing", member.dir));
+            continue;
+        };
+        for used in &member.uses {
+            if !entries[own..].iter().any(|entry| Path::new(used).starts_with(entry)) {
+                errors.push(format!("{} uses {used}", member.dir));
             }
         }
     }
-    none("arrows that house rules do not allow", found)
+    errors
+}
+
+#[test]
+fn the_diagram_of_the_crates_is_true() -> Result {
+    let page = fs::read_to_string(root().join(ARCHITECTURE))?;
+    let diagram = page.split("```").nth(1).with_context(|| format!("{ARCHITECTURE} has no diagram"))?;
+    none(&format!("the diagram in {ARCHITECTURE} is wrong"), diagram_errors(diagram, &crates()?))
+}
+
+#[test]
+fn a_wrong_diagram_is_noticed() {
+    let crates = [
+        Crate { dir: "tools/a".into(), uses: vec!["tools/b".into(), "fs".into()] },
+        Crate { dir: "tools/b".into(), uses: Vec::new() },
+        Crate { dir: "fs".into(), uses: Vec::new() },
+        Crate { dir: "tests".into(), uses: vec!["fs".into()] },
+    ];
+    let cases: [(&str, &[&str]); 6] = [
+        ("tools\nfs", &[]),
+        ("tools/a tools/b\nfs", &[]),
+        ("tools/b tools/a\nfs", &["tools/a uses tools/b"]),
+        ("fs\ntools", &["tools/a uses fs"]),
+        ("tools/b\nfs", &["tools/a is missing"]),
+        ("tools\nfs f", &["f has no crate"]),
+    ];
+    for (diagram, expected) in cases {
+        assert_eq!(diagram_errors(diagram, &crates), expected, "{diagram}");
+    }
+}
+
+#[test]
+fn self_contained_crates_stay_so() -> Result {
+    let crates = crates()?;
+    let mut found = Vec::new();
+    for (dir, allowed) in SELF_CONTAINED {
+        let member = crates.iter().find(|member| member.dir == *dir).with_context(|| format!("{dir} is not a crate"))?;
+        for used in &member.uses {
+            if !allowed.contains(&used.as_str()) {
+                found.push(format!("{dir} uses {used}"));
+            }
+        }
+    }
+    none("dependencies of crates that must be self-contained", found)
+}
+
+#[test]
+fn only_the_command_links_the_daemon() -> Result {
+    let mut found = Vec::new();
+    for member in crates()? {
+        if member.is_test() || member.dir == "tools/cli" || DAEMON.contains(&member.dir.as_str()) {
+            continue;
+        }
+        for used in &member.uses {
+            if DAEMON.contains(&used.as_str()) {
+                found.push(format!("{} uses {used}", member.dir));
+            }
+        }
+    }
+    none("crates that link the daemon", found)
 }
 
 #[test]
@@ -299,7 +355,7 @@ fn rooms() -> Result {
 /// A service that links these libraries has no terminal. They report through `luna_client::progress`.
 #[test]
 fn the_libraries_of_the_commands_do_not_print() -> Result {
-    let dirs = ["client", "exclusive", "import", "monitoring", "protection"].map(|name| format!("tools/{name}/"));
+    let dirs = ["client/", "tools/exclusive/", "tools/import/", "tools/monitoring/", "tools/platform/", "tools/protection/"];
     let is_library = |source: &Source| !source.is_test() && dirs.iter().any(|dir| source.path.starts_with(dir));
     let prints = |source: &Source| source.code.iter().any(|line| line.contains("println!(") || line.contains("print!("));
     none("libraries that print", sources()?.into_iter().filter(is_library).filter(prints).map(|source| source.path).collect())

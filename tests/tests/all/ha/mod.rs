@@ -1,4 +1,4 @@
-//! `luna ha` with the real libvirt and QEMU. `tools/ha/core` has the simulation.
+//! `luna ha` with the real libvirt and QEMU. `tools/platform/ha-core` has the simulation.
 
 mod failures;
 mod images;
