@@ -4,7 +4,7 @@
 //! |---|---|
 //! | this host | [`mounts`], [`mount_copies`], [`hidden_files`], [`fstab`], [`processes`], [`open_files`], [`emulator`] |
 //! | the daemon of a mount | [`daemon`], [`absence`], [`attach`], [`lun_check`], [`looking`], [`earlier_daemons`] |
-//! | files on a volume | [`images`], [`disks`], [`snapshots`], [`fragmentation`], [`quota`], [`qos`], [`temporary`], [`file_flags`] |
+//! | files on a volume | [`images`], [`disks`], [`snapshots`], [`fragmentation`], [`quota`], [`qos`], [`temporary`], [`replacement`], [`file_flags`] |
 //! | VMs and their recurring jobs | [`vms`], [`jobs`], [`kubernetes`] |
 //! | volumes without a mount | [`luns`], [`events`] |
 //! | long operations | [`progress`], [`signals`], [`limited`], [`concurrent`], [`background_scan`] |
@@ -49,6 +49,7 @@ pub mod processes;
 pub mod progress;
 pub mod qos;
 pub mod quota;
+pub mod replacement;
 pub mod runtime_dir;
 pub mod settings;
 mod short_hash;

@@ -6,13 +6,13 @@
 
 use super::record::{Disk, Job, JobKind, Record};
 use crate::escape::escaped;
-use crate::held_locks::{self, HeldLock};
+use crate::held_locks::HeldLock;
 use crate::images::is_medium;
 use crate::images::vm::{FileId, Role, VmFiles};
 use crate::local_time::now_ms;
 use crate::mounts::{self, Mount};
+use crate::replacement::{Durability, LockCheck, Replacement};
 use crate::short_hash::short_hash;
-use crate::temporary::{Unfinished, hidden_name};
 use anyhow::{Context, Result, ensure};
 use serde::{Serialize, de::DeserializeOwned};
 use std::fs::{self, DirBuilder, File, Metadata, TryLockError};
@@ -162,13 +162,12 @@ impl JobStore {
     pub fn write(&self, name: &str, value: &impl Serialize) -> Result<()> {
         self.create()?;
         let write = || -> Result<()> {
-            let hidden = self.path(&hidden_name());
-            let mut new = Unfinished::create(hidden, 0o600)?.context("another command has removed its temporary file")?;
-            new.file.write_all(&serde_json::to_vec(value)?)?;
-            new.file.sync_all()?;
-            held_locks::require_all()?;
-            fs::rename(new.path(), self.path(name))?;
-            Ok(File::open(self.path(""))?.sync_all()?)
+            // The temporary file lies at the top of the store, even if `name` leads into a subdirectory.
+            let directory = self.path("");
+            let mut new = Replacement::hidden(&directory, 0o600)?;
+            new.file().write_all(&serde_json::to_vec(value)?)?;
+            new.commit(&self.path(name), Durability::Content, LockCheck::RequireAll)?;
+            Ok(File::open(directory)?.sync_all()?)
         };
         write().with_context(|| format!("cannot write {}", escaped(self.path(name))))
     }

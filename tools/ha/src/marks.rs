@@ -11,10 +11,12 @@
 
 use anyhow::{Context, Result};
 use luna_client::escape::escaped;
+use luna_client::replacement::{DEFAULT_MODE, Durability, LockCheck, Replacement};
 use luna_ha_core::{Ending, Membership, Priority};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, DirBuilder};
+use std::io::Write;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
@@ -88,8 +90,9 @@ impl Marks {
         let temporary = self.path(uuid, &rustix::thread::gettid().as_raw_nonzero().to_string());
         let write = || -> std::io::Result<()> {
             DirBuilder::new().recursive(true).mode(0o700).create(&self.0)?;
-            fs::write(&temporary, serde_json::to_vec(value)?)?;
-            fs::rename(&temporary, self.path(uuid, extension))
+            let mut new = Replacement::named(temporary, DEFAULT_MODE)?;
+            new.file().write_all(&serde_json::to_vec(value)?)?;
+            new.commit(&self.path(uuid, extension), Durability::Unsynced, LockCheck::Skip)
         };
         write().with_context(|| format!("cannot write to {}", escaped(&self.0)))
     }

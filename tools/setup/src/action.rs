@@ -6,11 +6,12 @@ use anyhow::{Context, Result, ensure};
 use luna_client::escape::escaped;
 use luna_client::hidden_files;
 use luna_client::paste::word;
+use luna_client::replacement::{Durability, LockCheck, Replacement};
 use rustix::fs::{FlockOperation, XattrFlags, flock, fsetxattr, getxattr};
 use serde::ser::{Serialize, SerializeMap, Serializer};
 use std::fs::{self, File, Permissions};
 use std::io::{self, ErrorKind, Write};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
+use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
 use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -152,23 +153,32 @@ fn replace(path: &Path, before: &[u8], after: &[u8]) -> Result<()> {
 fn write_like(model: &Path, target: &Path, content: &[u8]) -> Result<()> {
     // The name is fixed, so that the next run removes what a killed one has left.
     let temporary = with_suffix(model, ".luna-new");
-    let _ = fs::remove_file(&temporary);
-    let write = || -> Result<()> {
-        let mut file = File::options().write(true).create_new(true).mode(0o600).open(&temporary)?;
-        file.write_all(content)?;
-        let metadata = model.metadata().ok();
-        metadata.iter().try_for_each(|metadata| fchown(&file, Some(metadata.uid()), Some(metadata.gid())))?;
-        file.set_permissions(metadata.map_or(Permissions::from_mode(0o644), |metadata| metadata.permissions()))?;
-        let mut value = vec![0; MAX_ATTRIBUTE_BYTES];
-        for name in KEPT_ATTRIBUTES {
-            if let Ok(length) = getxattr(model, name, &mut value[..]) {
-                fsetxattr(&file, name, &value[..length], XattrFlags::empty())?;
-            }
-        }
-        file.sync_all()?;
-        Ok(fs::rename(&temporary, target)?)
+    let mut new = Replacement::named(temporary.clone(), 0o600)?;
+    let written = new
+        .file()
+        .write_all(content)
+        .and_then(|()| copy_attributes(model, new.file()))
+        .and_then(|()| new.commit(target, Durability::Content, LockCheck::Skip));
+    if written.is_err() {
+        let _ = fs::remove_file(&temporary);
+    }
+    Ok(written?)
+}
+
+/// Gives `file` the owner, permissions and label of `model`. If that does not exist, everyone may read `file`.
+fn copy_attributes(model: &Path, file: &File) -> io::Result<()> {
+    let Ok(metadata) = model.metadata() else {
+        return file.set_permissions(Permissions::from_mode(0o644));
     };
-    write().inspect_err(|_| drop(fs::remove_file(&temporary)))
+    fchown(file, Some(metadata.uid()), Some(metadata.gid()))?;
+    file.set_permissions(metadata.permissions())?;
+    let mut value = vec![0; MAX_ATTRIBUTE_BYTES];
+    for name in KEPT_ATTRIBUTES {
+        if let Ok(length) = getxattr(model, name, &mut value[..]) {
+            fsetxattr(file, name, &value[..length], XattrFlags::empty())?;
+        }
+    }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -2,7 +2,8 @@
 
 use crate::guest::GuestId;
 use anyhow::{Context, Result, bail};
-use luna_client::temporary::{Unfinished, hidden_name};
+use luna_client::replacement::{Durability, LockCheck, Replacement};
+use luna_client::snapshots::names::dir_of;
 use rustix::fs::{MemfdFlags, memfd_create};
 use serde::{Deserialize, Serialize};
 use std::fs::File;
@@ -131,14 +132,12 @@ pub(crate) fn read_file(path: &Path) -> io::Result<Option<Vec<u8>>> {
 
 /// Replaces a small file atomically. Only root can read it.
 pub(crate) fn replace(path: &Path, content: &[u8], date: Option<SystemTime>) -> Result<()> {
-    let hidden = path.with_file_name(hidden_name());
-    let mut new = Unfinished::create(hidden, 0o600)?.context("another command has removed its temporary file")?;
-    new.file.write_all(content)?;
-    new.file.sync_all()?;
+    let mut new = Replacement::hidden(dir_of(path), 0o600)?;
+    new.file().write_all(content)?;
     if let Some(date) = date {
-        new.file.set_modified(date)?;
+        new.set_modified(date);
     }
-    Ok(std::fs::rename(new.path(), path)?)
+    Ok(new.commit(path, Durability::Content, LockCheck::Skip)?)
 }
 
 /// The sorted entries of a directory. One that does not exist has none.

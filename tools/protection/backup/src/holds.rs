@@ -5,12 +5,12 @@
 use super::long_term::Period;
 use super::manifest::Manifest;
 use super::set::BackupSet;
-use super::share_files::sync_directory;
 use anyhow::{Context, Result, ensure};
 use luna_client::escape::escaped;
 use luna_client::failure::one_line;
 use luna_client::jobs::short_hash;
 use luna_client::progress;
+use luna_client::replacement::sync_directory;
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::ErrorKind;

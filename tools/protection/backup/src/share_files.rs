@@ -2,23 +2,14 @@
 
 use anyhow::{Context, Result, ensure};
 use luna_client::escape::escaped;
-use luna_client::held_locks;
 use luna_client::progress;
-use luna_client::snapshots::names::dir_of;
+use luna_client::replacement::{DEFAULT_MODE, Durability, LockCheck, Replacement};
 use serde::Serialize;
-use std::fs::{self, File};
-use std::io::{self, ErrorKind, Read, Write};
+use std::fs::File;
+use std::io::{self, Read, Write};
 use std::path::Path;
 
 const MAX_FILE_BYTES: u64 = 16 << 20;
-
-pub(crate) fn sync_directory(directory: &Path) -> io::Result<()> {
-    match File::open(directory)?.sync_all() {
-        // Some network file systems cannot sync a directory.
-        Err(error) if matches!(error.kind(), ErrorKind::InvalidInput | ErrorKind::Unsupported) => Ok(()),
-        other => other,
-    }
-}
 
 pub(crate) fn read(path: &Path) -> Result<Vec<u8>> {
     ensure!(path.metadata()?.is_file(), "it is not a regular file");
@@ -32,13 +23,9 @@ pub(crate) fn read(path: &Path) -> Result<Vec<u8>> {
 pub(crate) fn write_json(path: &Path, draft: &str, value: &impl Serialize) -> Result<()> {
     let hidden = path.with_file_name(format!(".{draft}.part"));
     let write = || -> io::Result<()> {
-        let _ = fs::remove_file(&hidden);
-        let mut file = File::create_new(&hidden)?;
-        file.write_all(&serde_json::to_vec_pretty(value)?)?;
-        file.sync_all()?;
-        held_locks::require_all()?;
-        fs::rename(&hidden, path)?;
-        sync_directory(dir_of(path))
+        let mut new = Replacement::named(hidden, DEFAULT_MODE)?;
+        new.file().write_all(&serde_json::to_vec_pretty(value)?)?;
+        new.commit(path, Durability::ContentAndName, LockCheck::RequireAll)
     };
     write().with_context(|| format!("cannot write {}", escaped(path)))
 }

@@ -5,8 +5,9 @@
 
 use anyhow::{Context, Result, bail, ensure};
 use luna_client::escape::escaped;
-use luna_client::held_locks::{self, HeldLock};
+use luna_client::held_locks::HeldLock;
 use luna_client::mounts::{self, Mount};
+use luna_client::replacement::{Durability, LockCheck, Replacement};
 use luna_client::snapshots::attribute::{path_of, volume_of};
 pub(crate) use luna_format::lock_files::{RECEIVE_LOCK, SEND_LOCK, SERVICE_LOCK};
 use rustix::fs::{FlockOperation, Mode, OFlags, flock};
@@ -197,11 +198,12 @@ impl Store {
 
     /// Replaces a file atomically. It is durable after [`Self::sync`].
     pub(crate) fn write(&self, name: &str, fill: impl FnOnce(&mut File) -> std::io::Result<()>) -> Result<()> {
+        // Unlike `Replacement::named`, this says why a leftover cannot be deleted.
         self.remove(NEW_FILE)?;
-        let mut file = self.create_file(NEW_FILE)?;
+        let mut new = Replacement::named(self.entry(NEW_FILE), 0o600).with_context(|| format!("cannot create {}", self.shown(NEW_FILE)))?;
+        self.give_to_owner(new.file())?;
         // Luna flushes a file before it renames it, so the new name never leads to a part of the content.
-        let written =
-            fill(&mut file).and_then(|()| held_locks::require_all()).and_then(|()| std::fs::rename(self.entry(NEW_FILE), self.entry(name)));
+        let written = fill(new.file()).and_then(|()| new.commit(&self.entry(name), Durability::Unsynced, LockCheck::RequireAll));
         written.with_context(|| format!("cannot write {}", self.shown(name)))
     }
 

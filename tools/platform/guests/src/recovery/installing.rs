@@ -6,6 +6,7 @@ use crate::host::{Host, entries, read_file, replace};
 use crate::proxmox;
 use anyhow::{Context, Result, bail, ensure};
 use luna_client::escape::escaped;
+use luna_client::replacement::{DEFAULT_MODE, Durability, LockCheck, Replacement};
 use luna_client::snapshots::names::dir_of;
 use luna_client::temporary::Scratch;
 use luna_recovery::{Identity, Platform};
@@ -95,8 +96,10 @@ impl Host {
 /// Creates or replaces a file below `/etc/pve`, which has neither permissions nor locks.
 pub(super) fn write_cluster_file(path: &Path, content: &[u8]) -> Result<()> {
     let temporary = path.with_added_extension(format!("tmp.{}", std::process::id()));
-    let written = fs::write(&temporary, content).and_then(|()| fs::rename(&temporary, path));
-    written.with_context(|| format!("cannot write {}", escaped(path)))
+    let context = || format!("cannot write {}", escaped(path));
+    let mut new = Replacement::named(temporary, DEFAULT_MODE).with_context(context)?;
+    new.file().write_all(content).with_context(context)?;
+    new.commit(path, Durability::Unsynced, LockCheck::Skip).with_context(context)
 }
 
 fn directory_name(guest: &Guest) -> &'static str {

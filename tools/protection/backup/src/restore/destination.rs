@@ -3,11 +3,11 @@
 use crate::catalog::Catalog;
 use crate::manifest::Manifest;
 use crate::settings::QuotaLimits;
-use crate::share_files::sync_directory;
 use anyhow::{Context, Result, bail, ensure};
 use luna_client::escape::escaped;
 use luna_client::file_flags::require_unprotected;
 use luna_client::jobs::{JobStore, STORE_DIRECTORY};
+use luna_client::replacement::sync_directory;
 use luna_client::snapshots::attribute::volume_of;
 use luna_client::snapshots::names::dir_of;
 use luna_client::{fstab, mounts, progress};

@@ -4,11 +4,11 @@
 
 use super::content::hidden_beside;
 use crate::set::BackupSet;
-use crate::share_files::sync_directory;
 use anyhow::{Context, Result};
 use luna_client::escape::escaped;
 use luna_client::images::restore_marks::{Mark, RESTORE_MARK};
 use luna_client::jobs::short_hash;
+use luna_client::replacement::{Durability, LockCheck, Replacement, sync_directory};
 use luna_client::snapshots::names::dir_of;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -49,11 +49,10 @@ impl Marks<'_> {
         for (path, mut file_names) in marks {
             file_names.sort();
             file_names.dedup();
-            let mut new = hidden_beside(&path, 0o644)?;
-            new.file.write_all(Mark { backup: backup.to_owned(), file_names: Some(file_names) }.encode().as_bytes())?;
-            new.file.sync_all()?;
-            fs::rename(new.path(), &path)?;
-            sync_directory(dir_of(&path))?;
+            let mark = Mark { backup: backup.to_owned(), file_names: Some(file_names) };
+            let mut new = Replacement::from(hidden_beside(&path, 0o644)?);
+            new.file().write_all(mark.encode().as_bytes())?;
+            new.commit(&path, Durability::ContentAndName, LockCheck::Skip)?;
         }
         Ok(())
     }
