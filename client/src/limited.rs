@@ -2,13 +2,31 @@
 //!
 //! A thread cannot do this job for a path on a mount: a request that the daemon has taken cannot be interrupted, and a process does not exit
 //! while one of its threads waits for it. A child process can be left behind, and shares no output with this command.
+//!
+//! [`wait`] waits until a child exits. [`output`] and [`output_until`] start one, and wait until it closes its output.
+//!
+//! Invariant: no caller waits for a killed child, because a process in uninterruptible sleep does not exit until its I/O completes.
 
 use std::{
     io::{self, BufRead, BufReader},
-    process::{Command, Stdio},
+    process::{Child, Command, ExitStatus, Stdio},
     sync::mpsc::channel,
     time::{Duration, Instant},
 };
+
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(2);
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Between these limits, the interval is the time so far divided by this number. So polling delays the caller by at most 1%.
+const POLL_INTERVAL_DIVISOR: u32 = 100;
+
+/// How the wait for a child has ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Outcome {
+    /// The child has exited within the limit.
+    Exited(ExitStatus),
+    /// The child was sent SIGKILL at the limit. It may still exist, and may still complete the system call that it is in.
+    TimedOut,
+}
 
 /// What a program has written to its standard output, whatever its exit status.
 pub struct Output {
@@ -23,6 +41,36 @@ pub fn own_command(name: &str) -> Command {
     let mut command = Command::new("/proc/self/exe");
     command.arg(name);
     command
+}
+
+/// Waits until the child exits, or kills it after `limit`. Nothing reads its pipes meanwhile, so its output must fit into them.
+pub fn wait(child: Child, limit: Duration) -> io::Result<Outcome> {
+    wait_with_heartbeat(child, limit, || ())
+}
+
+/// Like [`wait`], but calls `heartbeat` many times a second while the child runs.
+pub fn wait_with_heartbeat(mut child: Child, limit: Duration, mut heartbeat: impl FnMut()) -> io::Result<Outcome> {
+    let start = Instant::now();
+    loop {
+        if let Some(status) = child.try_wait()? {
+            return Ok(Outcome::Exited(status));
+        }
+        let elapsed = start.elapsed();
+        if elapsed >= limit {
+            kill(child)?;
+            return Ok(Outcome::TimedOut);
+        }
+        heartbeat();
+        std::thread::sleep((elapsed / POLL_INTERVAL_DIVISOR).clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL));
+    }
+}
+
+/// Sends SIGKILL, and leaves it to a thread to reap the child.
+fn kill(mut child: Child) -> io::Result<()> {
+    let killed = child.kill();
+    // Without the thread, the child merely stays a zombie until this process exits.
+    let _ = std::thread::Builder::new().name("luna-reap".into()).spawn(move || child.wait());
+    killed
 }
 
 /// The standard output of the program, whatever its exit status. `None` if it cannot be started or does not finish in time.
@@ -53,14 +101,34 @@ pub fn output_until(command: &mut Command, stdin: Stdio, deadline: Instant) -> i
             break;
         }
     }
-    let _ = child.kill();
-    std::thread::spawn(move || child.wait());
+    let _ = kill(child);
     Ok(output)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_child_that_exits_in_time_yields_its_status() -> io::Result<()> {
+        let mut child = Command::new("sh").args(["-c", "read -r _; exit 3"]).stdin(Stdio::piped()).spawn()?;
+        // Only the heartbeat lets the child exit.
+        let mut input = child.stdin.take();
+        let outcome = wait_with_heartbeat(child, Duration::MAX, || drop(input.take()))?;
+        assert!(matches!(outcome, Outcome::Exited(status) if status.code() == Some(3)), "{outcome:?}");
+        Ok(())
+    }
+
+    #[test]
+    fn a_child_that_exceeds_the_limit_is_killed() -> io::Result<()> {
+        let mut child = Command::new("sh").args(["-c", "read -r _; echo survived"]).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
+        let input = child.stdin.take();
+        let output = child.stdout.take().expect("a pipe");
+        assert_eq!(wait(child, Duration::ZERO)?, Outcome::TimedOut);
+        drop(input);
+        assert_eq!(io::read_to_string(output)?, "");
+        Ok(())
+    }
 
     #[test]
     fn a_program_that_hangs_yields_the_lines_that_it_has_finished() {

@@ -1,22 +1,23 @@
 //! Finds out before a restart whether the new executable can take over the mount.
 
 use super::child;
-use anyhow::{Result, bail};
+use anyhow::{Context, Result, bail};
 use luna_client::daemon::SUCCESSOR_FLAG;
 use luna_client::failure::one_line;
+use luna_client::limited::{self, Outcome};
 use luna_node::mount::restart::{Requirements, RestartError};
 use serde::{Deserialize, Serialize};
 use std::ffi::OsString;
 use std::fs::File;
+use std::io::Read;
 use std::process::Stdio;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// The hidden `luna` subcommand that calls [`answer`].
 pub const COMMAND: &str = "restart-check";
 const COMPATIBLE: &str = "compatible";
 /// The check includes finding and reading the volume. Applications keep running meanwhile.
 const MAX_CHECK_TIME: Duration = Duration::from_secs(60);
-const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Fails unless this executable accepts the command line of a daemon.
 type CheckCommandLine = fn(&[OsString]) -> Result<()>;
@@ -47,17 +48,13 @@ pub(super) fn ask(program: &File, question: &Question) -> Result<()> {
     let mut command = child::command(program);
     command.args([COMMAND, &serde_json::to_string(question)?]).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
     let mut child = command.spawn()?;
-    let begun = Instant::now();
-    while child.try_wait()?.is_none() {
-        if begun.elapsed() > MAX_CHECK_TIME {
-            child.kill()?;
-            // It cannot be reaped while one of its reads waits for a path.
-            std::thread::Builder::new().name("luna-restart".into()).spawn(move || child.wait())?;
-            bail!("it does not respond, or cannot read the volume in time");
-        }
-        std::thread::sleep(POLL_INTERVAL);
+    let mut pipe = child.stdout.take().context("cannot read its answer")?;
+    if limited::wait(child, MAX_CHECK_TIME)? == Outcome::TimedOut {
+        bail!("it does not respond, or cannot read the volume in time");
     }
-    match String::from_utf8_lossy(&child.wait_with_output()?.stdout).trim() {
+    let mut answer = Vec::new();
+    pipe.read_to_end(&mut answer)?;
+    match String::from_utf8_lossy(&answer).trim() {
         COMPATIBLE => Ok(()),
         "" => bail!("it is not a version of Luna that supports restarts"),
         reason => bail!("{reason}"),

@@ -4,6 +4,7 @@
 //! host end with its mount. The exception is [`World::keep_running`].
 
 use anyhow::{Context, Result, bail, ensure};
+use luna_client::limited::{self, Outcome};
 use luna_client::{daemon, mounts};
 use std::{
     fs,
@@ -122,18 +123,9 @@ impl World {
         let mut command = Command::new(exe);
         command.args(args).stdin(Stdio::null()).process_group(0);
         // files, not pipes: a daemon started by the command would keep a pipe open, and reading it would never end
-        let mut child = command.stdout(fs::File::create(&out_path)?).stderr(fs::File::create(&err_path)?).spawn()?;
-        let start = Instant::now();
-        let status = loop {
-            if let Some(status) = child.try_wait()? {
-                break status;
-            }
-            if start.elapsed() > COMMAND {
-                let _ = child.kill();
-                let _ = child.wait();
-                bail!("luna {} did not finish within {} s", args.join(" "), COMMAND.as_secs());
-            }
-            std::thread::sleep(Duration::from_millis(5));
+        let child = command.stdout(fs::File::create(&out_path)?).stderr(fs::File::create(&err_path)?).spawn()?;
+        let Outcome::Exited(status) = limited::wait(child, COMMAND)? else {
+            bail!("luna {} did not finish within {} s", args.join(" "), COMMAND.as_secs());
         };
         let text = |p: &Path| fs::read(p).map(|b| String::from_utf8_lossy(&b).into_owned());
         Ok((status.code().unwrap_or(-1), text(&out_path)?, text(&err_path)?))

@@ -2,6 +2,7 @@
 
 use crate::guest::GuestId;
 use anyhow::{Context, Result, bail};
+use luna_client::limited::{self, Outcome};
 use luna_client::replacement::{Durability, LockCheck, Replacement};
 use luna_client::snapshots::names::dir_of;
 use rustix::fs::{MemfdFlags, memfd_create};
@@ -12,11 +13,10 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, SystemTime};
 
 /// For a request that makes neither libvirt nor the guest do any work.
 pub(crate) const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
-const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// A larger copy would count as a disk image.
 pub(crate) const MAX_FILE_BYTES: u64 = luna_format::image::MIN_IMAGE_BYTES - 1;
 
@@ -81,17 +81,11 @@ fn run(mut command: Command, arguments: &[&str], timeout: Duration) -> Result<Ou
     let stderr = File::from(memfd_create("stderr", MemfdFlags::CLOEXEC)?);
     command.args(arguments).env("LC_ALL", "C.UTF-8").env_remove("LANGUAGE");
     command.stdin(Stdio::null()).stdout(stdout.try_clone()?).stderr(stderr.try_clone()?);
-    let mut child = command.spawn().context("cannot run virsh, which is part of libvirt")?;
-    let start = Instant::now();
-    while start.elapsed() < timeout {
-        if let Some(status) = child.try_wait()? {
-            return Ok(Output { status, stdout: read_from_start(stdout)?, stderr: read_from_start(stderr)? });
-        }
-        std::thread::sleep(POLL_INTERVAL);
+    let child = command.spawn().context("cannot run virsh, which is part of libvirt")?;
+    match limited::wait(child, timeout)? {
+        Outcome::Exited(status) => Ok(Output { status, stdout: read_from_start(stdout)?, stderr: read_from_start(stderr)? }),
+        Outcome::TimedOut => bail!("'virsh {}' has not finished within {} s", arguments.join(" "), timeout.as_secs()),
     }
-    child.kill()?;
-    child.wait()?;
-    bail!("'virsh {}' has not finished within {} s", arguments.join(" "), timeout.as_secs())
 }
 
 /// Runs virsh on the user's own connection, for as long as it takes. It gets its own process group, so that Ctrl-C does not interrupt it.

@@ -4,14 +4,14 @@
 
 use anyhow::{Context, Result, bail, ensure};
 use luna_client::duration::in_whole_units;
+use luna_client::limited::{self, Outcome};
 use luna_client::progress;
 use std::io::{BufRead, BufReader, PipeReader, Read, Write};
 use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
 use std::sync::mpsc::channel;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// A daemon that the command has started may keep the pipe open.
 const MAX_OUTPUT_WAIT: Duration = Duration::from_secs(2);
 const MAX_LINE_BYTES: u64 = 500;
@@ -39,22 +39,15 @@ pub(crate) fn run(mut command: Command, timeout: Duration) -> Result<()> {
     let mut leader = leader.context("cannot start a shell")?;
     let (errors, error_writer) = std::io::pipe()?;
     command.process_group(leader.id().cast_signed()).stdin(Stdio::null()).stdout(std::io::stderr()).stderr(error_writer);
-    let mut child = command.spawn().context("cannot start it")?;
+    let child = command.spawn().context("cannot start it")?;
     // It has a writing end of the pipe.
     drop(command);
     let (sender, last_line) = channel();
     std::thread::Builder::new().spawn(move || sender.send(forward(errors)))?;
-    let start = Instant::now();
-    while child.try_wait()?.is_none() && start.elapsed() < timeout {
-        progress::note_step();
-        std::thread::sleep(POLL_INTERVAL);
-    }
-    let status = child.try_wait()?;
+    let outcome = limited::wait_with_heartbeat(child, timeout, progress::note_step)?;
     leader.wait()?;
     let last_line = last_line.recv_timeout(MAX_OUTPUT_WAIT).unwrap_or_default();
-    let Some(status) = status else {
-        // It may have left the group.
-        child.kill()?;
+    let Outcome::Exited(status) = outcome else {
         bail!("it was killed after {}; if it needs longer, raise --after-backup-timeout", in_whole_units(timeout.as_secs()));
     };
     ensure!(status.success(), "{}", if last_line.is_empty() { status.to_string() } else { format!("{last_line} ({status})") });

@@ -11,7 +11,7 @@ use luna_backup::repository::{NotMounted, Repository};
 use luna_backup::scrub;
 use luna_client::failure::one_line;
 use luna_client::jobs::{Job, JobKind, JobStore};
-use luna_client::limited::own_command;
+use luna_client::limited::{self, Outcome, own_command};
 use luna_client::progress;
 use luna_client::snapshots::attribute::volume_of;
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,7 +25,6 @@ pub const COMMAND: &str = "protect-repository";
 const REPEAT_INTERVAL: Duration = Duration::from_secs(3600);
 /// A command waits this long for a share.
 const MAX_PUBLISH_WAIT: Duration = Duration::from_secs(15);
-const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// One kind of work.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -93,19 +92,13 @@ fn is_verification_due(store: &JobStore, policies: &Policies, repository: &str) 
     Repository::at(repository.as_ref()).is_ok_and(|repository| scrub::is_due(store, &repository, policies.verify_budget()))
 }
 
-/// Returns whether the share has answered in time.
-fn publish_with_time_limit(store: &JobStore, repository: &str) -> Result<bool> {
-    let mut child = spawn(&store.root, repository, Chore::Publish)?;
-    let deadline = Instant::now() + MAX_PUBLISH_WAIT;
-    while child.try_wait()?.is_none() {
-        if Instant::now() >= deadline {
-            progress::warn(format!("{repository} is slow to answer, so its list of VMs is left to the service"));
-            child.kill()?;
-            return Ok(false);
-        }
-        std::thread::sleep(POLL_INTERVAL);
+/// Updates the inventory in a child process, and warns if the share does not answer in time.
+fn publish_with_time_limit(store: &JobStore, repository: &str) -> Result<Outcome> {
+    let outcome = limited::wait(spawn(&store.root, repository, Chore::Publish)?, MAX_PUBLISH_WAIT)?;
+    if outcome == Outcome::TimedOut {
+        progress::warn(format!("{repository} is slow to answer, so its list of VMs is left to the service"));
     }
-    Ok(true)
+    Ok(outcome)
 }
 
 /// Does the chores that are due for the repositories of the VMs in and below a directory, and waits for them.
@@ -116,7 +109,7 @@ pub(crate) fn run_once(store: &JobStore, policies: &Policies, directory: &Path, 
         tree.starts_with(directory) || directory.starts_with(tree)
     });
     for repository in repositories_of(store, &applying)? {
-        if !publish_with_time_limit(store, &repository)? {
+        if publish_with_time_limit(store, &repository)? == Outcome::TimedOut {
             continue;
         }
         if applying.policies.iter().flat_map(|policy| &policy.backup).any(|backup| backup.after_command.is_some()) {

@@ -6,6 +6,7 @@ use anyhow::{Context, Result, bail, ensure};
 use luna_client::absence::Absence;
 use luna_client::daemon::{self, Daemon};
 use luna_client::fstab::{self, FstabEntry};
+use luna_client::limited::{self, Outcome};
 use luna_client::mounts::{self, Mount, parse_number};
 use luna_control::state::HostState;
 use luna_sys::mapper::Number;
@@ -23,7 +24,6 @@ const MIN_RETRY_DELAY: Duration = Duration::from_secs(1);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(60);
 /// A mount waits indefinitely for a LUN whose I/O is queued. All attempts together end after this time.
 const TIME_LIMIT: Duration = Duration::from_secs(3600);
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The times of the earlier remounts, in milliseconds since boot. The new daemon inherits this variable, and passes it to its `on_evict` program.
 const REMOUNTED_AT: &str = "LUNA_REMOUNTED_AT";
@@ -116,16 +116,12 @@ fn try_mount(dir: &Path, entry: &FstabEntry, earlier: &[u64], deadline: Instant)
     let times: Vec<String> = earlier.iter().copied().chain([luna_lun::boottime_ms()]).map(|time| time.to_string()).collect();
     let mut command = Command::new(std::env::current_exe().context("cannot find the luna executable")?);
     command.arg("mount").arg("-o").arg(&entry.options).arg("--").arg(&entry.source).arg(dir).env(REMOUNTED_AT, times.join(" "));
-    let mut child = command.spawn().context("cannot run 'luna mount'")?;
-    while Instant::now() < deadline {
-        if let Some(status) = child.try_wait()? {
-            return Ok(status.success());
-        }
-        std::thread::sleep(POLL_INTERVAL);
+    let child = command.spawn().context("cannot run 'luna mount'")?;
+    match limited::wait(child, deadline.saturating_duration_since(Instant::now()))? {
+        Outcome::Exited(status) => Ok(status.success()),
+        // Its daemon gives up when the command exits.
+        Outcome::TimedOut => Ok(false),
     }
-    // Its daemon gives up when the command exits. The command itself may be unable to exit, so it is not waited for.
-    child.kill()?;
-    Ok(false)
 }
 
 #[cfg(test)]
