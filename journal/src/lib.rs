@@ -8,6 +8,7 @@
 //!   permanently torn or has a smaller version (rule R5), then flushes, then marks the log clean (R8). A second replay
 //!   changes nothing.
 //! * [`Overlay`] replays all journals in memory, for a mount that never writes.
+//! * [`Follower`] reads a journal while its host writes it, for a check of a mounted volume.
 //!
 //! Invariants
 //! 1. A record is written once: incarnation, sequence and position together never repeat. Otherwise replay could take
@@ -25,6 +26,7 @@
 
 mod data;
 mod error;
+mod follow;
 mod layout;
 mod overlay;
 mod proof;
@@ -34,6 +36,7 @@ mod writer;
 
 pub use data::DataMark;
 pub use error::{JournalError, Result};
+pub use follow::{Follower, Polled};
 pub use layout::{Image, Region, blocks_for};
 pub use overlay::Overlay;
 pub use proof::{Fenced, ReplayProof};

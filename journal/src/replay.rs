@@ -61,7 +61,7 @@ type ValidRecord = (Vec<(BlockNo, Block)>, u64);
 /// The content of a journal, and what replay would write.
 pub struct Plan {
     region: Region,
-    header: JournalHeader,
+    pub(crate) header: JournalHeader,
     version: u64,
     next_incarnation: Incarnation,
     /// Addresses that an image may have.
@@ -158,30 +158,9 @@ pub fn plan(
     slot: Slot,
     proof: ReplayProof,
 ) -> Result<Plan> {
-    let region = Region::new(volume, slot, region);
-    let (version, header) = read_header(disk, &region)?;
-    let dirty = header.state == STATE_DIRTY;
-    if dirty && !proof.covers(slot, header.incarnation) {
-        return Err(JournalError::Unproven { slot, found: header.incarnation, proof: proof.describe() });
-    }
-    // The header of a clean journal already has the next incarnation.
-    let last = if dirty { header.incarnation } else { header.incarnation.saturating_sub(1) };
-    let next_incarnation = proof.next_incarnation(last);
-    let mut plan = Plan {
-        region,
-        header,
-        version,
-        next_incarnation,
-        homes,
-        images: BTreeMap::new(),
-        records: 0,
-        end: header.tail,
-        gap: None,
-        gap_accepted: false,
-        is_exclusive: proof == ReplayProof::FirstMount,
-    };
-    if dirty {
-        let mut log = Log { disk, region, start: 0, window: Vec::new() };
+    let mut plan = Plan::from_header(disk, Region::new(volume, slot, region), homes, proof)?;
+    if !plan.is_clean() {
+        let mut log = Log::new(disk, plan.region, WINDOW_BLOCKS);
         plan.read_records(&mut log)?;
         plan.check_end(&mut log)?;
         plan.gap = plan.find_later_record(&mut log)?;
@@ -195,6 +174,30 @@ pub fn end_sequence(disk: &dyn Disk, volume: VolumeId, region: (BlockNo, u64), h
 }
 
 impl Plan {
+    /// A plan that has read no record yet.
+    pub(crate) fn from_header(disk: &dyn Disk, region: Region, homes: Range<BlockNo>, proof: ReplayProof) -> Result<Self> {
+        let (version, header) = read_header(disk, &region)?;
+        let dirty = header.state == STATE_DIRTY;
+        if dirty && !proof.covers(region.slot, header.incarnation) {
+            return Err(JournalError::Unproven { slot: region.slot, found: header.incarnation, proof: proof.describe() });
+        }
+        // The header of a clean journal already has the next incarnation.
+        let last = if dirty { header.incarnation } else { header.incarnation.saturating_sub(1) };
+        Ok(Self {
+            region,
+            header,
+            version,
+            next_incarnation: proof.next_incarnation(last),
+            homes,
+            images: BTreeMap::new(),
+            records: 0,
+            end: header.tail,
+            gap: None,
+            gap_accepted: false,
+            is_exclusive: proof == ReplayProof::FirstMount,
+        })
+    }
+
     /// The first batch that the journal of a failed host lacks. Its replay does not change the result.
     pub fn end_sequence(&self) -> Sequence {
         // `mark_clean` has skipped one number.
@@ -431,7 +434,7 @@ impl Plan {
     }
 
     /// Reads record `sequence` at `position`; `None` if it is not valid.
-    fn record(&self, log: &mut Log<'_>, sequence: u64, position: u64) -> Result<Option<ValidRecord>> {
+    pub(crate) fn record(&self, log: &mut Log<'_>, sequence: u64, position: u64) -> Result<Option<ValidRecord>> {
         let mut at = position;
         let mut part = 0u32;
         let mut chain = 0u32;
@@ -521,18 +524,25 @@ fn spans(blocks: &[BlockNo], gap: u64) -> impl Iterator<Item = &[BlockNo]> {
     })
 }
 
-/// Reads ring blocks by position, [`WINDOW_BLOCKS`] at a time.
-struct Log<'a> {
+/// Reads ring blocks by position, up to [`WINDOW_BLOCKS`] at a time.
+pub(crate) struct Log<'a> {
     disk: &'a dyn Disk,
     region: Region,
     start: u64,
     window: Vec<Block>,
+    /// The size of the next request. It doubles each time.
+    window_blocks: u64,
 }
 
-impl Log<'_> {
+impl<'a> Log<'a> {
+    pub(crate) fn new(disk: &'a dyn Disk, region: Region, window_blocks: u64) -> Self {
+        Self { disk, region, start: 0, window: Vec::new(), window_blocks }
+    }
+
     fn block(&mut self, position: u64) -> Result<&Block> {
         if position < self.start || position >= self.start + self.window.len() as u64 {
-            let len = WINDOW_BLOCKS.min(self.region.run_at(position));
+            let len = self.window_blocks.min(self.region.run_at(position));
+            self.window_blocks = WINDOW_BLOCKS.min(2 * self.window_blocks);
             self.window.clear();
             let slot = self.region.slot;
             let window = bad_blocks::read_blocks(self.disk, self.region.block_at(position), len).map_err(|source| JournalError::Lun {

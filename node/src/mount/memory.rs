@@ -81,6 +81,13 @@ pub(super) fn limit_caches(fs: &Arc<Fs>, budget: CacheBudget) -> Result<(), Node
     })
 }
 
+/// The memory that this process could still get from the host and from its cgroups; 0 if that is unknown.
+pub fn available_bytes() -> u64 {
+    let root = Path::new("/");
+    let cgroups = CONTROLLERS.iter().flat_map(|controller| controller.limited_groups(root));
+    cgroups.chain(host_memory(root)).map(|memory| memory.available_bytes).min().unwrap_or(0)
+}
+
 /// The lowest limit that the host or a cgroup sets; 0 if the memory of the host is unknown.
 fn allowance(root: &Path, used_bytes: u64) -> u64 {
     let Some(host) = host_memory(root) else { return 0 };

@@ -17,7 +17,7 @@ mod join;
 mod leave;
 pub mod members;
 mod membership;
-mod memory;
+pub mod memory;
 mod mirroring;
 mod notices;
 mod origin;

@@ -17,7 +17,7 @@ use anyhow::{Context, Result};
 use luna_client::escape::json_line;
 use luna_client::luns::open;
 use luna_client::size::human;
-use luna_fsck::check::online::{Examination, Verdict};
+use luna_fsck::check::online::{self, Verdict};
 use luna_fsck::check::{self, CheckOptions, Finding, Progress, Quick, Severity, Summary};
 use luna_fsck::partitions::ForeignPartitions;
 use luna_fsck::repair::{self, Did, Event, Level, Outcome, RepairError, RepairOptions};
@@ -43,6 +43,8 @@ const POLL: Duration = Duration::from_secs(1);
 const MAX_LINES: u64 = 1000;
 /// Findings of one code that the checks of a mounted volume compare.
 const MAX_COMPARED: u64 = 100_000;
+/// The check of a mounted volume takes at most one part in this many of the available memory, which VMs may need.
+const MEMORY_DIVISOR: u64 = 4;
 
 /// Arguments of `luna fsck`.
 #[derive(Clone, Debug, Default, clap::Args)]
@@ -137,7 +139,7 @@ fn check(args: &FsckArgs) -> Result<u8> {
         if sb.is_under_repair() {
             eprintln!("luna: {}: a repair was interrupted; no host can mount the volume until `luna fsck -y` has finished it", args.lun);
         }
-        let (summary, findings) = check_volume(args, disk, Listing::ForUser)?;
+        let (summary, findings) = check_volume(args, disk)?;
         let preview = preview_repair(args, &lun.disk, &summary, &ForeignPartitions::default());
         return Ok(report(args, &summary, &findings, preview.as_ref()));
     };
@@ -180,7 +182,7 @@ fn take_back(args: &FsckArgs, rescue: &Rescue, found: &[Finding]) -> Result<Opti
             }
             rescue.doubts.iter().for_each(|doubt| line(&format_args!("-y would ask first: {doubt}")));
         }
-        let (summary, findings) = check_volume(args, &*rescue.preview, Listing::ForUser)?;
+        let (summary, findings) = check_volume(args, &*rescue.preview)?;
         let summary = with_found(summary);
         let preview = match luna_exclusive::in_use(&*rescue.preview, rescue.volume, &rescue.sb) {
             Ok(Some(usage)) => {
@@ -250,23 +252,19 @@ fn check_quickly(args: &FsckArgs, disk: &dyn Disk) -> Result<Option<u8>> {
     Ok(Some(CLEAN))
 }
 
-/// Checks a volume while hosts change it, as often as [`Examination`] asks for.
+/// Checks a volume while hosts change it.
 fn check_mounted(args: &FsckArgs, disk: &dyn Disk, usage: &str) -> Result<u8> {
-    let mut examination = Examination::default();
-    let Verdict { summary, mut findings, moving, undecided } = loop {
-        let (summary, findings) = check_volume(args, disk, Listing::ForComparison)?;
-        if let Some(verdict) = examination.add(summary, findings) {
-            break verdict;
-        }
-    };
+    let bar = progress_bar();
+    let progress = |p: Progress| show_progress(&bar, p);
+    let options = CheckOptions { progress: Some(&progress), max_per_code: MAX_COMPARED, is_clustered: true, ..CheckOptions::default() };
+    let verdict = online::run(disk, &options, luna_node::mount::memory::available_bytes() / MEMORY_DIVISOR);
+    bar.finish_and_clear();
+    let Verdict { summary, mut findings, undecided } = verdict.with_context(|| format!("cannot check {}", args.lun))?;
     if let Some(first) = undecided.first() {
         let doubt = format!("{} findings may be changes in progress, such as \"{first}\"", undecided.len());
-        let advice = "check it again when it is less busy, or unmounted";
+        let advice = "check it again on a host with more free memory, when it is less busy, or unmounted";
         anyhow::ensure!(!summary.is_clean(), "cannot tell whether {} is clean, because it is {usage}, and {doubt}; {advice}", args.lun);
         eprintln!("luna: {}: further {doubt}", args.lun);
-    }
-    if let Some(first) = moving.first() {
-        eprintln!("luna: {}: {} counts kept changing, and were not checked, such as that of {}", args.lun, moving.len(), first.place);
     }
     let mut listed = BTreeMap::<_, u64>::new();
     findings.retain(|finding| *listed.entry(finding.code).and_modify(|count| *count += 1).or_insert(1) <= MAX_LINES);
@@ -374,24 +372,14 @@ fn size_of(s: &Summary) -> String {
     )
 }
 
-/// What the findings of a check are for.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Listing {
-    /// The first ones of each code are printed as they are found.
-    ForUser,
-    /// Many more are kept, and none is printed.
-    ForComparison,
-}
-
 /// Checks the volume without repairs.
-fn check_volume(args: &FsckArgs, disk: &dyn Disk, listing: Listing) -> Result<(Summary, Vec<Finding>)> {
+fn check_volume(args: &FsckArgs, disk: &dyn Disk) -> Result<(Summary, Vec<Finding>)> {
     let bar = progress_bar();
     let progress = |p: Progress| show_progress(&bar, p);
     let mut findings: Vec<Finding> = Vec::new();
-    let max_per_code = if listing == Listing::ForUser { MAX_LINES } else { MAX_COMPARED };
-    let options = CheckOptions { progress: Some(&progress), max_per_code, is_clustered: true, ..CheckOptions::default() };
+    let options = CheckOptions { progress: Some(&progress), max_per_code: MAX_LINES, is_clustered: true, ..CheckOptions::default() };
     let summary = check::run(disk, &options, &mut |f| {
-        if listing == Listing::ForUser && !args.json {
+        if !args.json {
             bar.suspend(|| line(&f));
         }
         findings.push(f);

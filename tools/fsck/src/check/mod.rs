@@ -34,6 +34,7 @@ mod space_state;
 mod tests;
 mod tree;
 mod versions;
+mod view;
 mod volume;
 
 pub use codes::{Code, Repair, Severity, Step};

@@ -1,51 +1,89 @@
-//! Judges a volume that hosts are changing, from several checks. No I/O.
+//! Checks a volume that hosts are changing, without stopping them.
 //!
-//! A check reads its blocks at different times, so it can report a state that never existed. Such a finding goes away, and damage stays.
+//! Each *check* reads the metadata afresh into a [`View`], and passes over it until it has seen the volume at one moment. If that fails, it can
+//! report a state that never existed. Such a finding goes away, and damage stays, so an [`Examination`] compares several checks.
 //!
 //! Invariants:
-//! - A finding is *confirmed* only if [`CONFIRMATIONS`] checks have reported it word for word.
+//! - A finding is *confirmed* only if [`EXACT_CONFIRMATIONS`] exact checks have it, or if [`CONFIRMATIONS`] checks have it word for word.
 //! - It is *dismissed* only if [`DISMISSALS`] checks that could have seen it have nothing with its code in its place, or if one check is clean.
-//! - A minor one is *moving* if as many checks have each reported it with other numbers, like the block counts of a busy image.
 //! - Any other finding is *undecided*, and then so is the volume. The number of checks is limited, whatever the hosts do.
 
-use super::{Code, Finding, Place, Severity, Summary};
+use super::view::{Sight, View};
+use super::{CheckOptions, Code, Finding, Place, Result, Severity, Summary, passes};
+use luna_format::BLOCK_U64;
+use luna_lun::Disk;
 use std::collections::{BTreeMap, BTreeSet};
 
+/// Heartbeats and superblocks are in no journal, so even an exact check can see one in the middle of a change.
+const EXACT_CONFIRMATIONS: usize = 2;
 const CONFIRMATIONS: usize = 3;
 /// In a single check, a false finding next to a real one can merge with it.
 const DISMISSALS: usize = 2;
 const MAX_CHECKS: usize = 6;
+/// Only the first pass of a check reads much from the LUN.
+const MAX_PASSES: usize = 4;
 
 /// The result of all checks.
 #[derive(Debug)]
 pub struct Verdict {
-    /// That of the last check, which counts only the following findings.
+    /// The summary of the last check. It counts only `findings`.
     pub summary: Summary,
-    /// The confirmed ones, and the notes of the last check.
+    /// The confirmed findings, and the notes of the last check.
     pub findings: Vec<Finding>,
-    /// The counts that changed too fast to be checked.
-    pub moving: Vec<Finding>,
-    /// Like those, they are as they were last seen.
+    /// The findings that were neither confirmed nor dismissed, as they were last seen.
     pub undecided: Vec<Finding>,
 }
 
+/// Checks the volume as often as it takes. It keeps up to `max_bytes` of metadata in memory.
+pub fn run(disk: &dyn Disk, options: &CheckOptions<'_>, max_bytes: u64) -> Result<Verdict> {
+    let mut examination = Examination::default();
+    loop {
+        if let Some(verdict) = examination.add(check(disk, options, max_bytes)?) {
+            return Ok(verdict);
+        }
+    }
+}
+
+/// The last pass of one check.
+struct Checked {
+    summary: Summary,
+    findings: Vec<Finding>,
+    sight: Sight,
+}
+
+fn check(disk: &dyn Disk, options: &CheckOptions<'_>, max_bytes: u64) -> Result<Checked> {
+    let (id, sb) = luna_label::superblock::read_superblock(disk)?;
+    let view = View::new(disk, id, &sb, usize::try_from(max_bytes / BLOCK_U64).unwrap_or(usize::MAX));
+    view.while_following(|| {
+        let mut passes_left = MAX_PASSES;
+        loop {
+            let mut findings = Vec::new();
+            let summary = passes::run_in_view(disk, &view, options, &mut |finding| findings.push(finding))?;
+            // After `luna grow`, the hosts use blocks of which the view knows nothing.
+            let has_grown = luna_label::superblock::read_superblock(disk)?.1.total_blocks != sb.total_blocks;
+            let sight = if has_grown { Sight::Blurred } else { view.end_pass() };
+            passes_left -= 1;
+            if sight != Sight::Mixed || passes_left == 0 {
+                return Ok(Checked { summary, findings, sight });
+            }
+        }
+    })
+}
+
+/// The findings with one code in one place.
 struct Suspect {
     last_seen: Finding,
     /// How many checks have reported each text.
     texts: BTreeMap<String, usize>,
-    /// How many complete checks have reported any.
+    /// How many checks that could read all metadata have reported any text.
     complete_sightings: usize,
-}
-
-impl Suspect {
-    fn is_moving(&self) -> bool {
-        self.last_seen.severity == Severity::Minor && self.texts.len() >= CONFIRMATIONS && self.texts.values().all(|count| *count == 1)
-    }
+    /// How many exact checks have reported any text. The numbers in it change if the damaged image or group is in use.
+    exact_sightings: usize,
 }
 
 /// What the checks have found so far.
 #[derive(Default)]
-pub struct Examination {
+struct Examination {
     checks: usize,
     complete_checks: usize,
     suspects: BTreeMap<(Code, Place), Suspect>,
@@ -58,45 +96,51 @@ fn key(finding: &Finding) -> (Code, Place) {
 }
 
 impl Examination {
-    fn note(&mut self, errors: &[Finding], is_complete: bool) {
+    fn note(&mut self, checked: &Checked) {
+        let has_listed_all = checked.summary.counts.values().sum::<u64>() == checked.findings.len() as u64;
+        let is_complete = has_listed_all && !checked.summary.has_skipped_metadata;
         self.checks += 1;
         self.complete_checks += usize::from(is_complete);
-        let mut texts = BTreeMap::<_, (&Finding, BTreeSet<&String>)>::new();
-        for finding in errors {
-            texts.entry(key(finding)).or_insert((finding, BTreeSet::new())).1.insert(&finding.text);
+        let mut places = BTreeMap::<_, Vec<&Finding>>::new();
+        for finding in checked.findings.iter().filter(|finding| finding.severity != Severity::Note) {
+            places.entry(key(finding)).or_default().push(finding);
         }
-        for (key, (finding, texts)) in texts {
-            let new = || Suspect { last_seen: finding.clone(), texts: BTreeMap::new(), complete_sightings: 0 };
-            let suspect = self.suspects.entry(key).or_insert_with(new);
-            suspect.last_seen = finding.clone();
+        for (key, findings) in places {
+            let last_seen = findings[0].clone();
+            let unseen = Suspect { last_seen: last_seen.clone(), texts: BTreeMap::new(), complete_sightings: 0, exact_sightings: 0 };
+            let suspect = self.suspects.entry(key).or_insert(unseen);
+            suspect.last_seen = last_seen;
             suspect.complete_sightings += usize::from(is_complete);
-            for text in texts {
+            suspect.exact_sightings += usize::from(checked.sight == Sight::Exact);
+            for text in BTreeSet::from_iter(findings.iter().map(|finding| &finding.text)) {
                 *suspect.texts.entry(text.clone()).or_default() += 1;
             }
         }
     }
 
+    fn is_dismissed(&self, suspect: &Suspect) -> bool {
+        self.complete_checks - suspect.complete_sightings >= DISMISSALS
+    }
+
+    fn is_confirmed(&self, finding: &Finding) -> bool {
+        let suspect = &self.suspects[&key(finding)];
+        let has_recurred = suspect.exact_sightings >= EXACT_CONFIRMATIONS || suspect.texts[&finding.text] >= CONFIRMATIONS;
+        has_recurred && !self.is_dismissed(suspect)
+    }
+
     /// Adds the result of a check. `None` asks for another one.
-    pub fn add(&mut self, summary: Summary, findings: Vec<Finding>) -> Option<Verdict> {
-        if summary.is_clean() {
-            return Some(Verdict { summary, findings, moving: Vec::new(), undecided: Vec::new() });
+    fn add(&mut self, checked: Checked) -> Option<Verdict> {
+        if checked.summary.is_clean() {
+            return Some(Verdict { summary: checked.summary, findings: checked.findings, undecided: Vec::new() });
         }
-        let has_listed_all = summary.counts.values().sum::<u64>() == findings.len() as u64;
-        let (notes, mut confirmed): (Vec<_>, Vec<_>) = findings.into_iter().partition(|finding| finding.severity == Severity::Note);
-        self.note(&confirmed, !summary.has_skipped_metadata && has_listed_all);
-        let is_dismissed = |suspect: &Suspect| self.complete_checks - suspect.complete_sightings >= DISMISSALS;
-        confirmed.retain(|finding| {
-            let suspect = &self.suspects[&key(finding)];
-            suspect.texts[&finding.text] >= CONFIRMATIONS && !is_dismissed(suspect)
-        });
+        self.note(&checked);
+        let (notes, mut confirmed): (Vec<_>, Vec<_>) = checked.findings.into_iter().partition(|finding| finding.severity == Severity::Note);
+        confirmed.retain(|finding| self.is_confirmed(finding));
         let settled = BTreeSet::from_iter(confirmed.iter().map(key));
-        let is_open = |(key, suspect): &(&(Code, Place), &Suspect)| !settled.contains(key) && !is_dismissed(suspect);
-        let open = Vec::from_iter(self.suspects.iter().filter(is_open).map(|(_, suspect)| suspect));
-        let [moving, undecided] = [true, false].map(|is_moving| {
-            Vec::from_iter(open.iter().filter(|suspect| suspect.is_moving() == is_moving).map(|suspect| suspect.last_seen.clone()))
-        });
-        let is_decided = !confirmed.is_empty() || undecided.is_empty() && self.complete_checks >= DISMISSALS;
-        if !is_decided && self.checks < MAX_CHECKS {
+        let open = self.suspects.iter().filter(|(key, suspect)| !settled.contains(key) && !self.is_dismissed(suspect));
+        let undecided = Vec::from_iter(open.map(|(_, suspect)| suspect.last_seen.clone()));
+        let has_dismissed_all = undecided.is_empty() && self.complete_checks >= DISMISSALS;
+        if confirmed.is_empty() && !has_dismissed_all && self.checks < MAX_CHECKS {
             return None;
         }
         let findings = [confirmed, notes].concat();
@@ -104,54 +148,9 @@ impl Examination {
         for finding in &findings {
             *counts.entry(finding.code).or_default() += 1;
         }
-        Some(Verdict { summary: Summary { counts, ..summary }, findings, moving, undecided })
+        Some(Verdict { summary: Summary { counts, ..checked.summary }, findings, undecided })
     }
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Checks are separated by commas. A finding is the letter of its place and its text, which is minor for `m`, and `?` marks a check that has skipped metadata.
-    /// Returns the number of checks that were needed, and the places of the confirmed and of the undecided findings.
-    fn judge(checks: &str) -> (usize, String, String) {
-        let finding = |word: &str| Finding {
-            code: Code::B01,
-            severity: if word.starts_with('m') { Severity::Minor } else { Severity::Error },
-            place: Place::block(word.as_bytes()[0].into()),
-            text: word[1..].to_owned(),
-        };
-        let places = |findings: &[Finding]| findings.iter().filter_map(|finding| char::from_u32(finding.place.block? as u32)).collect();
-        let mut examination = Examination::default();
-        for (index, check) in checks.split(',').enumerate() {
-            let findings = Vec::from_iter(check.split_whitespace().filter(|word| *word != "?").map(finding));
-            let counts = BTreeMap::from([(Code::B01, findings.len() as u64)]);
-            let summary = Summary { counts, has_skipped_metadata: check.contains('?'), ..Summary::default() };
-            if let Some(verdict) = examination.add(summary, findings) {
-                assert_eq!(verdict.summary.of(Severity::Error), verdict.findings.len() as u64);
-                return (index + 1, places(&verdict.findings), places(&verdict.undecided));
-            }
-        }
-        panic!("'{checks}' are not enough");
-    }
-
-    #[test]
-    fn only_what_recurs_is_an_error_and_only_what_is_gone_is_clean() {
-        for (case, checks, count, confirmed, undecided) in [
-            ("an idle volume", "", 1, "", ""),
-            ("a clean second check", "a1, ", 2, "", ""),
-            ("changes in each check", "a1, b1, c1", 3, "", ""),
-            ("damage", "a1, a1, a1", 3, "a", ""),
-            ("damage beside changes", "a1 b1, a1 c1, a1 d1", 3, "a", ""),
-            ("damage that one check has missed", "a1, b1, a1, a1", 4, "a", ""),
-            ("damage behind skipped metadata", "? b1, ? c1, a1, a1, a1", 5, "a", ""),
-            ("a change that recurs", "a1 b1, b2, b3, a1 b4, a1 b5, a1 b6", 6, "", "b"),
-            ("a count that keeps changing", "a1, a2, a3, a4, a5, a6", 6, "", "a"),
-            ("the block count of a busy image", "m1, m2, m3", 3, "", ""),
-            ("that of an idle one", "m1, m2, m2, m2", 4, "m", ""),
-            ("no complete check", "? a1, ? b1, ? c1, ? a2, ? b2, ? c2", 6, "", "abc"),
-        ] {
-            assert_eq!(judge(checks), (count, confirmed.into(), undecided.into()), "{case}");
-        }
-    }
-}
+mod tests;

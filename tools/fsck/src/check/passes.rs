@@ -1,5 +1,7 @@
 //! Runs the passes of a check in their order.
 
+use super::quota_state::QuotaFixes;
+use super::view::View;
 use super::{Check, CheckOptions, Finding, Result, Summary, lost, names, quotas, slots, space, versions, volume};
 use luna_lun::Disk;
 
@@ -32,9 +34,23 @@ pub(crate) fn run_for_repair(
     disk: &dyn Disk,
     options: &CheckOptions<'_>,
     report: &mut dyn FnMut(Finding),
-) -> Result<(Summary, super::quota_state::QuotaFixes)> {
-    let (id, sb) = luna_label::superblock::read_superblock(disk)?;
-    let mut check = Check::new(disk, (id, sb), options, report);
+) -> Result<(Summary, QuotaFixes)> {
+    run_passes(Check::new(disk, luna_label::superblock::read_superblock(disk)?, options, report))
+}
+
+/// Like [`run`], for a mounted volume.
+pub(super) fn run_in_view(
+    disk: &dyn Disk,
+    view: &View<'_>,
+    options: &CheckOptions<'_>,
+    report: &mut dyn FnMut(Finding),
+) -> Result<Summary> {
+    let mut check = Check::new(disk, luna_label::superblock::read_superblock(disk)?, options, report);
+    check.reader.view = Some(view);
+    run_passes(check).map(|(summary, _)| summary)
+}
+
+fn run_passes(mut check: Check<'_>) -> Result<(Summary, QuotaFixes)> {
     for pass in &PASSES {
         check.progress(pass.name, 0, 1);
         (pass.run)(&mut check)?;

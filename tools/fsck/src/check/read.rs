@@ -3,6 +3,7 @@
 //! Invariants: nothing is written. A result is the content of the block after replay. An unreadable block is a result too; only a failure
 //! of the whole LUN is an error.
 
+use super::view::View;
 use luna_format::{BLOCK_BYTES, BLOCK_U64, Block, BlockNo};
 use luna_lun::{AlignedBuf, Disk, LunError};
 use parking_lot::Mutex;
@@ -27,6 +28,8 @@ pub(crate) struct Reader<'a> {
     overlay: BTreeMap<BlockNo, Arc<Block>>,
     /// The result of the last [`Self::read_ahead`].
     ahead: BTreeMap<BlockNo, Fetched>,
+    /// On a mounted volume, this takes the place of `overlay`.
+    pub(super) view: Option<&'a View<'a>>,
 }
 
 /// One request: a range of indexes in the sorted list of blocks.
@@ -35,7 +38,7 @@ type Span = std::ops::Range<usize>;
 impl<'a> Reader<'a> {
     /// A reader of the first `total` blocks of `disk`.
     pub(crate) fn new(disk: &'a dyn Disk, total: u64) -> Self {
-        Self { disk, total, overlay: BTreeMap::new(), ahead: BTreeMap::new() }
+        Self { disk, total, overlay: BTreeMap::new(), ahead: BTreeMap::new(), view: None }
     }
 
     /// From now on, reads of `block` return `image`.
@@ -74,6 +77,22 @@ impl<'a> Reader<'a> {
     }
 
     fn read_sorted(&self, sorted: &[BlockNo]) -> Result<BTreeMap<BlockNo, Fetched>, LunError> {
+        let Some(view) = self.view else { return self.read_from_lun(sorted) };
+        let mut blocks = BTreeMap::new();
+        let mut unknown = Vec::new();
+        for block in sorted {
+            match view.get(*block) {
+                Some(content) => _ = blocks.insert(*block, Ok(content)),
+                None => unknown.push(*block),
+            }
+        }
+        for (block, home) in self.read_from_lun(&unknown)? {
+            blocks.insert(block, view.add_home(block, home.clone().ok()).map_or(home, Ok));
+        }
+        Ok(blocks)
+    }
+
+    fn read_from_lun(&self, sorted: &[BlockNo]) -> Result<BTreeMap<BlockNo, Fetched>, LunError> {
         let spans = spans(sorted);
         let next = AtomicUsize::new(0);
         let done = Mutex::new((BTreeMap::new(), None));

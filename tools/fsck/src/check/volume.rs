@@ -97,7 +97,9 @@ fn check_journal(c: &mut Check<'_>, slot: Slot, plan: &Plan) -> Result<()> {
         let text = format!("expected a clean journal, found incarnation {} with {} records", plan.incarnation(), plan.records());
         c.add_finding(Code::J04, Place::slot(slot), text);
     }
-    if let Some(g) = plan.gap() {
+    if let Some(g) = plan.gap()
+        && !c.reader.view.is_some_and(|view| view.has_passed(slot, g.missing))
+    {
         let text =
             format!("expected record {} at position {}, found it damaged although record {} is valid", g.missing, g.position, g.later);
         c.add_finding(Code::J01, Place::slot(slot), text);
@@ -108,8 +110,11 @@ fn check_journal(c: &mut Check<'_>, slot: Slot, plan: &Plan) -> Result<()> {
             c.add_finding(Code::J02, Place::slot(slot).at_block(*b), "expected the address of a block in a group, found another");
         }
     }
-    let newer = if c.options.overlay_journals { overlay_images(c, plan, &all)? } else { 0 };
-    let text = format!("{} records for {} blocks, {newer} of them newer than on the LUN", plan.records(), all.len());
+    let mut text = format!("{} records for {} blocks", plan.records(), all.len());
+    if c.reader.view.is_none() {
+        let newer = if c.options.overlay_journals { overlay_images(c, plan, &all)? } else { 0 };
+        text += &format!(", {newer} of them newer than on the LUN");
+    }
     c.add_finding(Code::J05, Place::slot(slot), text);
     Ok(())
 }

@@ -38,7 +38,7 @@ mod round;
 mod slots;
 mod space;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 mod unreadable;
 
 pub use options::{Level, RepairOptions};

@@ -22,7 +22,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 
 /// A clean volume with all kinds of objects, and different data in every written block.
-fn volume() -> Arc<MemoryDisk> {
+pub(crate) fn volume() -> Arc<MemoryDisk> {
     let kit = kit_of(256 << 20, 2);
     let (v, root, cred) = (&kit.vol, kit.sb().root_ino, Cred { umask: 0o022, ..Cred::default() });
     let file = |dir: Ino, name: &str| v.run(|tx| create(tx, dir, name.as_bytes(), 0o644, 0, &cred)).unwrap().ino;
@@ -251,7 +251,7 @@ fn assert_clean(what: &str, disk: &dyn Disk, done: &[Did]) {
 }
 
 /// All codes whose damage can be made, and the codes that may appear with them.
-fn damage_codes() -> Vec<(Code, &'static [Code])> {
+pub(crate) fn damage_codes() -> Vec<(Code, &'static [Code])> {
     let made = |c: &Code| match c.injection() {
         Injection::Made(_, with) => Some((*c, with)),
         Injection::Cannot(_) => None,
