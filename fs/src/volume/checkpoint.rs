@@ -13,21 +13,16 @@ use crate::metadata::cache::DirtyBlock;
 use crate::metadata::lock_names::{self, Class};
 use crate::volume::MAX_PARALLEL_REQUESTS;
 use crate::volume::Volume;
+use crate::volume::home_writes::{HomeWrites, MAX_QUEUED_REQUESTS, Urgency};
 use luna_dlm::Name;
-use luna_format::{BLOCK_U64, BlockNo, Kind};
-use luna_lun::{Disk, Durability, LunError};
-use parking_lot::{Mutex, MutexGuard};
-use std::ops::Range;
-use std::sync::Arc;
+use luna_format::{BlockNo, Kind};
+use parking_lot::MutexGuard;
+use std::sync::atomic::Ordering;
 
-/// Maximum number of adjacent blocks in one write request.
-const MAX_REQUEST_BLOCKS: usize = 256;
 /// Maximum number of blocks that are written back in one turn: about 50 ms on a LUN with a latency of 1 ms.
 const MAX_BLOCKS_PER_TURN: usize = 512;
 /// The guest of another image may be waiting for the next turn.
-const MAX_EARLY_BLOCKS_PER_TURN: usize = 8 * MAX_PARALLEL_REQUESTS;
-/// With more dirty blocks than this, a lock is written back before its users are stopped.
-const MAX_BLOCKS_AT_RELEASE: usize = 2 * MAX_PARALLEL_REQUESTS;
+const MAX_EARLY_BLOCKS_PER_TURN: usize = 2 * MAX_QUEUED_REQUESTS;
 /// Number of other blocks that a lock release writes back along with its own, in the same [`MAX_PARALLEL_REQUESTS`] requests. Their locks are probably
 /// the next ones to be released: a host that needs one new file of a directory soon needs the others.
 const MAX_EXTRA_BLOCKS: usize = 256;
@@ -48,11 +43,11 @@ impl Volume {
             // Read again in each turn: another thread may have written back newer images since the last one.
             let dirty = self.meta.lock().dirty_in(from..BlockNo::MAX, MAX_BLOCKS_PER_TURN);
             let last = dirty.last().map(|d| d.block).filter(|_| dirty.len() == MAX_BLOCKS_PER_TURN);
-            self.write_back_blocks(dirty, 0)?;
+            let skipped = self.write_back_blocks(dirty, Urgency::Routine)?;
             // Without `unlock_fair`, this thread would get the turn again before a thread that waits for it.
             MutexGuard::unlock_fair(turn);
-            match last {
-                Some(last) => from = last + 1,
+            match skipped.or(last.map(|last| last + 1)) {
+                Some(next) => from = next,
                 None => return Ok(()),
             }
         }
@@ -69,7 +64,7 @@ impl Volume {
         if group.is_none() && self.last_change(name).is_none() {
             return self.check_active();
         }
-        let turn = self.writeback.take();
+        let turn = self.take_turn_for_lock();
         self.write_back_lock(name, group)?;
         // Release the turn first: other locks must not wait for the discards that are in flight in this group.
         drop(turn);
@@ -83,7 +78,8 @@ impl Volume {
 
     /// Whether the write-back of a lock would take more than two rounds of requests. It says so too if it would have to wait for the answer.
     pub(crate) fn has_long_write_back(&self, name: &Name) -> bool {
-        self.meta.try_lock().is_none_or(|meta| meta.count_dirty(name, MAX_BLOCKS_AT_RELEASE + 1) > MAX_BLOCKS_AT_RELEASE)
+        let small = self.small_write_back();
+        self.meta.try_lock().is_none_or(|meta| meta.count_dirty(name, small + 1) > small)
     }
 
     /// Writes back the blocks of a lock that is still in use, until few are left for its release.
@@ -94,17 +90,25 @@ impl Volume {
         let mut limit = usize::MAX;
         loop {
             let addresses = Vec::from_iter(self.meta.lock().dirty_blocks(name).iter().map(|dirty| dirty.block));
-            if addresses.len() <= MAX_BLOCKS_AT_RELEASE || addresses.len() > limit {
+            if addresses.len() <= self.small_write_back() || addresses.len() > limit {
                 return Ok(());
             }
             limit = addresses.len() / 2;
             for chunk in addresses.chunks(MAX_EARLY_BLOCKS_PER_TURN) {
-                let turn = self.writeback.take();
+                let turn = self.take_turn_for_lock();
                 let dirty = self.meta.lock().dirty_among(chunk);
-                self.write_back_blocks(dirty, 0)?;
+                self.write_back_blocks(dirty, Urgency::LockIsWanted)?;
                 MutexGuard::unlock_fair(turn);
             }
         }
+    }
+
+    /// Takes the write-back turn, and makes a routine write-back that has it give way.
+    fn take_turn_for_lock(&self) -> MutexGuard<'_, ()> {
+        self.locks_awaiting_write_back.fetch_add(1, Ordering::Relaxed);
+        let turn = self.writeback.take();
+        self.locks_awaiting_write_back.fetch_sub(1, Ordering::Relaxed);
+        turn
     }
 
     pub(super) fn write_back_lock(&self, name: &Name, group: Option<(BlockNo, u64)>) -> Result<(), FsError> {
@@ -112,7 +116,7 @@ impl Volume {
             None => self.meta.lock().dirty_blocks(name),
             Some((start, len)) => self.meta.lock().dirty_in(start..start + len, usize::MAX),
         };
-        self.write_back_blocks(dirty, MAX_EXTRA_BLOCKS)
+        self.write_back_blocks(dirty, Urgency::Release).map(drop)
     }
 
     /// Writes back the headers of all groups, so that other hosts can read the numbers of free blocks.
@@ -123,31 +127,35 @@ impl Volume {
         let _turn = self.writeback.take();
         let mut dirty = self.meta.lock().dirty_in(0..BlockNo::MAX, usize::MAX);
         dirty.retain(|d| d.image.header().kind == Kind::AgHeader as u16);
-        self.write_back_blocks(dirty, 0)
+        self.write_back_blocks(dirty, Urgency::LockIsWanted).map(drop)
     }
 
-    /// Makes the journal durable, writes the home blocks, flushes the LUN, and frees journal space. Also writes up to `others` dirty blocks
-    /// near them for which no journal record must be written. The caller has the write-back turn.
-    fn write_back_blocks(&self, mut dirty: Vec<DirtyBlock>, others: usize) -> Result<(), FsError> {
+    /// Makes the journal durable, writes the home blocks, flushes the LUN, and frees journal space. For a release, it also writes dirty blocks
+    /// near them for which no journal record must be written. The caller has the write-back turn. Returns the first block that a routine
+    /// write-back has left for its next turn.
+    fn write_back_blocks(&self, mut dirty: Vec<DirtyBlock>, urgency: Urgency) -> Result<Option<BlockNo>, FsError> {
         self.check_active()?;
+        let mut skipped = None;
         if let Some(last) = dirty.iter().map(|d| d.sequence).max() {
             self.journal.flush_to(last).map_err(|e| self.journal_failed(&e))?;
-            self.meta.lock().add_neighbours(&mut dirty, self.journal.durable(), others, MAX_PARALLEL_REQUESTS);
-            let writes = HomeWrites::new(&self.disk, dirty);
+            if urgency == Urgency::Release {
+                self.meta.lock().add_neighbours(&mut dirty, self.journal.durable(), MAX_EXTRA_BLOCKS, MAX_PARALLEL_REQUESTS);
+            }
+            let writes = HomeWrites::new(dirty);
             // Noted like data writes, so that all callers that wait for a flush share it.
-            let theirs = Arc::clone(&writes);
-            self.send_in_parallel(writes.runs.len(), move |n| theirs.write_run(n));
-            let written = writes.failed.lock().take().map_or(Ok(()), Err);
-            let written = written.and_then(|()| self.journal.flush_data(self.journal.note_data_write()));
+            let written = self.write_homes(&writes, urgency).and_then(|()| self.journal.flush_data(self.journal.note_data_write()));
             if let Err(e) = written {
                 self.withdraw(&format!("write-back failed: {e}"));
                 return Err(e.into());
             }
             let mut meta = self.meta.lock();
-            writes.blocks.iter().for_each(|d| meta.mark_written_back(d.block, &d.image, d.sequence));
+            for dirty in writes.written() {
+                meta.mark_written_back(dirty.block, &dirty.image, dirty.sequence);
+            }
+            skipped = writes.first_skipped();
         }
         self.retire_records();
-        Ok(())
+        Ok(skipped)
     }
 
     /// Removes records from the journal whose images are all written back. The caller holds the write-back turn and has
@@ -157,37 +165,6 @@ impl Volume {
         let oldest = self.meta.lock().oldest_dirty();
         let upto = oldest.map_or(durable, |o| durable.min(o.saturating_sub(1)));
         self.journal.retire(upto);
-    }
-}
-
-/// The home writes of one turn.
-struct HomeWrites {
-    disk: Arc<dyn Disk>,
-    blocks: Vec<DirtyBlock>,
-    /// Adjacent blocks, written with one request each.
-    runs: Vec<Range<usize>>,
-    failed: Mutex<Option<LunError>>,
-}
-
-impl HomeWrites {
-    /// `blocks` are in address order.
-    fn new(disk: &Arc<dyn Disk>, blocks: Vec<DirtyBlock>) -> Arc<Self> {
-        let mut runs: Vec<Range<usize>> = Vec::new();
-        for (n, d) in blocks.iter().enumerate() {
-            match runs.last_mut() {
-                Some(run) if run.len() < MAX_REQUEST_BLOCKS && blocks[n - 1].block + 1 == d.block => run.end = n + 1,
-                _ => runs.push(n..n + 1),
-            }
-        }
-        Arc::new(Self { disk: Arc::clone(disk), blocks, runs, failed: Mutex::default() })
-    }
-
-    fn write_run(&self, n: usize) {
-        let blocks = &self.blocks[self.runs[n].clone()];
-        let bufs: Vec<&[u8]> = blocks.iter().map(|d| &d.image.0[..]).collect();
-        if let Err(e) = self.disk.write_vectored_at(&bufs, blocks[0].block * BLOCK_U64, Durability::Plain) {
-            self.failed.lock().get_or_insert(e);
-        }
     }
 }
 
@@ -296,6 +273,19 @@ mod tests {
         assert!(watch.most_writes() > MAX_PARALLEL_REQUESTS / 2, "only {} writes at the same time", watch.most_writes());
         let left = kit.vol.meta.lock().dirty_in(0..BlockNo::MAX, usize::MAX);
         assert!(left.is_empty(), "{} blocks were not written back", left.len());
+    }
+
+    #[test]
+    fn a_routine_write_back_gives_way_to_a_lock_and_then_continues() {
+        let (kit, watch) = kit_watched(256 << 20, 1);
+        scattered_inodes(&kit.vol, 200);
+        watch.take();
+        kit.vol.locks_awaiting_write_back.store(1, Ordering::Relaxed);
+        kit.vol.write_back_all().expect("write-back");
+        let sent = watch.take();
+        let longest_turn = sent.split(|request| *request == Request::Flush).map(<[Request]>::len).max();
+        assert_eq!(longest_turn, Some(kit.vol.small_write_back()), "{sent:?}");
+        assert!(kit.vol.meta.lock().dirty_in(0..BlockNo::MAX, usize::MAX).is_empty());
     }
 
     /// The writer dirties as many blocks during each pass as the pass writes.

@@ -13,6 +13,16 @@ impl Volume {
         self.meta.lock().min_image_bytes = Some(bytes);
     }
 
+    /// Writes back even single blocks early and through the queue, and lets a routine write-back give way after one request.
+    pub fn use_tiny_write_backs(&self) {
+        self.has_tiny_write_backs.store(true, std::sync::atomic::Ordering::Relaxed);
+    }
+
+    /// Whether a release of this lock would have to write anything back.
+    pub fn has_dirty_blocks(&self, name: &Name) -> bool {
+        self.meta.lock().count_dirty(name, 1) > 0
+    }
+
     /// Breaks rule R9: freed blocks are reused before the transaction that freed them is durable.
     pub fn forget_freed(&self) {
         let mut meta = self.meta.lock();

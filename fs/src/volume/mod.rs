@@ -12,6 +12,7 @@ mod discard;
 mod fault_injection;
 mod fetch;
 mod free_space;
+mod home_writes;
 mod image_events;
 mod lock_wait;
 mod news;
@@ -179,6 +180,10 @@ pub struct Volume {
     pub discard: bool,
     pub(crate) meta: Mutex<MetadataCache>,
     pub(crate) writeback: Turn<()>,
+    /// How many threads wait for that turn on behalf of a lock.
+    locks_awaiting_write_back: Arc<AtomicU64>,
+    /// The write-back treats any number of blocks as large. The files of the simulator are tiny.
+    has_tiny_write_backs: AtomicBool,
     /// Threads that read or write metadata blocks at the same time.
     request_threads: Workers,
     pub(crate) zeroing: Turn<()>,
@@ -280,6 +285,8 @@ impl Volume {
             discard: p.discard,
             meta: Mutex::new(MetadataCache::new(u64::from(p.slot) * p.sb.ag_count / u64::from(p.sb.slots.max(1)), p.sb.ag_count)),
             writeback: Turn::new((), waiter.clone()),
+            locks_awaiting_write_back: Arc::default(),
+            has_tiny_write_backs: AtomicBool::new(false),
             request_threads: Workers::new("luna-meta", MAX_PARALLEL_REQUESTS - 1),
             retention: retention::state::RetentionState::new(waiter.clone()),
             image_events: Arc::default(),

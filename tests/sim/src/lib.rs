@@ -110,6 +110,8 @@ pub enum Broken {
     RevealsNothing,
     /// A lock release writes metadata back while another write-back runs. Overlapping requests only.
     WritesHomeTwiceAtOnce,
+    /// After an early write-back, a lock release omits what has been changed meanwhile. Overlapping requests only.
+    TrustsTheEarlyWriteBack,
     /// A lock release does not flush the data of the file.
     ForgetsWhatItWrote,
     /// Versions only: tree nodes that a disk has borrowed are changed in place.
@@ -178,7 +180,7 @@ pub enum Broken {
 
 impl Broken {
     /// All rules.
-    pub const ALL: [Self; 62] = [
+    pub const ALL: [Self; 63] = [
         Self::DropsEarlyLockMessages,
         Self::DeliversTwice,
         Self::WritesThroughAShutGate,
@@ -209,6 +211,7 @@ impl Broken {
         Self::CountsWritesLate,
         Self::RevealsNothing,
         Self::WritesHomeTwiceAtOnce,
+        Self::TrustsTheEarlyWriteBack,
         Self::ForgetsWhatItWrote,
         Self::ChangesInheritedNodes,
         Self::NotesNothingDropped,

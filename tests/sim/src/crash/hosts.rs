@@ -210,6 +210,10 @@ impl Hosts {
                 all.orphans.lock().push((me, ino));
             }
         };
+        // Only one of the hosts, so that both ways to release a lock are cut at each write.
+        if me == 0 && self.broken.is_none() {
+            volume.use_tiny_write_backs();
+        }
         let fs = Fs::new(volume, PosixClient::local(), Arc::new(wake));
         locks.set_hooks(fs.hooks());
         if let Some(rule) = self.broken.and_then(crate::files::mutant::version_rule) {

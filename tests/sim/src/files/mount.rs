@@ -88,6 +88,10 @@ impl World {
             if epoch.is_multiple_of(3) {
                 fs.use_tiny_caches();
             }
+            // The searches for the other disabled rules keep their seeds.
+            if broken.map_or(epoch.is_multiple_of(2), |broken| broken == crate::Broken::TrustsTheEarlyWriteBack) {
+                volume.use_tiny_write_backs();
+            }
             locks.set_hooks(mutant::hooks(fs.hooks(), &fs, &runtime, broken));
             if let Some(rule) = broken.and_then(mutant::version_rule) {
                 fs.disable_rule(rule);

@@ -14,6 +14,8 @@ use luna_fs::Fs;
 use luna_fs::metadata::lock_names::{self, Class};
 use luna_fs::metadata::rule::Rule;
 use luna_lun::{Disk, Durability, Geometry, Result};
+use parking_lot::Mutex;
+use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 
@@ -62,16 +64,26 @@ struct ReportingHooks {
     fs: Weak<Fs>,
     runtime: Arc<SimRuntime>,
     broken: Option<Broken>,
+    /// The locks that have had an early write-back since their last release.
+    prepared: Mutex<BTreeSet<Name>>,
 }
 
 /// Wraps the hooks of the volume, to report granted locks and to disable rules.
 pub(super) fn hooks(inner: Arc<dyn Hooks>, fs: &Arc<Fs>, runtime: &Arc<SimRuntime>, broken: Option<Broken>) -> Arc<dyn Hooks> {
-    Arc::new(ReportingHooks { inner, fs: Arc::downgrade(fs), runtime: Arc::clone(runtime), broken })
+    Arc::new(ReportingHooks { inner, fs: Arc::downgrade(fs), runtime: Arc::clone(runtime), broken, prepared: Mutex::default() })
 }
 
 impl Hooks for ReportingHooks {
     fn preparation(&self, name: &Name) -> Option<luna_dlm::Job> {
-        self.inner.preparation(name).filter(|_| self.broken.is_none())
+        match self.broken {
+            None => self.inner.preparation(name),
+            Some(Broken::TrustsTheEarlyWriteBack) => {
+                let job = self.inner.preparation(name)?;
+                self.prepared.lock().insert(*name);
+                Some(job)
+            }
+            Some(_) => None,
+        }
     }
 
     fn downgrade(&self, name: &Name, from: Mode, to: Mode) -> std::result::Result<Option<ValueBlock>, DowngradeError> {
@@ -81,6 +93,10 @@ impl Hooks for ReportingHooks {
                 if !to.covers(Mode::Cr) {
                     fs.volume.invalidate_lock(name);
                 }
+                Ok(None)
+            }
+            // A clean lock takes the usual way, so only a change during the early write-back can be lost.
+            (Some(Broken::TrustsTheEarlyWriteBack), Some(fs)) if self.prepared.lock().remove(name) && fs.volume.has_dirty_blocks(name) => {
                 Ok(None)
             }
             (Some(Broken::RemembersWithoutALock), Some(fs)) => {

@@ -186,6 +186,13 @@ fn broken_rules_for_overlapping_requests_are_noticed() {
 }
 
 #[test]
+fn a_release_that_trusts_the_early_write_back_is_noticed() {
+    let violation = first_violation(Broken::TrustsTheEarlyWriteBack, 1, 50);
+    println!("{violation}");
+    assert!(!violation.contains("progress"), "{violation}");
+}
+
+#[test]
 fn broken_rules_for_versions_are_noticed() {
     let notice = |broken, many| first_violation_of(with_versions, broken, 1, many);
     notice(Broken::OwnsWhatItLends, 10);
