@@ -175,10 +175,39 @@ impl Inventory {
 
     /// A quick look at the VMs whose sources are in and below `root`. It skips the trees and the VMs that `enters` rejects.
     pub fn search(&mut self, root: &Path, enters: &dyn Fn(&Path) -> bool) -> Vms {
+        let sources = self.sources(root, enters);
+        self.glance_at(sources)
+    }
+
+    /// The first half of [`Self::search`]: the sources that may have a VM. It reads directories, but looks at no image.
+    pub fn sources(&mut self, root: &Path, enters: &dyn Fn(&Path) -> bool) -> BTreeSet<PathBuf> {
         let mut sources = self.walk(root, enters);
         sources.retain(|directory| self.catalog.owner_of(directory).is_none());
         let is_reached = |source: &&PathBuf| source.starts_with(root) && source.ancestors().take_while(|above| *above != root).all(enters);
         sources.extend(self.catalog.descriptions().keys().filter(is_reached).cloned());
+        sources
+    }
+
+    /// The inode numbers of the files that are probably the disks of a VM. They come from its directories, so no image is looked at.
+    pub fn listed_inodes(&self, source: &Path) -> Result<Vec<u64>> {
+        let Some(description) = self.catalog.descriptions().get(source) else {
+            let directory = self.directory(source)?;
+            let unclaimed = directory.listing.files.iter().filter(|entry| self.catalog.owner_of(&entry.path).is_none());
+            return Ok(unclaimed.map(|entry| entry.inode).collect());
+        };
+        let mut inodes = Vec::new();
+        for image in description.images().map(|image| self.catalog.absolute(image)) {
+            let files = &self.directory(dir_of(&image))?.listing.files;
+            // A listing is sorted by name.
+            if let Ok(index) = files.binary_search_by_key(&image.file_name(), |entry| entry.path.file_name()) {
+                inodes.push(files[index].inode);
+            }
+        }
+        Ok(inodes)
+    }
+
+    /// The second half of [`Self::search`].
+    pub fn glance_at(&self, sources: BTreeSet<PathBuf>) -> Vms {
         let found = concurrent::map(&sources, |source| self.assemble_if_restored(source, Depth::Glance).map(|assembly| assembly.vm));
         sources.into_iter().zip(found).filter(|(_, vm)| vm.as_ref().map_or(true, |vm| vm.is_present)).collect()
     }

@@ -4,7 +4,7 @@ use super::lab::{Lab, compare, scribble, text};
 use anyhow::{Context, ensure};
 use luna_tests::{Result, luna_bin, wait_until};
 use std::fs::{self, Permissions};
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::process::{Child, Command};
 use std::time::{Duration, Instant};
 
@@ -154,5 +154,41 @@ fn the_service_runs_the_command_after_a_backup_and_takes_it_down_with_itself() -
     ensure!(lab.json("backup list SHARE")?[1].is_object(), "the command has held up a backup");
     drop(service);
     wait_until("the command has exited", PATIENCE, || !is_running())?;
+    finish(lab)
+}
+
+/// Each look from another host makes the host of a running VM write back the metadata of its image.
+#[test]
+fn a_service_does_not_look_at_the_running_images_of_another_one() -> Result {
+    let lab = Lab::new("protect-looks", 2)?;
+    let disk = lab.new_vm(100)?;
+    let guest = luna_tests::io::direct(&disk)?;
+    // The hosts tell each other only about large files.
+    guest.set_len(64 << 20)?;
+    let block = luna_tests::io::Aligned::pattern(4096, 1);
+    lab.ok("protect VOLUME/images --snapshots daily=7")?;
+    let own = Service::start(&lab, 0)?;
+    await_protected(&lab, 1, PATIENCE)?;
+    let is_reported = || {
+        let open = luna_client::daemon::disks(&lab.cluster.hosts[1].dir);
+        open.is_ok_and(|open| open.disks.iter().any(|disk| disk.writers > 0))
+    };
+    guest.write_all_at(block.bytes(), 0)?;
+    wait_until("the other host knows of the writer", PATIENCE, is_reported)?;
+
+    // The VM that does not run shows when the other service has scanned the volume.
+    drop(own);
+    lab.new_vm(101)?;
+    let trace = lab.cluster.dir.join("trace");
+    let mut strace = Command::new("strace");
+    strace.args(["--follow-forks", "--daemonize", "--trace=%file", "--output"]).arg(&trace).arg(luna_bin());
+    let other = Service(strace.args(["protect", "--serve"]).arg(&lab.cluster.hosts[1].dir).spawn()?);
+    await_protected(&lab, 2, PATIENCE)?;
+    drop(other);
+    let calls = fs::read_to_string(trace)?;
+    ensure!(calls.contains("101/disk.raw"), "the trace has no look at all");
+    let looks = Vec::from_iter(calls.lines().filter(|call| call.contains("100/disk.raw")));
+    ensure!(looks.is_empty(), "{looks:#?}");
+    drop(guest);
     finish(lab)
 }

@@ -7,7 +7,6 @@ use super::policy::{Policies, Scope};
 use super::survey::Survey;
 use anyhow::{Error, Result, anyhow};
 use luna_client::failure::one_line;
-use luna_client::images::vm::VmFiles;
 use luna_client::jobs::{JobKind, JobStore, Record};
 use luna_client::lun_check::require_lun;
 use luna_client::snapshots::names::image_of;
@@ -88,7 +87,7 @@ pub(crate) struct SavingPace {
 impl SavingPace {
     /// Returns whether they were saved, which may have regrouped the files of the survey.
     pub(crate) fn save_if_due(&mut self, survey: &Survey<'_>) -> bool {
-        let disks = survey.vms.values().flatten().flat_map(VmFiles::disks).map(|disk| disk.path.clone()).collect();
+        let disks = survey.disks();
         if self.disks != disks {
             self.disks = disks;
             self.changed = Some(Instant::now());

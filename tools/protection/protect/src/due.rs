@@ -3,7 +3,7 @@
 use super::policy::Policy;
 use jiff::{Timestamp, tz::TimeZone};
 use luna_client::images::vm::VmFiles;
-use luna_client::jobs::{Disk, JobKind, Record};
+use luna_client::jobs::{Disk, JobKind, Record, Trouble};
 use luna_client::local_time::is_in_future;
 
 const MINUTE_MS: i64 = 60_000;
@@ -34,6 +34,11 @@ pub(crate) fn is_redefined(record: &Record, vm: &VmFiles) -> bool {
     let has_other_claim = record.job.kind == JobKind::Backup && newest.claim.as_ref().is_some_and(|claim| Some(claim) != vm.claim());
     let has_new_guest = newest.is_vacated && !vm.is_vacated;
     has_other_claim || has_new_guest || newest.outline != vm.outline
+}
+
+/// Whether any host should try a job, because the host of its VM has not managed it.
+pub(crate) fn needs_help(record: &Record, now_ms: i64) -> bool {
+    record.troubles(now_ms).iter().any(|trouble| matches!(trouble, Trouble::Failed(..) | Trouble::Late(..)))
 }
 
 /// Whether the service should still wait after a failure.

@@ -1,7 +1,8 @@
 //! Finds the jobs that are due, and has them run. The services of all hosts do that independently.
 //!
 //! Invariants:
-//! - A job is left to the host that runs its VM, which alone can freeze the guest, until it fails there or is late.
+//! - A job is left to the host that runs its VM, which alone can freeze the guest, until it fails there or is late. Until then, the
+//!   other services do not even look at its images.
 //! - The service keeps no file open between its scans, so it prevents no unmount while it is idle.
 //! - Each mount has its own thread, so an unreachable LUN stops no other volume.
 
@@ -9,11 +10,11 @@ use super::definitions::{Saving, SavingPace};
 use super::due;
 use super::filling::REPORT_DELAY;
 use super::pace::Pace;
-use super::policy::Scope;
+use super::policy::{Policies, Scope};
 use super::presence::{Presence, RENEWAL_MS, Unattended};
 use super::queue::{Queue, Task};
 use super::regrouping::forget_regrouped;
-use super::survey::Survey;
+use super::survey::{RunningImages, Survey};
 use super::upkeep::{self, Upkeep};
 use super::worker::{Urgency, interval_seconds, must_yield_space};
 use anyhow::{Context, Result, ensure};
@@ -21,13 +22,13 @@ use jiff::tz::TimeZone;
 use luna_client::escape::escaped;
 use luna_client::failure::one_line;
 use luna_client::images::vm::VmFiles;
-use luna_client::jobs::{JobKind, JobStore, Record, Trouble};
+use luna_client::jobs::{JobKind, JobStore, Record};
 use luna_client::local_time::now_ms;
 use luna_client::lun_check::require_lun_of;
 use luna_client::progress::{self, Progress};
 use luna_client::snapshots::new_file::remove_left;
 use luna_client::{daemon, mounts};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -147,13 +148,14 @@ impl Service {
         if status.members.iter().any(|member| member.late && member.beat_age_ms < Some(status.timing.failover)) {
             return Ok(LATE_HOST_POLL_INTERVAL);
         }
-        let mut survey = Survey::of_policies(store, &store.root)?;
-        if survey.policies.policies.is_empty() {
+        if Policies::read(store)?.policies.is_empty() {
             return Ok(MOUNT_POLL_INTERVAL);
         }
         let own =
             status.members.iter().find(|member| Some(member.slot) == status.slot).context("this host is not a member of the cluster")?;
         let now_ms = now_ms();
+        let running = running_images(store, own.slot, now_ms)?;
+        let mut survey = Survey::without_vms_of_others(store, &store.root, running.clone())?;
         if now_ms.abs_diff(self.announced_ms) >= RENEWAL_MS {
             self.announced_ms = now_ms;
             remove_left([store.path("").as_path()].into_iter());
@@ -165,21 +167,17 @@ impl Service {
                 .unwrap_or_else(|error| progress::warn(one_line(&error)));
         }
         if self.definitions.save_if_due(&survey) {
-            survey = Survey::of_policies(store, &store.root)?;
+            survey = Survey::without_vms_of_others(store, &store.root, running.clone())?;
         }
         release_regrouped(&survey);
-        let serving: BTreeSet<u16> = Presence::all(store, now_ms)?.iter().map(|presence| presence.slot).collect();
-        let open_disks = daemon::disks(&store.root)?.disks;
-        let written = open_disks.iter().filter(|disk| disk.writers > 0 && serving.contains(&disk.slot));
-        let writers: BTreeMap<u64, u16> = written.map(|disk| (disk.inode, disk.slot)).collect();
         self.pace.observe(survey.records.values(), Instant::now());
         let is_wanted = |files: &VmFiles, record: &Record, is_due: bool| {
-            let is_own = files.disks().find_map(|disk| writers.get(&disk.id.inode)).is_none_or(|slot| *slot == own.slot);
-            let needs_help = || record.troubles(now_ms).iter().any(|trouble| matches!(trouble, Trouble::Failed(..) | Trouble::Late(..)));
+            let writes_any = |images: &BTreeSet<u64>| files.disks().any(|disk| images.contains(&disk.id.inode));
+            let is_own = writes_any(&running.here) || !writes_any(&running.elsewhere);
             is_due
                 && !due::is_backing_off(record, now_ms)
                 && !self.pace.is_too_soon(record, now_ms, Instant::now())
-                && (is_own || needs_help())
+                && (is_own || due::needs_help(record, now_ms))
         };
         let wanted = tasks(&survey, is_wanted);
         keep_backing_files(&survey, &wanted);
@@ -188,6 +186,19 @@ impl Service {
         let intervals = survey.policies.policies.iter().filter_map(|policy| interval_seconds(policy, JobKind::Replication));
         Ok(intervals.map(|seconds| Duration::from_secs(seconds) / 4).fold(MAX_SCAN_INTERVAL, Duration::min))
     }
+}
+
+fn running_images(store: &JobStore, own_slot: u16, now_ms: i64) -> Result<RunningImages> {
+    let serving: BTreeSet<u16> = Presence::all(store, now_ms)?.iter().map(|presence| presence.slot).collect();
+    let mut running = RunningImages::default();
+    for disk in daemon::disks(&store.root)?.disks.iter().filter(|disk| disk.writers > 0) {
+        if disk.slot == own_slot {
+            running.here.insert(disk.inode);
+        } else if serving.contains(&disk.slot) {
+            running.elsewhere.insert(disk.inode);
+        }
+    }
+    Ok(running)
 }
 
 /// The jobs that `is_wanted` accepts, which also learns whether they are due. Those that have waited longest come first.

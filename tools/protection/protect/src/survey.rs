@@ -1,24 +1,36 @@
 //! Reads what the report and the service decide by: the policies, the VMs, and the records of their jobs. It blocks while the LUN does.
 
+use super::due::{self, needs_help};
 use super::filling::Writers;
 use super::policy::{Policies, Scope};
-use super::{due, regrouping};
+use super::regrouping;
 use anyhow::Result;
 use luna_client::concurrent;
 use luna_client::failure::one_line;
 use luna_client::images::test_copies;
 use luna_client::images::vm::VmFiles;
 use luna_client::jobs::{Job, JobKind, JobStore, Record};
+use luna_client::local_time::now_ms;
 use luna_client::vms::{Inventory, Vms};
 use luna_replication::report::{Report, Role};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
+
+/// The images that guests are writing on hosts with a service, by their inodes.
+#[derive(Clone, Default)]
+pub(crate) struct RunningImages {
+    pub here: BTreeSet<u64>,
+    pub elsewhere: BTreeSet<u64>,
+}
 
 pub(crate) struct Survey<'a> {
     pub store: &'a JobStore,
     pub policies: Policies,
     pub inventory: Inventory,
     pub vms: Vms,
+    /// The sources of the VMs that are left to the services of other hosts, and therefore missing from `vms`.
+    pub left_to_others: BTreeSet<PathBuf>,
+    running: RunningImages,
     pub records: BTreeMap<Job, Record>,
     /// The top directory of the test copy that each such VM lies in. These VMs get no jobs.
     pub test_copies: BTreeMap<PathBuf, PathBuf>,
@@ -45,11 +57,19 @@ impl<'a> Survey<'a> {
 
     /// Like [`Self::of_tree`], but it enters only the directories that a policy covers.
     pub(crate) fn of_policies(store: &'a JobStore, directory: &Path) -> Result<Self> {
+        Self::without_vms_of_others(store, directory, RunningImages::default())
+    }
+
+    /// Like [`Self::of_policies`], for a service. Each look at a running image makes its host write back the metadata, so this leaves out the
+    /// VMs that another service looks after, unless one of their jobs needs help.
+    pub(crate) fn without_vms_of_others(store: &'a JobStore, directory: &Path, running: RunningImages) -> Result<Self> {
         let mut survey = Self {
             store,
             policies: Policies::read(store)?,
             inventory: Inventory::of(store)?,
             vms: BTreeMap::new(),
+            left_to_others: BTreeSet::new(),
+            running,
             records: BTreeMap::new(),
             test_copies: BTreeMap::new(),
             writers: Writers::default(),
@@ -128,10 +148,37 @@ impl<'a> Survey<'a> {
             let relative = self.store.relative(directory);
             !self.policies.excluded.contains(&relative) && self.policies.policies.iter().all(|policy| policy.directory != relative)
         };
-        let found = self.inventory.search(root, &enters);
+        let sources = self.inventory.sources(root, &enters);
+        let troubled = self.records.values().filter(|record| needs_help(record, now_ms()));
+        let troubled = BTreeSet::from_iter(troubled.map(|record| self.store.absolute(&record.job.source)));
+        let (left, sources): (BTreeSet<_>, _) =
+            sources.into_iter().partition(|source| !troubled.contains(source) && self.runs_only_elsewhere(source));
+        self.left_to_others.extend(left);
+        let found = self.inventory.glance_at(sources);
         let copies = Vec::from_iter(found.keys().filter_map(|source| Some((source.clone(), self.test_copy_of(source)?))));
         self.test_copies.extend(copies);
         self.vms.extend(found);
+    }
+
+    fn runs_only_elsewhere(&self, source: &Path) -> bool {
+        if self.running.elsewhere.is_empty() {
+            return false;
+        }
+        let inodes = self.inventory.listed_inodes(source).unwrap_or_default();
+        inodes.iter().any(|inode| self.running.elsewhere.contains(inode)) && !inodes.iter().any(|inode| self.running.here.contains(inode))
+    }
+
+    /// Whether the source of a job has a VM, whether or not it was examined.
+    fn has_vm(&self, source: &Path) -> bool {
+        self.vms.contains_key(source) || self.left_to_others.contains(source)
+    }
+
+    /// The disks of all VMs. For a VM that is left to another host, its records stand in.
+    pub(crate) fn disks(&self) -> BTreeSet<PathBuf> {
+        let examined = self.vms.values().flatten().flat_map(VmFiles::disks).map(|disk| disk.path.clone());
+        let records = self.records.values().filter(|record| self.left_to_others.contains(&self.store.absolute(&record.job.source)));
+        let recorded = records.flat_map(|record| &record.newest).flat_map(|newest| &newest.disks);
+        examined.chain(recorded.map(|disk| self.store.absolute(&disk.path))).collect()
     }
 
     /// A guest with any disk that was not made for the test is a real one.
@@ -171,16 +218,12 @@ impl<'a> Survey<'a> {
     pub(crate) fn is_removed(&self, job: &Job) -> bool {
         let source = self.store.absolute(&job.source);
         let is_unknown = || source.ancestors().any(|above| self.vms.get(above).is_some_and(Result::is_err));
-        self.policies.owner_of(job).is_some()
-            && !self.vms.contains_key(&source)
-            && !is_unknown()
-            && !source.is_file()
-            && !self.is_regrouped(job)
+        self.policies.owner_of(job).is_some() && !self.has_vm(&source) && !is_unknown() && !source.is_file() && !self.is_regrouped(job)
     }
 
     /// Whether the disks of this job have all become part of other VMs.
     pub(crate) fn is_regrouped(&self, job: &Job) -> bool {
-        let record = self.records.get(job).filter(|_| !self.vms.contains_key(&self.store.absolute(&job.source)));
+        let record = self.records.get(job).filter(|_| !self.has_vm(&self.store.absolute(&job.source)));
         record.is_some_and(|record| {
             regrouping::is_job_of_vm(&self.policies, record)
                 && regrouping::successors(self.store, &self.policies, &self.inventory, record).is_some()
