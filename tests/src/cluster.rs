@@ -220,7 +220,7 @@ impl Cluster {
     }
 
     /// Makes host `n` use another address of the LUN from its next mount on.
-    pub(crate) fn connect_through(&mut self, n: usize, lun: String) {
+    pub fn connect_through(&mut self, n: usize, lun: String) {
         self.own_addresses.insert(n, lun);
     }
 

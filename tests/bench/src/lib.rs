@@ -35,4 +35,5 @@ pub mod site;
 mod statistics;
 pub mod takeover;
 pub mod versions;
+pub mod waits;
 pub mod world;
