@@ -13,7 +13,7 @@ use crate::metadata::cache::DirtyBlock;
 use crate::metadata::lock_names::{self, Class};
 use crate::volume::MAX_PARALLEL_REQUESTS;
 use crate::volume::Volume;
-use crate::volume::home_writes::{HomeWrites, MAX_QUEUED_REQUESTS, Urgency};
+use crate::volume::home_writes::{HomeWrites, Urgency};
 use luna_dlm::Name;
 use luna_format::{BlockNo, Kind};
 use parking_lot::MutexGuard;
@@ -22,7 +22,7 @@ use std::sync::atomic::Ordering;
 /// Maximum number of blocks that are written back in one turn: about 50 ms on a LUN with a latency of 1 ms.
 const MAX_BLOCKS_PER_TURN: usize = 512;
 /// The guest of another image may be waiting for the next turn.
-const MAX_EARLY_BLOCKS_PER_TURN: usize = 2 * MAX_QUEUED_REQUESTS;
+const MAX_EARLY_BLOCKS_PER_TURN: usize = 128;
 /// Number of other blocks that a lock release writes back along with its own, in the same [`MAX_PARALLEL_REQUESTS`] requests. Their locks are probably
 /// the next ones to be released: a host that needs one new file of a directory soon needs the others.
 const MAX_EXTRA_BLOCKS: usize = 256;

@@ -17,8 +17,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// Maximum number of adjacent blocks in one write request.
 const MAX_REQUEST_BLOCKS: usize = 256;
-/// The requests of one round. That is the usual queue depth of a LUN.
-pub(super) const MAX_QUEUED_REQUESTS: usize = 128;
+/// The requests of one round. A LUN that accepts fewer at a time makes the I/O of guests wait for up to one such round.
+const MAX_QUEUED_REQUESTS: usize = 256;
 
 /// Why blocks are written back.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -19,13 +19,13 @@ use luna_tests::large::{LargeVolume, PAGE_BYTES, Shape, read_pages, write_ranges
 use crate::large::{luna, select_binary, week_of_rewrites};
 use crate::world;
 
-const LATENCY: Duration = Duration::from_millis(10);
+const LATENCY: Duration = Duration::from_millis(20);
 /// A guest with 400 first writes per second makes this many between two routine write-backs.
 const SCATTERED_WRITES: u64 = 2000;
 const MAX_ATTEMPTS: u64 = 8;
 /// Each miss loads many leaves, so this many reads cache nearly all extents.
 const WARMING_READS_PER_GIB: u64 = 500;
-const GUEST_PAUSE: Duration = Duration::from_millis(30);
+const GUEST_PAUSE: Duration = Duration::from_millis(40);
 /// The guest writes for this long before and after an action.
 const MARGIN: Duration = Duration::from_millis(300);
 /// libvirt reads this much of each file when it refreshes a pool.

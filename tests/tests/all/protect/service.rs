@@ -183,7 +183,8 @@ fn a_service_does_not_look_at_the_running_images_of_another_one() -> Result {
     let mut strace = Command::new("strace");
     strace.args(["--follow-forks", "--daemonize", "--trace=%file", "--output"]).arg(&trace).arg(luna_bin());
     let other = Service(strace.args(["protect", "--serve"]).arg(&lab.cluster.hosts[1].dir).spawn()?);
-    await_protected(&lab, 2, PATIENCE)?;
+    let has_scanned = || lab.states().is_ok_and(|states| states.iter().any(|state| state == "101 protected"));
+    wait_until("the other service has protected the new VM", PATIENCE, has_scanned)?;
     drop(other);
     let calls = fs::read_to_string(trace)?;
     ensure!(calls.contains("101/disk.raw"), "the trace has no look at all");
