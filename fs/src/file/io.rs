@@ -1,25 +1,27 @@
 //! Context of the data path: the volume, worker threads, counters, and polling of LUN completions.
 //!
+//! A FUSE thread starts a read or write, and ends its request with [`FileIo::poll_completions`], which sends what is queued for the LUN and receives
+//! completions. A request that would block that thread moves to a worker of the [`Pool`], or waits in [`WaitingRequests`] without a thread.
+//! `write/mod.rs` follows two writes from start to end.
+//!
 //! Invariant: the data path uses nothing else of the mounted file system. Its entry points are methods of [`FileIo`]; each system call has
 //! its own file.
 
 use crate::error::{FsError, Step};
-use crate::file::allocation::space::SpaceWaiters;
 use crate::file::counters::Counters;
 use crate::file::mirror::Mirror;
 use crate::file::open::losses::{CacheLosses, Losses};
 use crate::file::open::open_inode::{OpenInode, OpenInodes};
 use crate::file::pages::InodeAccess;
 use crate::file::pool::Pool;
-use crate::file::qos::limiter::Job;
 use crate::file::write::copy_pool::{Admission, CopyPool};
+use crate::file::write::waiting::WaitingRequests;
 use crate::metadata::rule::DisabledRules;
 use crate::metadata::transaction::Tx;
 use crate::volume::{Needs, RunResult, SPACE_RETRY_INTERVAL, Volume, Wait};
 use luna_journal::Sequence;
 use luna_lun::{Durability, FairQueue};
 use luna_sys::lane::{self, Lanes};
-use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -32,13 +34,6 @@ pub(crate) const PAUSED_ELSEWHERE: u32 = 2;
 /// `luna freeze` holds back the writes of applications (`write_gate.rs`).
 pub(crate) const FROZEN: u32 = 4;
 
-#[derive(Default)]
-pub(crate) struct ThrottledImages {
-    pub(super) inodes: Vec<Arc<OpenInode>>,
-    /// The thread that starts their requests is running.
-    pub(super) has_worker: bool,
-}
-
 /// Reads, writes and changes files.
 pub(crate) struct FileIo {
     pub(super) volume: Arc<Volume>,
@@ -47,8 +42,8 @@ pub(crate) struct FileIo {
     pub(super) inodes: Arc<OpenInodes>,
     /// The LUN's queue, shared fairly between the files.
     pub(super) queue: FairQueue,
-    /// The LUN cannot write single sectors of a guest, so even a block that the file owns must be read and rewritten for them.
-    pub(super) has_large_sectors: bool,
+    /// The smallest unit that the LUN can write.
+    pub(super) lun_sector_bytes: u64,
     /// Without FUA, write-through would flush the LUN's cache for each write.
     pub(super) can_write_through: bool,
     /// Memory for the data of writes that leave the thread of their request.
@@ -61,10 +56,6 @@ pub(crate) struct FileIo {
     pub(crate) is_synchronous: AtomicBool,
     /// Why appends must not be buffered now, as a set of [`PAUSED_HERE`], [`PAUSED_ELSEWHERE`] and [`FROZEN`].
     pub(crate) unbuffered_reasons: AtomicU32,
-    /// The writes that wait because of [`FROZEN`].
-    pub(super) gated_writes: Mutex<Vec<Job>>,
-    /// The writes that wait for the lease (`lease.rs`). While there are any, a worker thread waits too.
-    pub(super) paused_writes: Mutex<Vec<Job>>,
     /// Bytes in the append buffers of all files.
     pub(super) appended: AtomicU64,
     /// Bytes of mapped pages that the kernel has sent, and that are not on the LUN yet.
@@ -73,14 +64,11 @@ pub(crate) struct FileIo {
     pub(super) lost_at_end: AtomicU64,
     pub(crate) losses: Arc<Losses>,
     pub(super) cache_losses: CacheLosses,
-    /// The images that have requests waiting for their QoS limit.
-    pub(super) delayed: Mutex<ThrottledImages>,
     /// The volume is being unmounted.
     pub(super) is_unmounting: AtomicBool,
     /// A restart waits for the requests that QoS limits have delayed.
     pub(crate) is_draining: AtomicBool,
-    /// Requests that wait for space on a full LUN.
-    pub(super) space: Arc<SpaceWaiters>,
+    pub(super) waiting: WaitingRequests,
     /// Set on a mount with the option `resume`, before it serves requests.
     pub(crate) mirror: OnceLock<Arc<Mirror>>,
     pub(crate) disabled: DisabledRules,
@@ -91,7 +79,7 @@ impl FileIo {
     pub(crate) fn new(volume: Arc<Volume>, pool: Arc<Pool>, counters: Arc<Counters>, inodes: Arc<OpenInodes>) -> Self {
         Self {
             queue: FairQueue::new(Arc::clone(&volume.queue)),
-            has_large_sectors: u64::from(volume.disk.geometry().block_bytes) > super::SECTOR,
+            lun_sector_bytes: u64::from(volume.disk.geometry().block_bytes),
             can_write_through: volume.disk.geometry().can_fua,
             volume,
             pool,
@@ -102,17 +90,14 @@ impl FileIo {
             lanes: OnceLock::new(),
             is_synchronous: AtomicBool::new(false),
             unbuffered_reasons: AtomicU32::new(0),
-            gated_writes: Mutex::default(),
-            paused_writes: Mutex::default(),
             appended: AtomicU64::new(0),
             pages: AtomicU64::new(0),
             lost_at_end: AtomicU64::new(0),
             losses: Arc::default(),
             cache_losses: CacheLosses::default(),
-            delayed: Mutex::default(),
             is_unmounting: AtomicBool::new(false),
             is_draining: AtomicBool::new(false),
-            space: Arc::default(),
+            waiting: WaitingRequests::default(),
             mirror: OnceLock::new(),
             disabled: DisabledRules::default(),
         }
@@ -146,8 +131,8 @@ impl FileIo {
 
     /// Calls `start` later, when the LUN may have space (`space.rs`). It must not wait: it starts a job.
     pub(crate) fn when_space(&self, start: impl FnOnce() + Send + 'static) {
-        if self.space.push(Box::new(start)) {
-            let waiters = Arc::clone(&self.space);
+        if self.waiting.for_space.push(Box::new(start)) {
+            let waiters = Arc::clone(&self.waiting.for_space);
             let volume = Arc::clone(&self.volume);
             self.pool.spawn_transaction(move || waiters.retry_until_empty(&volume));
         }

@@ -31,7 +31,7 @@ fn seems_overwrite(inode: &OpenInode, request: &WriteRequest) -> bool {
     let cache = inode.cache.read();
     let (first, end) = request.blocks();
     let is_written = |run: &Run| matches!(run.kind, RunKind::Written(_));
-    request.is_whole()
+    request.alignment.overwrites_in_place()
         && request.end() <= cache.size
         && match cache.extents.lookup(first, end) {
             Coverage::One(run) => is_written(&run),
@@ -44,7 +44,7 @@ fn seems_overwrite(inode: &OpenInode, request: &WriteRequest) -> bool {
 fn can_repeat(inode: &OpenInode, request: &WriteRequest) -> bool {
     let cache = inode.cache.read();
     let keeps_mode = cache.loaded && cache.privileges == Privileges::NONE;
-    keeps_mode && !request.is_writeback && request.end() <= MAX_SIZE
+    keeps_mode && !request.origin.is_mapped_pages() && request.end() <= MAX_SIZE
 }
 
 /// Keeps the present handles of a file from being resumed, because only this daemon knows that their next fsync must fail.

@@ -68,7 +68,7 @@ impl FileIo {
 
     fn delay(self: &Arc<Self>, inode: &Arc<OpenInode>, bytes: u64, is_page: bool, job: Job) {
         inode.limiter.state.lock().waiting.push_back(DelayedRequest { bytes, is_page, job });
-        let mut throttled = self.delayed.lock();
+        let mut throttled = self.waiting.for_qos.lock();
         if !throttled.inodes.iter().any(|other| Arc::ptr_eq(other, inode)) {
             throttled.inodes.push(Arc::clone(inode));
         }
@@ -85,7 +85,7 @@ impl FileIo {
         let ignores_limits = self.has_ended() || self.is_draining.load(Ordering::Acquire) || self.volume.check_active().is_err();
         let mut all = Vec::new();
         let mut sleep = MAX_SLEEP;
-        let mut throttled = self.delayed.lock();
+        let mut throttled = self.waiting.for_qos.lock();
         throttled.inodes.retain(|inode| {
             let mut ready = Vec::new();
             let is_invalidating = inode.pages.is_invalidating();

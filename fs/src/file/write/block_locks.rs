@@ -169,7 +169,7 @@ mod tests {
     use super::*;
 
     fn claim(offset: u64, len: u32) -> Claim {
-        Claim::of(&WriteRequest { offset, len, ..WriteRequest::default() })
+        Claim::of(&WriteRequest::new(crate::file::write::request::Origin::Daemon, offset, len, 512))
     }
 
     #[test]

@@ -1,8 +1,8 @@
 //! Copies a write into the append buffer of its file (`file/write/appends.rs`). Never blocks.
 
 use super::pending::{PendingWrite, WriteReply};
-use super::plan::{may_be_buffered, place_in_buffer};
-use super::request::WriteRequest;
+use super::plan::place_in_buffer;
+use super::request::{Buffering, WriteRequest};
 use crate::error::FsError;
 use crate::file::blocks_of;
 use crate::file::io::FileIo;
@@ -23,7 +23,7 @@ impl FileIo {
     /// Whether a write of whole blocks inside the file replaces no data, and is part of an ascending series of such writes. The holes that the
     /// series skips need new leaves after the reply, so the volume must have room for them.
     fn continues_filling(&self, inode: &OpenInode, request: &WriteRequest) -> bool {
-        if request.is_from_flusher || inode.is_attached() {
+        if request.origin.buffering() != Buffering::AppendsAndHoles || inode.is_attached() {
             return false;
         }
         let (first, end) = request.blocks();
@@ -40,8 +40,8 @@ impl FileIo {
         data: &[u8],
         ticket: &Ticket,
     ) -> Option<(InodeAccess, PutResult)> {
-        let has_lost_writes = || inode.write_losses.check(request.known_losses).is_err();
-        if !may_be_buffered(request) || has_lost_writes() {
+        let has_lost_writes = || inode.write_losses.check(request.origin.known_losses()).is_err();
+        if request.origin.buffering() == Buffering::Never || has_lost_writes() {
             return None;
         }
         let loaded_size = || Some(inode.cache.read()).filter(|cache| cache.loaded).map(|cache| cache.size);
@@ -61,7 +61,7 @@ impl FileIo {
         let size = loaded_size().or_else(|| Some(self.map_range(inode, &access, 0, 1).ok()?.size))?;
         let place = place_in_buffer(request, size, buffer_end).filter(|place| *place != Place::Holes || first_guess == Place::Holes)?;
         let end = size.max(buffer_end);
-        let pos = if request.append { end } else { request.offset };
+        let pos = if request.is_append() { end } else { request.offset };
         let write_end = pos.checked_add(data.len() as u64).filter(|write_end| *write_end <= MAX_SIZE)?;
         if self.appended.load(Ordering::Acquire) > MAX_BUFFERED_BYTES {
             return None;

@@ -42,15 +42,15 @@ impl Steps<'_> {
     pub(super) fn write_exclusive(&self, data: &[u8], ticket: &Ticket) -> Result<Option<u32>, FsError> {
         let Self { io, inode, access, request, wait } = *self;
         let Some(_io_guard) = io.lock_exclusive_with(inode, wait) else { return Ok(None) };
-        inode.write_losses.check(request.known_losses)?;
+        inode.write_losses.check(request.origin.known_losses())?;
         let probe = io.map_range(inode, access, request.offset / BLOCK_U64, request.offset / BLOCK_U64 + 1)?;
         ticket.pin()?;
         let size = probe.size;
-        let pos = if request.append { size } else { request.offset };
-        let limit = if request.keeps_size { size } else { MAX_SIZE };
+        let pos = if request.is_append() { size } else { request.offset };
+        let limit = if request.origin.keeps_size() { size } else { MAX_SIZE };
         if pos >= limit {
             // The kernel may write back mapped pages past the end of the file; that data is discarded.
-            return if request.keeps_size { Ok(Some(request.len)) } else { Err(FsError::TooBig) };
+            return if request.origin.keeps_size() { Ok(Some(request.len)) } else { Err(FsError::TooBig) };
         }
         let data = &data[..data.len().min((limit - pos) as usize)];
         let end = pos + data.len() as u64;
@@ -63,10 +63,10 @@ impl Steps<'_> {
                 && io.copy_inherited(inode, access, (first, last), wait)?
                 && self.write_blocks(size, pos, data)?
         };
-        if is_done && request.append {
+        if is_done && request.is_append() {
             io.record_append(inode, pos, data, request.keeps(probe.privileges))?;
         }
-        Ok(is_done.then_some(if request.keeps_size { request.len } else { data.len() as u32 }))
+        Ok(is_done.then_some(if request.origin.keeps_size() { request.len } else { data.len() as u32 }))
     }
 
     /// Writes `data` at `pos` of a file of `size` bytes. None of its blocks is inherited.
@@ -77,7 +77,7 @@ impl Steps<'_> {
         let is_whole_and_inside = (pos | end).is_multiple_of(BLOCK_U64) && end <= size;
         debug_assert_eq!(access.mode(), Mode::Ex, "a blocking allocating write needs EX");
         debug_assert!(is_whole_and_inside || inode.io_lock.is_wanted(), "a partial or extending write needs the exclusive I/O lock");
-        debug_assert!(end <= size || !request.is_writeback, "a write-back of mapped pages must not extend a file");
+        debug_assert!(end <= size || !request.origin.is_mapped_pages(), "a write-back of mapped pages must not extend a file");
         let Some(runs) = io.allocate_range(inode, access, size, blocks_of(pos, data.len() as u64), wait)? else { return Ok(false) };
         let merged = if (pos | end).is_multiple_of(BLOCK_U64) { None } else { Some(self.merge_partial_blocks(&runs, size, pos, data)?) };
         io.write_runs(ino, &runs, merged.as_ref().map_or(data, AlignedBuf::bytes), Durability::Plain)?;
@@ -94,7 +94,7 @@ impl Steps<'_> {
     /// Makes journal batch `seq`, which holds the write's last transaction, durable if the write is synchronous. Returns `false` if `seq` is
     /// `None`, which means that the transaction did not run.
     fn sync_if_requested(&self, seq: Option<Sequence>) -> Result<bool, FsError> {
-        seq.filter(|_| self.request.sync).map_or(Ok(()), |seq| self.io.volume.sync_to(seq))?;
+        seq.filter(|_| self.request.is_sync()).map_or(Ok(()), |seq| self.io.volume.sync_to(seq))?;
         Ok(seq.is_some())
     }
 

@@ -5,7 +5,7 @@
 //! times would skip the image after a crash.
 
 use super::pending::{BoxedReply, WriteReply};
-use super::request::WriteRequest;
+use super::request::{Origin, WriteRequest};
 use crate::error::FsError;
 use crate::file::io::FileIo;
 use crate::file::open::open_inode::OpenInode;
@@ -42,7 +42,7 @@ impl FileIo {
     pub(super) fn reply_for_guest(self: &Arc<Self>, inode: &Arc<OpenInode>, request: &WriteRequest, reply: impl WriteReply) -> BoxedReply {
         let io = Arc::clone(self);
         let inode = Arc::clone(inode);
-        let needs_durable_holes = request.is_sparse && request.sync;
+        let needs_durable_holes = matches!(request.origin, Origin::AttachmentZeroes(_)) && request.is_sync();
         Box::new(move |result| {
             let awaited = if needs_durable_holes { io.last_change_to_sync(&inode) } else { io.awaited_for_guest(&inode) };
             let Some(seq) = awaited.filter(|_| result.is_ok()) else { return reply(result) };

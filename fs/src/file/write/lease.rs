@@ -26,7 +26,7 @@ impl FileIo {
 
     /// Starts a write when I/O is no longer paused. Writes start in the order of their arrival.
     pub(in crate::file) fn when_resumed(self: &Arc<Self>, write: Job) {
-        let mut waiting = self.paused_writes.lock();
+        let mut waiting = self.waiting.for_lease.lock();
         waiting.push(write);
         let is_first = waiting.len() == 1;
         drop(waiting);
@@ -40,7 +40,7 @@ impl FileIo {
         while self.is_paused() {
             self.volume.sleep(POLL_INTERVAL);
         }
-        let writes = std::mem::take(&mut *self.paused_writes.lock());
+        let writes = std::mem::take(&mut *self.waiting.for_lease.lock());
         writes.into_iter().for_each(|write| write());
         self.poll_completions();
     }

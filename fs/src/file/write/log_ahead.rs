@@ -53,10 +53,10 @@ impl FileIo {
     /// If `write` continues a log, locks the next stretch and adds it to `runs`, which map the write. Never blocks.
     pub(super) fn add_stretch_of_log(&self, inode: &OpenInode, write: &mut AllocatingWrite, runs: &mut Vec<Run>) {
         let request = &write.request;
-        let is_direct_sync = request.sync && request.direct;
-        let is_commit = request.writes_through || is_direct_sync;
+        let is_direct_sync = request.is_sync() && request.origin.is_direct();
+        let is_commit = request.writes_through() || is_direct_sync;
         let has_failed = inode.allocating_writes.has_failed_stretch.load(Ordering::Relaxed);
-        if !is_commit || request.is_attached || has_failed || runs.last().is_none_or(is_written) {
+        if !is_commit || request.origin.is_attached() || has_failed || runs.last().is_none_or(is_written) {
             return;
         }
         let (first, end) = request.blocks();

@@ -146,7 +146,7 @@ impl FileIo {
         for (at, part) in divide(&mapping.runs(), request.offset, data.len()) {
             self.write_at(inode.ino, at, &data[part], request.durability())?;
         }
-        if let Some(seq) = request.sync.then(|| self.last_change_to_sync(inode)).flatten() {
+        if let Some(seq) = request.is_sync().then(|| self.last_change_to_sync(inode)).flatten() {
             self.volume.sync_to(seq)?;
         }
         Ok(request.len)

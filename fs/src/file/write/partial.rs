@@ -25,7 +25,7 @@ use std::sync::atomic::Ordering;
 /// The padding for a write whose blocks have the mapping `runs`, and the runs that have its data. The rest of the padding is zeroes. It
 /// includes all runs after the end of the write.
 fn plan_padding(request: &WriteRequest, runs: &[Run]) -> (Padding, Vec<Run>) {
-    let needs_padding = |run: &&Run| !request.has_whole_sectors || !matches!(run.kind, RunKind::Written(_));
+    let needs_padding = |run: &&Run| !request.alignment.overwrites_in_place() || !matches!(run.kind, RunKind::Written(_));
     let head_bytes = runs.first().filter(needs_padding).map_or(0, |_| request.offset % BLOCK_U64);
     let tail_bytes = runs.last().filter(needs_padding).map_or(0, |last| (last.logical + last.len) * BLOCK_U64 - request.end());
     let first_block = request.offset / BLOCK_U64;

@@ -26,7 +26,7 @@ pub(super) struct NoPages(#[expect(dead_code, reason = "a guard: only its drop m
 impl NoPages {
     /// Returns `None` if the file has cached pages.
     pub(super) fn try_take(pages: &Arc<PageCache>, request: &WriteRequest) -> Option<Self> {
-        if request.is_writeback { Some(Self(None)) } else { pages.try_direct_write().map(|guard| Self(Some(guard))) }
+        if request.origin.is_mapped_pages() { Some(Self(None)) } else { pages.try_direct_write().map(|guard| Self(Some(guard))) }
     }
 }
 
@@ -84,11 +84,24 @@ impl<R: WriteReply> LockedWrite<R> {
 /// A write to blocks of which some were never written. It covers those completely, with padding if necessary.
 pub(super) type AllocatingWrite = LockedWrite<BoxedReply>;
 
+/// An allocating write that still needs blocks.
+pub(super) struct Unallocated {
+    pub(super) write: AllocatingWrite,
+    /// The first of the slots that are reserved for it alone, if it has any.
+    pub(super) fitted_slot: Option<u64>,
+}
+
+/// An allocating write whose data has been sent to `runs`.
+pub(super) struct Unconverted {
+    pub(super) write: AllocatingWrite,
+    pub(super) runs: Vec<Run>,
+}
+
 /// The maximum number of writes in one transaction.
 const MAX_BATCH_WRITES: usize = 32;
 
 /// Writes that wait for the same kind of transaction. One thread at a time takes them.
-pub(super) struct WaitingWrites<T> {
+pub(super) struct BatchQueue<T> {
     queue: Mutex<Queue<T>>,
 }
 
@@ -98,13 +111,13 @@ struct Queue<T> {
     has_worker: bool,
 }
 
-impl<T> Default for WaitingWrites<T> {
+impl<T> Default for BatchQueue<T> {
     fn default() -> Self {
         Self { queue: Mutex::new(Queue { writes: VecDeque::new(), has_worker: false }) }
     }
 }
 
-impl<T> WaitingWrites<T> {
+impl<T> BatchQueue<T> {
     /// Adds a write. Returns `true` if the queue has no worker, in which case the caller must start one.
     pub(super) fn push(&self, write: T) -> bool {
         let mut queue = self.queue.lock();
@@ -132,9 +145,9 @@ impl<T> WaitingWrites<T> {
 #[derive(Default)]
 pub(crate) struct AllocatingWrites {
     /// Writes that are waiting for blocks.
-    pub(super) unallocated: WaitingWrites<(AllocatingWrite, Option<u64>, WriteData<'static>)>,
+    pub(super) unallocated: BatchQueue<(Unallocated, WriteData<'static>)>,
     /// Writes whose data is on the LUN, but whose blocks are not yet marked as written.
-    pub(super) unconverted: WaitingWrites<(AllocatingWrite, Vec<Run>)>,
+    pub(super) unconverted: BatchQueue<Unconverted>,
     /// Locks that the last allocation needed.
     pub(super) needs: Mutex<Needs>,
     /// The next stretch of a log could not be read, so later commits do not wait for the same error (`log_ahead.rs`).

@@ -7,12 +7,12 @@
 //! | only zeroes for an attached image, inside the size, no whole block inherited | `SkipHoles` | CW or EX, shared |
 //! | as above, but some whole blocks are inherited | `PunchInherited` | EX, shared |
 //! | other whole sectors; the file grows only from and to a block boundary | `AllocatingWrite` | EX, shared |
-//! | whole blocks inside the size, not inherited, and unbatched on a thread that may block | `FillHoles` | EX, shared |
+//! | whole blocks inside the size, not inherited, and alone on a thread that may block | `FillHoles` | EX, shared |
 //! | everything else | `Exclusive` | EX, exclusive |
 //! | the write needs a stronger lock, or a thread that may block | `Later` | |
 
 use super::append_buffer::Place;
-use super::request::WriteRequest;
+use super::request::{Alignment, Batching, Origin, WriteRequest};
 use crate::file::extent_cache::{Coverage, clip};
 use crate::file::open::mapping::FileMapping;
 use crate::metadata::extent::{Run, RunKind};
@@ -47,6 +47,13 @@ pub(super) struct Known<'a> {
     pub(super) needs_journal: &'a dyn Fn() -> bool,
 }
 
+impl Known<'_> {
+    /// The first stage takes no locks of blocks, even if this host has EX.
+    fn may_change_mapping(&self) -> bool {
+        self.stage != Stage::Fast && self.mode == Mode::Ex
+    }
+}
+
 /// The executor of a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Plan {
@@ -68,18 +75,13 @@ pub(super) enum Plan {
     Later,
 }
 
-/// Whether the application accepts a reply before the data is on the LUN.
-pub(super) fn may_be_buffered(request: &WriteRequest) -> bool {
-    !(request.sync || request.is_writeback || request.direct || request.is_direct_now)
-}
-
-/// Where in the append buffer such a write could go. `size` is that of the inode, and `buffer_end` is 0 if the buffer is closed.
+/// Where in the append buffer a write that may be buffered could go. `size` is that of the inode, and `buffer_end` is 0 if the buffer is closed.
 pub(super) fn place_in_buffer(request: &WriteRequest, size: u64, buffer_end: u64) -> Option<Place> {
     let has_open_tail = buffer_end > 0 && buffer_end >= size;
     let is_in_open_tail = has_open_tail && request.offset < buffer_end;
-    if request.append {
+    if request.is_append() {
         Some(Place::End)
-    } else if request.has_whole_blocks() && request.end() <= size {
+    } else if request.alignment == Alignment::Blocks && request.end() <= size {
         Some(Place::Holes)
     } else if request.offset == size.max(buffer_end) || is_in_open_tail {
         Some(Place::Tail)
@@ -89,44 +91,66 @@ pub(super) fn place_in_buffer(request: &WriteRequest, size: u64, buffer_end: u64
 }
 
 pub(super) fn plan(request: &WriteRequest, known: &Known<'_>) -> Plan {
-    let may_block = matches!(known.stage, Stage::Quick | Stage::Worker);
-    // Writing inline data or removing privileges modifies the inode, so those writes take the exclusive path.
-    let keeps_mode = known.mapping.filter(|m| request.keeps(m.privileges));
-    let mapping = keeps_mode.filter(|m| !m.is_inline);
-    let is_inside = |m: &&FileMapping| request.end() <= m.size;
-    let inside = mapping.filter(is_inside);
-    let has_inherited = |m: &FileMapping| m.runs().iter().any(|r| matches!(r.kind, RunKind::Inherited(_)));
-    // A blocking copy-on-write or partial write would lock the whole file, however quick the LUN is.
-    let is_quicker_alone = || known.stage == Stage::Quick && request.has_whole_blocks() && !mapping.is_some_and(has_inherited);
-    let may_batch = || !request.unbatched && !known.had_pages && !is_quicker_alone();
-    if inside.is_some_and(|m| is_overwrite(request, m)) {
-        // A blocking overwrite would send the runs one after the other.
-        let is_divided = || known.stage == Stage::Worker && inside.is_some_and(|m| matches!(m.coverage, Coverage::Many(_)));
-        match may_block {
-            true if is_divided() && request.direct && !(request.sync || request.unbatched || known.had_pages) => Plan::Submit,
-            true => Plan::Overwrite,
-            false if (known.needs_journal)() => Plan::Later,
-            false => Plan::Submit,
-        }
-    } else if request.is_sparse
-        && let Some(mapping) = keeps_mode.filter(is_inside)
-    {
-        match inherited_whole_blocks(request, mapping).next() {
-            None => Plan::SkipHoles,
-            Some(_) if known.stage == Stage::Worker && known.mode == Mode::Ex => Plan::PunchInherited,
-            Some(_) => Plan::Later,
-        }
-    } else if known.stage == Stage::Fast || known.mode != Mode::Ex {
-        Plan::Later
-    } else if may_batch() && mapping.is_some_and(|m| is_allocating_write(request, m)) {
-        Plan::AllocatingWrite
-    } else if !may_block {
-        Plan::Later
-    } else if request.has_whole_blocks() && inside.is_some_and(|m| !has_inherited(m)) {
-        Plan::FillHoles
-    } else {
-        Plan::Exclusive
+    match known.mapping {
+        // Removing privileges changes the inode, so such a write takes the exclusive path.
+        Some(mapping) if request.keeps(mapping.privileges) => plan_mapped(request, known, mapping),
+        _ => when_blocking_with_ex(known, Plan::Exclusive),
     }
+}
+
+fn plan_mapped(request: &WriteRequest, known: &Known<'_>, mapping: &FileMapping) -> Plan {
+    let is_inside = request.end() <= mapping.size;
+    if is_inside && !mapping.is_inline && is_overwrite(request, mapping) {
+        plan_overwrite(request, known, mapping)
+    } else if is_inside && matches!(request.origin, Origin::AttachmentZeroes(_)) {
+        plan_zeroes(request, known, mapping)
+    } else if mapping.is_inline {
+        when_blocking_with_ex(known, Plan::Exclusive)
+    } else if known.may_change_mapping() && may_batch(request, known, mapping) && is_allocating_write(request, mapping) {
+        Plan::AllocatingWrite
+    } else if is_inside && request.alignment == Alignment::Blocks && !has_inherited(mapping) {
+        when_blocking_with_ex(known, Plan::FillHoles)
+    } else {
+        when_blocking_with_ex(known, Plan::Exclusive)
+    }
+}
+
+fn plan_overwrite(request: &WriteRequest, known: &Known<'_>, mapping: &FileMapping) -> Plan {
+    match known.stage {
+        Stage::Fast | Stage::Queued if (known.needs_journal)() => Plan::Later,
+        Stage::Fast | Stage::Queued => Plan::Submit,
+        Stage::Quick => Plan::Overwrite,
+        Stage::Worker => {
+            // A blocking overwrite would send several runs one after the other.
+            let is_divided = matches!(mapping.coverage, Coverage::Many(_));
+            let must_block = request.is_sync() || request.batching == Batching::Alone || known.had_pages;
+            if is_divided && request.origin.is_direct() && !must_block { Plan::Submit } else { Plan::Overwrite }
+        }
+    }
+}
+
+fn plan_zeroes(request: &WriteRequest, known: &Known<'_>, mapping: &FileMapping) -> Plan {
+    match inherited_whole_blocks(request, mapping).next() {
+        None => Plan::SkipHoles,
+        Some(_) if known.stage == Stage::Worker && known.mode == Mode::Ex => Plan::PunchInherited,
+        Some(_) => Plan::Later,
+    }
+}
+
+/// `plan`, if the attempt has what a blocking change of the mapping needs.
+fn when_blocking_with_ex(known: &Known<'_>, plan: Plan) -> Plan {
+    let may_block = matches!(known.stage, Stage::Quick | Stage::Worker);
+    if may_block && known.mode == Mode::Ex { plan } else { Plan::Later }
+}
+
+fn may_batch(request: &WriteRequest, known: &Known<'_>, mapping: &FileMapping) -> bool {
+    // A blocking copy-on-write or partial write would lock the whole file, however quick the LUN is.
+    let is_quicker_alone = known.stage == Stage::Quick && request.alignment == Alignment::Blocks && !has_inherited(mapping);
+    request.batching == Batching::Allowed && !known.had_pages && !is_quicker_alone
+}
+
+fn has_inherited(mapping: &FileMapping) -> bool {
+    mapping.runs().iter().any(|run| matches!(run.kind, RunKind::Inherited(_)))
 }
 
 /// The inherited blocks that the write covers completely.
@@ -141,7 +165,7 @@ fn is_written(run: &Run) -> bool {
 }
 
 fn is_overwrite(request: &WriteRequest, mapping: &FileMapping) -> bool {
-    request.is_whole()
+    request.alignment.overwrites_in_place()
         && match &mapping.coverage {
             Coverage::One(run) => is_written(run),
             Coverage::Many(runs) => runs.iter().all(is_written),
@@ -156,9 +180,11 @@ fn is_allocating_write(request: &WriteRequest, mapping: &FileMapping) -> bool {
     let end = request.end_block() * BLOCK_U64;
     // The end of a block that the file only partly uses would have to be zeroed. Written blocks past the end of the file are left over
     // from a crash, and are freed when the file grows.
-    let may_grow = !request.keeps_size && (size | request.end()).is_multiple_of(BLOCK_U64) && end <= MAX_SIZE;
-    let is_not_stale = |r: &Run| r.kind.data().is_none() || r.logical + r.len <= size.div_ceil(BLOCK_U64);
-    (request.has_whole_blocks() || request.is_sector_aligned)
-        && mapping.coverage != Coverage::Unknown
-        && (end <= size || may_grow && mapping.runs().iter().all(is_not_stale))
+    let may_grow = !request.origin.keeps_size() && (size | request.end()).is_multiple_of(BLOCK_U64) && end <= MAX_SIZE;
+    let fits = end <= size || (may_grow && !has_data_past_end(mapping));
+    request.alignment.has_sectors() && mapping.coverage != Coverage::Unknown && fits
+}
+
+fn has_data_past_end(mapping: &FileMapping) -> bool {
+    mapping.runs().iter().any(|run| run.kind.data().is_some() && run.logical + run.len > mapping.size.div_ceil(BLOCK_U64))
 }

@@ -37,7 +37,7 @@ impl FileIo {
     /// Starts the waiting writes, in the order of their arrival.
     pub(crate) fn open_gate(self: &Arc<Self>) {
         self.unbuffered_reasons.fetch_and(!FROZEN, Ordering::AcqRel);
-        let writes = std::mem::take(&mut *self.gated_writes.lock());
+        let writes = std::mem::take(&mut *self.waiting.for_thaw.lock());
         let io = Arc::clone(self);
         self.pool.spawn_disk(move || {
             writes.into_iter().for_each(|write| write());
@@ -66,7 +66,7 @@ impl FileIo {
 
     #[cold]
     fn run_when_open(&self, write: Job) {
-        let mut waiting = self.gated_writes.lock();
+        let mut waiting = self.waiting.for_thaw.lock();
         if self.is_gate_closed() {
             return waiting.push(write);
         }

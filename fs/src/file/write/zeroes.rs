@@ -19,7 +19,7 @@
 
 use super::pending::{BoxedReply, Guards, LockedWrite, PendingWrite, WriteReply};
 use super::plan::inherited_whole_blocks;
-use super::request::WriteRequest;
+use super::request::{Origin, WriteRequest};
 use crate::error::{FsError, Step};
 use crate::file::allocation::ahead::PUNCH_STEP;
 use crate::file::allocation::allocate::update_inode_after_write;
@@ -63,9 +63,13 @@ impl FileIo {
         // Each part takes its own guards, and may need the exclusive I/O lock.
         drop((no_pages, blocks, io_guard, admission));
         let whole = Arc::new(Mutex::new(Some(DividedWrite { parts_left: parts.len(), result: Ok(request.len), reply: Box::new(reply) })));
+        let origin = match request.origin {
+            Origin::AttachmentZeroes(handle) => Origin::Attachment(handle),
+            other => other,
+        };
         for part in parts {
             let len = (part.end - part.start) as u32;
-            let request = WriteRequest { offset: part.start, len, is_sparse: false, ..request };
+            let request = WriteRequest { origin, ..request.part(part.start, len) };
             let data = WriteData::Zeroes(len as usize);
             self.start(inode, PendingWrite { request, data, ticket: Ticket::default(), reply: reply_for_part(Arc::clone(&whole)) });
         }
