@@ -1,39 +1,66 @@
-//! The queue of this host that frees the blocks of deleted snapshots and of large deleted files.
+//! The queue of this host that frees the blocks of deleted snapshots and of large deleted files, in the background.
 //!
-//! One thread works in short turns, and pauses in between while guests are busy and have enough space.
+//! # The work
 //!
-//! Invariant: a job may be dropped after any turn. The orphan directory leads the reaper back to it, directly or through a marker
-//! (`metadata/sweep_marker.rs`).
+//! A *version* is an image or a snapshot. Its *deadlist* has the blocks that it has inherited from an older snapshot and no longer maps.
+//!
+//! - A **sweep** follows the deletion of a snapshot. The snapshot's child then owns some of the blocks on its deadlist. Nothing maps them
+//!   any more, so the sweep walks the list and frees them. The child has `FLAG_SWEEP` until that is done.
+//! - **Reaping** frees a deleted file. The *reaper* (`volume/reaper.rs`) does that for the files in the orphan directory, and passes the
+//!   large ones to this queue.
+//! - A **marker** is the inode of the deleted snapshot. It stays in the orphan directory and names the child, so that the reaper finds
+//!   an unfinished sweep after a crash (`metadata/sweep_marker.rs`).
+//!
+//! # Who does it
+//!
+//! - A **job** is the sweep and the reaping of one inode on this host.
+//! - A **worker** is a thread that works on one job for a **turn** of 25 ms, and then asks the queue for the next turn.
+//! - A **tick** is the call of [`Freeing::resume`] once a second. It continues whatever had to wait.
+//! - A **delegation** is a sweep that this host leaves to a host that has the image open, because that host's guest needs the same lock.
+//!   This host checks the progress, and takes the sweep back if there is none.
+//! - An **announcement** tells the other host of such a sweep. It is no message of its own: this host requests the image's open lock to
+//!   learn whether it is open elsewhere, and the holder notices that request.
+//!
+//! | module | job |
+//! |---|---|
+//! | `job`, `delegation` | the two state machines, which are pure |
+//! | `queue` | holds the jobs and delegations, and chooses the next turn |
+//! | `worker` | takes turns, and paces them |
+//! | `sweep`, `batch`, `progress` | one turn of a sweep, its transactions, and what it keeps for the next turn |
+//! | this file | takes requests from the rest of the mount, and performs the checks of delegations |
+//!
+//! Invariant: a job may be dropped after any turn. The orphan directory leads the reaper back to it, directly or through a marker.
 
 mod batch;
 mod delegation;
+mod job;
 mod progress;
 pub(super) mod queue;
 mod sweep;
 #[cfg(test)]
 mod tests;
+mod worker;
 
 use super::Fs;
 use crate::error::FsError;
 use crate::file::open::open_inode::OpenInodeRef;
-use crate::metadata::cache::MAX_DIRTY_BLOCKS;
 use crate::metadata::orphan::Reaping;
 use crate::metadata::{inode, lock_names};
-use crate::volume::reaper::{self, Reaped};
-use delegation::Delegation;
+use crate::volume::reaper;
+use delegation::{Delegation, Verdict};
 use luna_format::inode::{FLAG_SWEEP, Inode};
-use luna_format::pressure::MIN_FREE_PERCENT_FOR_PACED_FREEING;
 use luna_format::{BLOCK_U64, BlockNo, Ino};
-use progress::TurnEnd;
-use queue::{Job, TURN_TIME, Turn};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 
-/// After a turn during which guests did I/O, the queue pauses for this many times as long as the turn took.
-const PAUSE_FACTOR: u32 = 4;
-/// An unmount, or a guest that needs the space, waits for the current pause.
-const MAX_PAUSE: Duration = Duration::from_millis(500);
+/// What a request adds to a job.
+enum Work {
+    /// The sweep of a version, and the marker that has led to it.
+    Sweep { marker: Option<Ino> },
+    /// The rest of a deleted file.
+    Reaping(Reaping),
+}
 
 /// What `luna status` shows about the queue.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -70,16 +97,15 @@ impl Freeing<'_> {
 
     /// Queues the sweep of a version that has `FLAG_SWEEP`.
     pub(crate) fn sweep_soon(&self, inode: OpenInodeRef) {
-        self.add(inode, |_| ());
+        self.add(inode, Work::Sweep { marker: None });
     }
 
-    /// A host that has the image open sweeps it itself, because its guest needs the same lock. The request for the open lock announces the
-    /// work to that host. May wait for other hosts.
+    /// Queues a sweep, or announces and delegates it if another host has the image open. May wait for other hosts.
     pub(super) fn sweep_unless_open_elsewhere(&self, inode: OpenInodeRef, marker: Option<Ino>) -> Result<(), FsError> {
         if self.fs.is_open_elsewhere(inode.ino)? == Some(true) {
             self.fs.freeing.lock().delegate(inode.ino, marker);
         } else {
-            self.add(inode, |job| job.markers.extend(marker));
+            self.add(inode, Work::Sweep { marker });
         }
         Ok(())
     }
@@ -90,14 +116,16 @@ impl Freeing<'_> {
             return;
         }
         let fs = Arc::clone(self.fs);
-        self.fs.pool.spawn_background(move || {
-            // After an error, the other host takes the sweep back.
-            if let Ok(Some(_)) = fs.freeing().unswept(ino)
-                && let Some(inode) = fs.inodes.get_used(ino)
-            {
-                fs.freeing().sweep_soon(inode);
-            }
-        });
+        self.fs.pool.spawn_background(move || fs.freeing().sweep_if_needed(ino));
+    }
+
+    fn sweep_if_needed(&self, ino: Ino) {
+        // After an error, the other host takes the sweep back.
+        if let Ok(Some(_)) = self.unswept(ino)
+            && let Some(inode) = self.fs.inodes.get_used(ino)
+        {
+            self.sweep_soon(inode);
+        }
     }
 
     /// The fields of a version, if it needs a sweep. May wait for other hosts.
@@ -108,43 +136,9 @@ impl Freeing<'_> {
         }
     }
 
-    fn check_delegation(&self, ino: Ino) {
-        let volume = &self.fs.volume;
-        let Ok(Some(fields)) = self.unswept(ino) else {
-            // A marker whose sweep is unfinished stays, and leads back here.
-            let ended = self.fs.freeing.lock().delegations.remove(&ino);
-            return ended.into_iter().flat_map(|delegation| delegation.markers).for_each(|marker| _ = reaper::reap(volume, marker));
-        };
-        let now = volume.monotonic();
-        let is_neglected = self.fs.freeing.lock().delegations.get_mut(&ino).is_some_and(|delegation| {
-            delegation.end_check(fields, now);
-            delegation.is_neglected()
-        });
-        if is_neglected {
-            self.sweep_soon(self.fs.inodes.get_or_insert(ino, &volume.locks));
-        }
-    }
-
-    fn start_due_checks(&self) {
-        let now = self.fs.volume.monotonic();
-        let mut queue = self.fs.freeing.lock();
-        let due: Vec<Ino> =
-            queue.delegations.iter_mut().filter_map(|(ino, delegation)| delegation.begin_check(now).then_some(*ino)).collect();
-        drop(queue);
-        if !due.is_empty() {
-            let fs = Arc::clone(self.fs);
-            self.fs.pool.spawn_background(move || {
-                let freeing = fs.freeing();
-                due.into_iter().take_while(|_| !freeing.is_stopping()).for_each(|ino| freeing.check_delegation(ino));
-            });
-        }
-    }
-
+    /// Queues the rest of a large deleted file.
     pub(super) fn continue_reaping(&self, ino: Ino, progress: Reaping) {
-        self.add(self.fs.inodes.get_or_insert(ino, &self.fs.volume.locks), |job| {
-            job.reaping = Some(progress);
-            job.remaining_blocks = progress.remaining_blocks;
-        });
+        self.add(self.fs.inodes.get_or_insert(ino, &self.fs.volume.locks), Work::Reaping(progress));
     }
 
     pub(super) fn is_reaping(&self, ino: Ino) -> bool {
@@ -153,7 +147,7 @@ impl Freeing<'_> {
 
     /// Whether a job may free space in this quota, or anywhere if there is none.
     pub(super) fn has_jobs_in(&self, quota: Option<BlockNo>) -> bool {
-        self.fs.freeing.lock().jobs.values().any(|job| quota.zip(job.quota).is_none_or(|(wanted, own)| wanted == own))
+        self.fs.freeing.lock().jobs.values().any(|job| job.may_free_in(quota))
     }
 
     pub(super) fn has_delegations(&self) -> bool {
@@ -166,121 +160,81 @@ impl Freeing<'_> {
 
     #[cfg(test)]
     pub(crate) fn has_postponed_jobs(&self) -> bool {
-        self.fs.freeing.lock().jobs.values().any(|job| job.is_postponed)
+        self.fs.freeing.lock().jobs.values().any(|job| job.state == job::State::Postponed)
     }
 
-    /// Called once a second: continues the jobs that had to wait.
+    /// The tick, which is called once a second: continues the jobs that had to wait, and checks the delegations that are due.
     pub(crate) fn resume(&self) {
-        self.fs.freeing.lock().jobs.values_mut().for_each(|job| job.is_postponed = false);
+        self.fs.freeing.lock().tick();
         self.start_due_checks();
         self.start_worker();
     }
 
-    fn add(&self, inode: OpenInodeRef, update: impl FnOnce(&mut Job)) {
+    fn add(&self, inode: OpenInodeRef, work: Work) {
         inode.must_sweep.store(false, Ordering::Release);
         if self.fs.volume.is_read_only() {
             return;
         }
         let inode = Arc::new(inode);
-        update(self.fs.freeing.lock().request(&inode));
+        let mut queue = self.fs.freeing.lock();
+        let job = queue.request(&inode);
+        match work {
+            Work::Sweep { marker } => job.markers.extend(marker),
+            Work::Reaping(progress) => {
+                job.reaping = Some(progress);
+                job.remaining_blocks = progress.remaining_blocks;
+            }
+        }
+        drop(queue);
         self.start_worker();
+    }
+
+    fn start_due_checks(&self) {
+        let now = self.fs.volume.monotonic();
+        let due = self.fs.freeing.lock().begin_due_checks(now);
+        if !due.is_empty() {
+            let fs = Arc::clone(self.fs);
+            self.fs.pool.spawn_background(move || fs.freeing().check_delegations(due));
+        }
+    }
+
+    fn check_delegations(&self, due: Vec<Ino>) {
+        for ino in due {
+            if self.is_stopping() {
+                return;
+            }
+            match self.unswept(ino) {
+                Ok(Some(fields)) => self.take_back_if_neglected(ino, fields),
+                // A marker whose sweep is unfinished stays, and leads back here.
+                Ok(None) | Err(_) => self.end_delegation(ino),
+            }
+        }
+    }
+
+    fn take_back_if_neglected(&self, ino: Ino, fields: Inode) {
+        let volume = &self.fs.volume;
+        let now = volume.monotonic();
+        let verdict = self.fs.freeing.lock().delegations.get_mut(&ino).map(|delegation| delegation.end_check(fields, now));
+        if verdict == Some(Verdict::TakeBack) {
+            self.sweep_soon(self.fs.inodes.get_or_insert(ino, &volume.locks));
+        }
+    }
+
+    fn end_delegation(&self, ino: Ino) {
+        let ended = self.fs.freeing.lock().delegations.remove(&ino);
+        if let Some(delegation) = ended {
+            self.reap_markers(delegation.markers);
+        }
+    }
+
+    fn reap_markers(&self, markers: BTreeSet<Ino>) {
+        for marker in markers {
+            // The reaper tries again after a failure, and reports it.
+            let _ = reaper::reap(&self.fs.volume, marker);
+        }
     }
 
     fn is_stopping(&self) -> bool {
         self.fs.stopping.load(Ordering::Acquire)
-    }
-
-    fn start_worker(&self) {
-        let now = self.fs.volume.monotonic();
-        let worker = if self.is_stopping() { None } else { self.fs.freeing.lock().new_worker(now) };
-        if let Some(worker) = worker {
-            let fs = Arc::clone(self.fs);
-            self.fs.pool.spawn_background(move || fs.freeing().work(worker));
-        }
-    }
-
-    fn work(&self, worker: u64) {
-        let volume = &self.fs.volume;
-        let next_turn = |now| self.fs.freeing.lock().next_turn(worker, now);
-        let mut served = self.fs.served_requests();
-        while !self.is_stopping()
-            && let Some(mut turn) = next_turn(volume.monotonic())
-        {
-            let end = self.take_turn(&mut turn).unwrap_or_else(|error| {
-                volume.log_background_error("cannot free deleted data; trying again later", Some(turn.inode.ino), &error);
-                TurnEnd::Postponed
-            });
-            let took = volume.monotonic().saturating_sub(turn.begun);
-            self.end_turn(turn, end);
-            // The daemon does not see the I/O of attached images.
-            let are_guests_busy = std::mem::replace(&mut served, self.fs.served_requests()) != served
-                || self.fs.inodes.all().iter().any(|inode| inode.is_attached());
-            if are_guests_busy && self.has_jobs_in(None) && !self.is_space_needed() {
-                volume.sleep((took * PAUSE_FACTOR).min(MAX_PAUSE));
-            }
-        }
-    }
-
-    fn take_turn(&self, turn: &mut Turn) -> Result<TurnEnd, FsError> {
-        let deadline = turn.begun + TURN_TIME;
-        let volume = &self.fs.volume;
-        let mut end = turn.sweep.take_turn(self.fs, &turn.inode, turn.reaping.is_some(), deadline)?;
-        if end == TurnEnd::Disturbed {
-            return Ok(match self.fs.is_open_elsewhere(turn.inode.ino)? {
-                Some(true) => TurnEnd::Yielded,
-                _ if turn.inode.writers.load(Ordering::Acquire) > 0 => TurnEnd::Unfinished,
-                _ => end,
-            });
-        }
-        while end == TurnEnd::Done
-            && let Some(reaping) = &mut turn.reaping
-        {
-            match reaping.step(volume)? {
-                Some(Reaped::InUse) => end = TurnEnd::Postponed,
-                Some(_) => break,
-                None if volume.monotonic() >= deadline => end = TurnEnd::Unfinished,
-                None => {}
-            }
-        }
-        if end == TurnEnd::Unfinished {
-            self.write_changes()?;
-            volume.wait_until_changes_allowed()?;
-        }
-        Ok(end)
-    }
-
-    /// Otherwise a guest's next flush would write the queue's records, or its next allocation would find the journal full.
-    fn write_changes(&self) -> Result<(), FsError> {
-        let volume = &self.fs.volume;
-        volume.journal.flush_to(volume.journal.running()).map_err(|error| volume.journal_failed(&error))?;
-        volume.reclaim_without_waiting();
-        let (_, dirty_blocks) = volume.meta_counts();
-        if dirty_blocks > MAX_DIRTY_BLOCKS / 2 || volume.journal.stats().used_blocks > volume.sb().journal_blocks / 3 {
-            volume.write_back_all()?;
-        }
-        Ok(())
-    }
-
-    fn end_turn(&self, turn: Turn, end: TurnEnd) {
-        let volume = &self.fs.volume;
-        let ino = turn.inode.ino;
-        let now = volume.monotonic();
-        let finished = self.fs.freeing.lock().end_turn(turn, end, now);
-        let Some(job) = finished else { return };
-        if end == TurnEnd::Yielded {
-            self.fs.freeing.lock().delegate(ino, job.markers);
-        } else {
-            volume.retention().note_swept(ino);
-            // The reaper tries again after a failure, and reports it.
-            job.markers.into_iter().for_each(|marker| _ = reaper::reap(volume, marker));
-        }
-    }
-
-    fn is_space_needed(&self) -> bool {
-        let volume = &self.fs.volume;
-        let (total_blocks, _) = volume.space();
-        volume.free_data_blocks() < total_blocks / 100 * MIN_FREE_PERCENT_FOR_PACED_FREEING
-            || volume.disk.is_full()
-            || volume.removed.is_awaited(volume.monotonic())
     }
 }

@@ -1,24 +1,13 @@
-//! What a turn of the queue leaves for the next one.
+//! What a turn of a sweep leaves for the next one.
 
 use super::batch::Cursor;
 use luna_format::BlockNo;
 use luna_format::inode::Inode;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum TurnEnd {
-    Done,
-    Unfinished,
-    /// A snapshot command is using the image, or there was an error.
-    Postponed,
-    /// Another host has changed the image, so the sweep must start again.
-    Disturbed,
-    /// The host that has the image open continues.
-    Yielded,
-}
-
 /// What a sweep keeps between its turns.
 #[derive(Debug, Default)]
 pub(super) struct Sweep {
+    /// The position in the deadlist; `None` if the next turn begins at its start.
     pub(super) cursor: Option<Cursor>,
     /// The version after the last step.
     pub(super) fields: Option<Inode>,

@@ -1,9 +1,13 @@
-//! The jobs of the queue, and whose turn it is.
+//! The jobs and delegations of this host, and whose turn it is. Nothing here waits or reads a clock.
 //!
-//! Invariant: one worker has a job at a time, and only the current worker gets further turns.
+//! Normally there is one worker, which has the *lead*. If it is blocked in a turn, a new worker takes the lead, and continues with the
+//! other jobs. The blocked one exits after its turn, unless the lead has become vacant by then.
+//!
+//! Invariant: while a worker has the lead, no other worker gets a further turn.
 
 use super::delegation::Delegation;
-use super::progress::{Sweep, TurnEnd};
+use super::job::{Event, Exit, Next, State, TurnEnd};
+use super::progress::Sweep;
 use crate::file::open::open_inode::OpenInodeRef;
 use crate::metadata::orphan::Reaping;
 use luna_format::{BlockNo, Ino};
@@ -15,30 +19,69 @@ pub(super) const TURN_TIME: Duration = Duration::from_millis(25);
 /// A turn that takes this long is waiting for a guest or for another host, so a new worker takes over the other jobs.
 const MAX_TURN_TIME: Duration = Duration::from_secs(1);
 const MAX_BLOCKED_WORKERS: usize = 8;
-/// Two hosts that sweep one version would keep sending each other back to the start, so the one that notices it rests.
-const REST_TIME: Duration = Duration::from_secs(10);
 
+/// All that is left to free of one inode.
 pub(super) struct Job {
     inode: Arc<OpenInodeRef>,
-    /// `None` while a worker has it.
-    sweep: Option<Sweep>,
+    pub(super) state: State,
+    /// The position of the sweep. The worker has it during a turn.
+    sweep: Sweep,
     /// Set if the file itself is deleted.
     pub(super) reaping: Option<Reaping>,
+    /// The markers to remove when the job has finished.
     pub(super) markers: BTreeSet<Ino>,
-    /// There may be new work that the current turn has not seen.
-    is_requested: bool,
-    /// It continues with the next round of write-back.
-    pub(super) is_postponed: bool,
-    rests_until: Duration,
+    /// The time of all turns so far.
     worked: Duration,
     pub(super) remaining_blocks: u64,
-    /// `None` until it is known.
+    /// The quota that gets the freed space; `None` until it is known.
     pub(super) quota: Option<BlockNo>,
 }
 
 impl Job {
-    fn is_ready(&self, now: Duration) -> bool {
-        self.sweep.is_some() && !self.is_postponed && now >= self.rests_until
+    fn new(inode: Arc<OpenInodeRef>) -> Self {
+        Self {
+            inode,
+            state: State::Ready,
+            sweep: Sweep::default(),
+            reaping: None,
+            markers: BTreeSet::new(),
+            worked: Duration::ZERO,
+            remaining_blocks: 0,
+            quota: None,
+        }
+    }
+
+    /// Whether the job may free space in this quota, or anywhere if there is none.
+    pub(super) fn may_free_in(&self, quota: Option<BlockNo>) -> bool {
+        match (quota, self.quota) {
+            (Some(wanted), Some(own)) => wanted == own,
+            _ => true,
+        }
+    }
+
+    fn apply(&mut self, event: Event) -> Next {
+        let next = self.state.step(event);
+        if let Next::Stay(state) = next {
+            self.state = state;
+        }
+        next
+    }
+
+    /// Takes back what the worker had, and updates the estimates.
+    fn record(&mut self, turn: Turn, end: TurnEnd, now: Duration) {
+        self.worked += now.saturating_sub(turn.begun).min(MAX_TURN_TIME);
+        // A turn that began without a reaping must not undo a deletion that has arrived meanwhile.
+        if turn.reaping.is_some() {
+            self.reaping = if end == TurnEnd::Done { None } else { turn.reaping };
+        }
+        self.sweep = turn.sweep;
+        if let Some(reaping) = self.reaping {
+            self.remaining_blocks = reaping.remaining_blocks;
+            self.quota = Some(reaping.quota);
+        } else {
+            self.remaining_blocks = self.sweep.remaining_blocks();
+            self.quota = self.sweep.quota();
+        }
     }
 }
 
@@ -50,34 +93,58 @@ pub(super) struct Turn {
     pub(super) begun: Duration,
 }
 
+/// A job that has left the queue.
+pub(super) struct Departure {
+    pub(super) job: Job,
+    pub(super) exit: Exit,
+}
+
+/// Workers are numbered in the order of their start.
+pub(super) type WorkerId = u64;
+
+/// Which worker gets the next turn.
+#[derive(Clone, Copy, Debug, Default)]
+enum Lead {
+    /// The last worker that asked for a turn found no job that was ready.
+    #[default]
+    Vacant,
+    /// The worker was started, or has last begun a turn, at the time `since`.
+    Held { worker: WorkerId, since: Duration },
+}
+
+impl Lead {
+    fn needs_new_worker(self, now: Duration) -> bool {
+        match self {
+            Self::Vacant => true,
+            Self::Held { since, .. } => now >= since + MAX_TURN_TIME,
+        }
+    }
+
+    fn admits(self, candidate: WorkerId) -> bool {
+        match self {
+            Self::Vacant => true,
+            Self::Held { worker, .. } => worker == candidate,
+        }
+    }
+}
+
+/// An inode has a job or a delegation, but never both.
 #[derive(Default)]
 pub(crate) struct Queue {
     pub(super) jobs: BTreeMap<Ino, Job>,
     pub(super) delegations: BTreeMap<Ino, Delegation>,
-    started_workers: u64,
-    current_worker: u64,
-    /// When that worker last asked for a turn; `None` once it has exited.
-    active_since: Option<Duration>,
+    newest_worker: WorkerId,
+    lead: Lead,
 }
 
 impl Queue {
-    /// Creates the job of this inode, or makes it look for new work.
+    /// Creates the job of this inode, or makes it look for new work. That takes a delegation back.
     pub(super) fn request(&mut self, inode: &Arc<OpenInodeRef>) -> &mut Job {
-        let job = self.jobs.entry(inode.ino).or_insert_with(|| Job {
-            inode: Arc::clone(inode),
-            sweep: Some(Sweep::default()),
-            reaping: None,
-            markers: BTreeSet::new(),
-            is_requested: true,
-            is_postponed: false,
-            rests_until: Duration::ZERO,
-            worked: Duration::ZERO,
-            remaining_blocks: 0,
-            quota: None,
-        });
-        job.markers.extend(self.delegations.remove(&inode.ino).into_iter().flat_map(|delegation| delegation.markers));
-        job.is_requested = true;
-        job.is_postponed = false;
+        let job = self.jobs.entry(inode.ino).or_insert_with(|| Job::new(Arc::clone(inode)));
+        if let Some(delegation) = self.delegations.remove(&inode.ino) {
+            job.markers.extend(delegation.markers);
+        }
+        job.apply(Event::WorkRequested);
         job
     }
 
@@ -85,53 +152,86 @@ impl Queue {
     pub(super) fn delegate(&mut self, ino: Ino, markers: impl IntoIterator<Item = Ino>) {
         match self.jobs.get_mut(&ino) {
             Some(job) => {
-                job.is_requested = true;
+                job.apply(Event::WorkReported);
                 job.markers.extend(markers);
             }
             None => self.delegations.entry(ino).or_default().markers.extend(markers),
         }
     }
 
-    /// The number of a worker that the caller must start.
-    pub(super) fn new_worker(&mut self, now: Duration) -> Option<u64> {
-        let is_needed = self.active_since.is_none_or(|since| now >= since + MAX_TURN_TIME)
-            && self.jobs.values().any(|job| job.is_ready(now))
-            && self.jobs.values().filter(|job| job.sweep.is_none()).count() < MAX_BLOCKED_WORKERS;
-        is_needed.then(|| {
-            self.active_since = Some(now);
-            self.started_workers += 1;
-            self.current_worker = self.started_workers;
-            self.current_worker
-        })
+    /// Makes the postponed jobs ready.
+    pub(super) fn tick(&mut self) {
+        for job in self.jobs.values_mut() {
+            job.apply(Event::Tick);
+        }
+    }
+
+    /// Returns the inodes whose delegations the caller must check.
+    pub(super) fn begin_due_checks(&mut self, now: Duration) -> Vec<Ino> {
+        let mut due = Vec::new();
+        for (ino, delegation) in &mut self.delegations {
+            if delegation.is_check_due(now) {
+                delegation.begin_check();
+                due.push(*ino);
+            }
+        }
+        due
+    }
+
+    /// Gives the lead to a new worker if one is needed. The caller must start it.
+    pub(super) fn new_worker(&mut self, now: Duration) -> Option<WorkerId> {
+        let is_needed = self.lead.needs_new_worker(now)
+            && self.jobs.values().any(|job| job.state.is_ready(now))
+            && self.jobs.values().filter(|job| job.state.is_running()).count() < MAX_BLOCKED_WORKERS;
+        if !is_needed {
+            return None;
+        }
+        self.newest_worker += 1;
+        self.lead = Lead::Held { worker: self.newest_worker, since: now };
+        Some(self.newest_worker)
     }
 
     /// New jobs come first, so that a small deletion does not wait for large ones. The others change places only after a second of
     /// work, because each needs its own part of the cache. After `None`, the worker must exit.
-    pub(super) fn next_turn(&mut self, worker: u64, now: Duration) -> Option<Turn> {
-        if worker != self.current_worker && self.active_since.is_some() {
+    pub(super) fn next_turn(&mut self, worker: WorkerId, now: Duration) -> Option<Turn> {
+        if !self.lead.admits(worker) {
             return None;
         }
-        let job = self.jobs.values_mut().filter(|job| job.is_ready(now)).min_by_key(|job| (job.worked >= TURN_TIME, job.worked.as_secs()));
-        self.active_since = job.is_some().then_some(now);
-        self.current_worker = worker;
-        let job = job?;
-        job.is_requested = false;
-        Some(Turn { inode: Arc::clone(&job.inode), sweep: job.sweep.take()?, reaping: job.reaping, begun: now })
+        let ready = self.jobs.values_mut().filter(|job| job.state.is_ready(now));
+        let Some(job) = ready.min_by_key(|job| (job.worked >= TURN_TIME, job.worked.as_secs())) else {
+            self.lead = Lead::Vacant;
+            return None;
+        };
+        self.lead = Lead::Held { worker, since: now };
+        job.apply(Event::TurnBegan { now });
+        Some(Turn { inode: Arc::clone(&job.inode), sweep: std::mem::take(&mut job.sweep), reaping: job.reaping, begun: now })
     }
 
     /// Returns the job if it has left the queue.
-    pub(super) fn end_turn(&mut self, turn: Turn, end: TurnEnd, now: Duration) -> Option<Job> {
-        let job = self.jobs.get_mut(&turn.inode.ino)?;
-        job.worked += now.saturating_sub(turn.begun).min(MAX_TURN_TIME);
-        job.is_postponed = end == TurnEnd::Postponed && !job.is_requested;
-        job.rests_until = if end == TurnEnd::Disturbed { now + REST_TIME } else { Duration::ZERO };
-        if turn.reaping.is_some() {
-            job.reaping = turn.reaping.filter(|_| end != TurnEnd::Done);
+    pub(super) fn end_turn(&mut self, turn: Turn, end: TurnEnd, now: Duration) -> Option<Departure> {
+        let ino = turn.inode.ino;
+        let job = self.jobs.get_mut(&ino)?;
+        job.record(turn, end, now);
+        match job.apply(Event::TurnEnded { end, now }) {
+            Next::Stay(_) => None,
+            Next::Leave(exit) => self.jobs.remove(&ino).map(|job| Departure { job, exit }),
         }
-        job.remaining_blocks = job.reaping.map_or(turn.sweep.remaining_blocks(), |reaping| reaping.remaining_blocks);
-        job.quota = job.reaping.map(|reaping| reaping.quota).or(turn.sweep.quota());
-        job.sweep = Some(turn.sweep);
-        let is_over = end == TurnEnd::Yielded || end == TurnEnd::Done && !job.is_requested;
-        is_over.then(|| self.jobs.remove(&turn.inode.ino)).flatten()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_lead_passes_on_only_if_it_is_vacant_or_its_worker_is_blocked() {
+        let since = Duration::from_secs(5);
+        let held = Lead::Held { worker: 2, since };
+        assert!(Lead::Vacant.needs_new_worker(since));
+        assert!(!held.needs_new_worker(Duration::from_millis(5_999)));
+        assert!(held.needs_new_worker(Duration::from_secs(6)));
+        assert!(Lead::Vacant.admits(1));
+        assert!(held.admits(2));
+        assert!(!held.admits(1));
     }
 }

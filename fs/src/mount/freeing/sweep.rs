@@ -7,7 +7,8 @@
 //!   and the [`ListState`] is unchanged. Otherwise it could lead to freed blocks.
 
 use super::batch::{Cursor, Progress};
-use super::progress::{Sweep, TurnEnd};
+use super::job::TurnEnd;
+use super::progress::Sweep;
 use crate::error::{FsError, Step, Stop};
 use crate::file::open::open_inode::OpenInode;
 use crate::metadata::inode;
@@ -30,16 +31,44 @@ const MAX_LOCK_WAIT: Duration = Duration::from_millis(200);
 /// A batch takes at most this fraction of the metadata cache.
 const CACHE_SHARE_DIVISOR: usize = 4;
 
+/// Whose deadlist is swept.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Target {
+    /// A version that has taken over the blocks of a deleted snapshot, and that guests may be using.
+    LiveVersion,
+    /// A version that is itself being freed.
+    DeletedVersion,
+}
+
+impl Target {
+    fn needs_sweep(self, fields: &Inode) -> bool {
+        match self {
+            Self::LiveVersion => fields.flags & FLAG_SWEEP != 0,
+            Self::DeletedVersion => fields.flags & FLAG_REAPING != 0 && fields.dropped_first != 0,
+        }
+    }
+}
+
+/// The result of one transaction of a sweep.
+enum Stepped {
+    /// The cursor must advance by `progress`. The version now has these `fields`.
+    Advanced { progress: Progress, fields: Box<Inode> },
+    /// The version is gone, or has nothing to sweep.
+    NothingToSweep,
+    /// The deadlist has changed, so the cursor is useless.
+    ListChanged,
+}
+
 impl Sweep {
-    /// Sweeps under one hold of the image's lock. `is_deleted`: the version itself is being freed.
-    pub(super) fn take_turn(&mut self, fs: &Fs, inode: &Arc<OpenInode>, is_deleted: bool, deadline: Duration) -> Result<TurnEnd, FsError> {
+    /// Sweeps under one hold of the image's lock.
+    pub(super) fn take_turn(&mut self, fs: &Fs, inode: &Arc<OpenInode>, target: Target, deadline: Duration) -> Result<TurnEnd, FsError> {
         let volume = &fs.volume;
         let must_postpone = || fs.stopping.load(Ordering::Acquire) || inode.version_waiters.load(Ordering::Acquire) > 0;
         let Some(_turn) = inode.version_turn.try_take() else { return Ok(TurnEnd::Postponed) };
         if self.cursor.is_some() && !inode.cache.read().is_sweep_undisturbed {
             return Ok(self.start_again());
         }
-        if self.cursor.is_none() && !is_deleted {
+        if self.cursor.is_none() && target == Target::LiveVersion {
             // A read in flight may still use a block that was dropped after it began.
             fs.io.with_ex(inode, Wait::Yes, |_| Ok(Some(())))?;
         }
@@ -49,12 +78,13 @@ impl Sweep {
         if !std::mem::replace(&mut inode.cache.write().is_sweep_undisturbed, true) && self.cursor.is_some() {
             return Ok(self.start_again());
         }
-        let mut cursor = self.cursor.take().unwrap_or_else(|| self.new_cursor(volume, inode, is_deleted));
+        let mut cursor = self.cursor.take().unwrap_or_else(|| self.new_cursor(volume, inode, target));
         while holds.contains_key(&image) && !must_postpone() {
-            let Some(stepped) = run(volume, image, &mut holds, |tx| self.step(tx, inode.ino, &cursor, is_deleted))? else { continue };
+            let Some(stepped) = run(volume, image, &mut holds, |tx| self.step(tx, inode.ino, &cursor, target))? else { continue };
             let (progress, fields) = match stepped {
-                Ok(stepped) => stepped,
-                Err(end) => return Ok(end),
+                Stepped::Advanced { progress, fields } => (progress, *fields),
+                Stepped::NothingToSweep => return Ok(TurnEnd::Done),
+                Stepped::ListChanged => return Ok(TurnEnd::Unfinished),
             };
             self.fields = Some(fields);
             cursor.advance(&progress);
@@ -79,28 +109,29 @@ impl Sweep {
         TurnEnd::Disturbed
     }
 
-    fn new_cursor(&mut self, volume: &Volume, inode: &OpenInode, is_deleted: bool) -> Cursor {
+    fn new_cursor(&mut self, volume: &Volume, inode: &OpenInode, target: Target) -> Cursor {
         self.fields = None;
-        let limit = inode.cache.read().sweep_limit.filter(|_| !is_deleted);
+        let limit = match target {
+            Target::LiveVersion => inode.cache.read().sweep_limit,
+            Target::DeletedVersion => None,
+        };
         let largest = if self.was_disturbed { MAX_BLOCKS_PER_SORT } else { MAX_BLOCKS_PER_BATCH };
         Cursor::new(SweepPosition::until(limit), largest.min(volume.meta.lock().max_blocks / CACHE_SHARE_DIVISOR))
     }
 
-    /// Returns the progress and the new fields of the version, or else how the turn ends without its cursor.
-    fn step(&self, tx: &mut Tx<'_>, ino: Ino, cursor: &Cursor, is_deleted: bool) -> Step<Result<(Progress, Inode), TurnEnd>> {
+    fn step(&self, tx: &mut Tx<'_>, ino: Ino, cursor: &Cursor, target: Target) -> Step<Stepped> {
         let fields = match inode::get(tx, ino) {
-            Err(Stop::Error(FsError::Stale)) => return Ok(Err(TurnEnd::Done)),
+            Err(Stop::Error(FsError::Stale)) => return Ok(Stepped::NothingToSweep),
             fields => fields?,
         };
-        let is_due =
-            if is_deleted { fields.flags & FLAG_REAPING != 0 && fields.dropped_first != 0 } else { fields.flags & FLAG_SWEEP != 0 };
-        if !is_due {
-            return Ok(Err(TurnEnd::Done));
+        if !target.needs_sweep(&fields) {
+            return Ok(Stepped::NothingToSweep);
         }
         if self.fields.is_some_and(|before| ListState::of(&before) != ListState::of(&fields)) {
-            return Ok(Err(TurnEnd::Unfinished));
+            return Ok(Stepped::ListChanged);
         }
-        Ok(Ok((cursor.step(tx, ino, &fields)?, inode::get(tx, ino)?)))
+        let progress = cursor.step(tx, ino, &fields)?;
+        Ok(Stepped::Advanced { progress, fields: Box::new(inode::get(tx, ino)?) })
     }
 }
 

@@ -1,6 +1,8 @@
 //! Sweeps and deletions of images whose deadlists span many blocks.
 
-use super::progress::{Sweep, TurnEnd};
+use super::job::TurnEnd;
+use super::progress::Sweep;
+use super::sweep::Target;
 use crate::file::tests::versions_tests::assert_no_errors;
 use crate::file::tests::{make, mounted_slowly, replayed};
 use crate::metadata::{dir, extent, inode, sweep_marker, version};
@@ -76,7 +78,7 @@ fn unswept_image(fs: &Fs, blocks: u64, list_blocks: usize) -> Ino {
 
 /// A turn of one transaction.
 fn step(fs: &Fs, sweep: &mut Sweep, ino: Ino) -> TurnEnd {
-    sweep.take_turn(fs, &fs.inodes.get_or_insert(ino, &fs.volume.locks), false, Duration::ZERO).expect("turn")
+    sweep.take_turn(fs, &fs.inodes.get_or_insert(ino, &fs.volume.locks), Target::LiveVersion, Duration::ZERO).expect("turn")
 }
 
 fn finish(fs: &Arc<Fs>) {
