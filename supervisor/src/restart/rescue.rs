@@ -1,12 +1,13 @@
 //! The supervisor's side of the mount option `resume`: one path for crashes, evictions and failed restarts.
 //!
-//! Invariants:
-//! - A daemon starts only when the one before it was reaped, and no attached image of that one reaches the LUN any more.
-//! - Every wait has a time limit. After an error, the supervisor exits, and the mount ends as it does without the option.
+//! This file performs the states of `rescue_state.rs`, which introduces the terms. The *gap* is the time in which the mount has no daemon.
+//!
+//! Invariant: every wait has a time limit. After an error, the supervisor exits, and the mount ends as it does without the option.
 
 use super::channel::{EXIT_EVICTED, Incident, MIRROR, Message, ON_EVICT, Rescue};
 use super::child::{Daemon, LIVENESS_INTERVAL};
-use anyhow::{Context, Result, bail, ensure};
+use super::rescue_state::{Attempt, Cause, Event, Exit, State};
+use anyhow::{Context, Result, ensure};
 use luna_client::processes::is_alive;
 use luna_control::names::STATE_FILE;
 use luna_node::mount::reclaim::Deadline;
@@ -26,13 +27,9 @@ use std::time::{Duration, Instant};
 const MAX_WAIT: Duration = Duration::from_secs(600);
 /// With `on_evict`, the VMs can run elsewhere. This covers a path failover and the lease.
 const MAX_WAIT_WITH_ON_EVICT: Duration = Duration::from_secs(120);
-/// A longer one waits for a request, which only the abort of the connection can end.
+/// A notification of the kernel that takes longer waits for a request, which only the abort of the connection can end.
 const MAX_NOTIFICATION_TIME: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// A bug that a request triggers would crash every daemon, and a broken LUN would evict each of them.
-const HISTORY_MS: u64 = 600_000;
-const MAX_CRASHES: usize = 1;
-const MAX_EVICTIONS: usize = 10;
 
 /// What the supervisor keeps for the next daemon.
 pub(super) struct Rescuer {
@@ -90,37 +87,55 @@ impl Rescuer {
         rustix::io::retry_on_intr(|| poll(&mut polled, Some(&Timespec::default()))) == Ok(0)
     }
 
-    /// Replaces a daemon that has exited or was killed, and has not been reaped.
-    pub(super) fn after_exit(&mut self, daemon: &Daemon) -> Result<Daemon> {
-        let rescued = self.begin_gap(luna_lun::boottime_ms()).and_then(|gap| {
-            let status = self.bury(daemon, &gap)?;
-            let cause = self.count(status)?;
-            self.start_next(&daemon.program, cause, &gap)
-        });
-        self.report(rescued)
+    /// Replaces a daemon that has exited or was killed, and has not been reaped, by one that runs `program`.
+    pub(super) fn after_exit(&mut self, daemon: &Daemon, program: &File) -> Result<Daemon> {
+        let rescued = self.rescue(State::BuryingPrevious(daemon), program, luna_lun::boottime_ms());
+        rescued.map_err(|cause| self.report_loss(cause))
     }
 
     /// Continues a mount for which both a restart and its rollback have failed.
     pub(super) fn after_failed_restart(&mut self, program: &File, paused_at_ms: u64) -> Result<Daemon> {
-        let rescued = self.begin_gap(paused_at_ms).and_then(|gap| {
-            self.stop_attached_images(&gap)?;
-            self.start_next(program, "a failed restart", &gap)
-        });
-        self.report(rescued)
+        let rescued = self.rescue(State::StoppingImages, program, paused_at_ms);
+        rescued.map_err(|cause| self.report_loss(cause))
     }
 
-    fn report(&self, rescued: Result<Daemon>) -> Result<Daemon> {
-        rescued.map_err(give_up).inspect_err(|error| {
-            let reason = luna_client::failure::one_line(error);
-            if let Some(Ok(pipe)) = self.kept.0.get(ON_EVICT).map(OwnedFd::try_clone) {
-                crate::on_evict::report_loss(&pipe.into(), &reason);
-            }
-        })
+    /// Returns a daemon that serves.
+    fn rescue(&mut self, mut state: State<'_, Daemon>, program: &File, since_ms: u64) -> Result<Daemon> {
+        let gap = self.begin_gap(since_ms)?;
+        loop {
+            let event = match state {
+                State::BuryingPrevious(daemon) => self.bury_and_log(daemon, &gap),
+                State::StoppingImages => self.stop_attached_images(&gap).map(|()| Event::Done),
+                State::Starting(ref attempt) => self.start_candidate(program, attempt.cause, &gap),
+                State::Joining { ref candidate, ref attempt } => self.wait_for_verdict(candidate, attempt, &gap),
+                State::Committing { ref candidate, .. } => Ok(commit(candidate)),
+                State::BuryingBlocked { ref candidate, ref attempt } => self.bury_blocked(candidate, attempt, &gap),
+                State::Pausing(_) => Ok(pause()),
+                State::BuryingCrashed { ref candidate, .. } => self.listen().and_then(|()| self.bury_and_log(candidate, &gap)),
+                State::Serving(daemon) => return Ok(daemon),
+                State::GaveUp(error) => return Err(error),
+            };
+            state = state.step(event.unwrap_or_else(Event::Error), &mut self.state);
+        }
+    }
+
+    /// Tells the log and the `on_evict` runner why the mount ends.
+    fn report_loss(&self, cause: anyhow::Error) -> anyhow::Error {
+        let error = give_up(cause);
+        let reason = luna_client::failure::one_line(&error);
+        if let Some(Ok(pipe)) = self.kept.0.get(ON_EVICT).map(OwnedFd::try_clone) {
+            crate::on_evict::report_loss(&pipe.into(), &reason);
+        }
+        error
+    }
+
+    /// Commands take the process that has last called listen(2) on the control socket for the daemon.
+    fn listen(&self) -> Result<()> {
+        Ok(rustix::net::listen(self.descriptor(CONTROL)?, libc::SOMAXCONN)?)
     }
 
     fn begin_gap(&self, since_ms: u64) -> Result<Gap> {
-        // Commands take the process that has last called listen(2) for the daemon.
-        rustix::net::listen(self.descriptor(CONTROL)?, libc::SOMAXCONN)?;
+        self.listen()?;
         let deadline = Deadline::of(&Mirror::open(&self.descriptor(MIRROR)?.try_clone()?.into())?);
         let patience = match deadline {
             Some(deadline) if deadline.is_explicit() => None,
@@ -172,61 +187,56 @@ impl Rescuer {
         Ok(status)
     }
 
-    /// Returns the cause in words, or fails if it has occurred too often.
-    fn count(&mut self, status: ExitStatus) -> Result<&'static str> {
-        let (history, limit, cause) = if status.code() == Some(EXIT_EVICTED) {
-            (&mut self.state.evictions, MAX_EVICTIONS, "an eviction")
-        } else {
-            (&mut self.state.crashes, MAX_CRASHES, "a crash of the daemon")
-        };
-        tracing::warn!(%status, "the mount was interrupted by {cause}");
-        let now_ms = luna_lun::boottime_ms();
-        history.retain(|at_ms| now_ms < at_ms + HISTORY_MS && !resend::is_unlimited());
-        history.push(now_ms);
-        ensure!(history.len() <= limit, "{cause} has occurred {} times within ten minutes", history.len());
-        Ok(cause)
+    /// Buries a daemon whose exit counts against the limits.
+    fn bury_and_log(&mut self, daemon: &Daemon, gap: &Gap) -> Result<Event<Daemon>> {
+        let status = self.bury(daemon, gap)?;
+        let exit = if status.code() == Some(EXIT_EVICTED) { Exit::Eviction } else { Exit::Crash };
+        tracing::warn!(%status, "the mount was interrupted by {}", Cause::Exit(exit));
+        if resend::is_unlimited() {
+            self.state.times_of(exit).clear();
+        }
+        Ok(Event::Buried { exit, now_ms: luna_lun::boottime_ms() })
     }
 
-    /// Returns a daemon that serves.
-    fn start_next(&mut self, program: &File, cause: &str, gap: &Gap) -> Result<Daemon> {
-        let mut obstacle = "the new daemon is still waiting for the LUN or for the other hosts".to_owned();
+    fn bury_blocked(&self, candidate: &Daemon, attempt: &Attempt, gap: &Gap) -> Result<Event<Daemon>> {
+        tracing::warn!(reason = attempt.obstacle, "cannot resume yet; trying again");
+        self.bury(candidate, gap)?;
+        Ok(Event::Done)
+    }
+
+    fn start_candidate(&self, program: &File, cause: Cause, gap: &Gap) -> Result<Event<Daemon>> {
+        let order = Message::Reclaim(Incident {
+            cause: cause.to_string(),
+            since_ms: gap.since_ms,
+            crash_is_fatal_until_ms: self.state.crash_is_fatal_until_ms(),
+            device_owner: Some(self.state.device_owner),
+        });
+        Ok(Event::Started(Daemon::spawn(program, &self.state.arguments, (&order, &self.kept), None)?))
+    }
+
+    fn wait_for_verdict(&self, candidate: &Daemon, attempt: &Attempt, gap: &Gap) -> Result<Event<Daemon>> {
         loop {
-            let crash_is_fatal_until_ms = self.state.crashes.last().map_or(0, |at_ms| at_ms + HISTORY_MS);
-            let order = Message::Reclaim(Incident {
-                cause: cause.to_owned(),
-                since_ms: gap.since_ms,
-                crash_is_fatal_until_ms,
-                device_owner: Some(self.state.device_owner),
-            });
-            let daemon = Daemon::spawn(program, &self.state.arguments, (&order, &self.kept), None)?;
-            match self.wait_for_verdict(&daemon, gap, &obstacle)? {
-                Some(Message::Ready) if daemon.commit().is_ok() => return Ok(daemon),
-                Some(Message::Failed { reason, may_be_outage: true }) => {
-                    tracing::warn!(reason, "cannot resume yet; trying again");
-                    obstacle = reason;
-                    self.bury(&daemon, gap)?;
-                    std::thread::sleep(RETRY_DELAY);
-                }
-                Some(Message::Failed { reason, .. }) => bail!(reason),
-                _ => {
-                    rustix::net::listen(self.descriptor(CONTROL)?, libc::SOMAXCONN)?;
-                    let status = self.bury(&daemon, gap)?;
-                    self.count(status)?;
+            self.require_time(gap, &attempt.obstacle)?;
+            if candidate.channel.wait(LIVENESS_INTERVAL) || !is_alive(candidate.id()) {
+                match candidate.next_message() {
+                    Some((Message::Ready, _)) => return Ok(Event::Ready),
+                    Some((Message::Failed { reason, may_be_outage }, _)) => return Ok(Event::Failed { reason, may_be_outage }),
+                    Some(_) => {}
+                    None => return Ok(Event::Crashed),
                 }
             }
         }
     }
+}
 
-    /// `None` if the daemon has exited without one.
-    fn wait_for_verdict(&self, daemon: &Daemon, gap: &Gap, obstacle: &str) -> Result<Option<Message>> {
-        loop {
-            self.require_time(gap, obstacle)?;
-            if daemon.channel.wait(LIVENESS_INTERVAL) || !is_alive(daemon.id()) {
-                let message = daemon.next_message().map(|(message, _)| message);
-                if matches!(message, None | Some(Message::Ready | Message::Failed { .. })) {
-                    return Ok(message);
-                }
-            }
-        }
+fn commit(candidate: &Daemon) -> Event<Daemon> {
+    match candidate.commit() {
+        Ok(_) => Event::Done,
+        Err(_) => Event::Crashed,
     }
+}
+
+fn pause() -> Event<Daemon> {
+    std::thread::sleep(RETRY_DELAY);
+    Event::Done
 }
