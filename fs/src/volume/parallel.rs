@@ -48,14 +48,6 @@ impl Volume {
         failure.lock().take().map_or(Ok(()), Err)
     }
 
-    /// Runs a job that waits only for the LUN on another thread.
-    pub(super) fn spawn_request(&self, job: Job) {
-        match self.threads() {
-            Some(threads) => threads.spawn(job),
-            None => self.request_threads.spawn(job),
-        }
-    }
-
     /// Calls `request` with the numbers below `count`, on this thread and on up to [`MAX_PARALLEL_REQUESTS`] - 1 others. Returns when all calls have
     /// returned.
     pub(crate) fn send_in_parallel(&self, count: usize, request: impl Fn(usize) + Send + Sync + 'static) {
@@ -67,7 +59,11 @@ impl Volume {
         let requests = Arc::new(Requests { request, count, started, completed, done: Answer::default() });
         for _ in 1..count.min(MAX_PARALLEL_REQUESTS) {
             let theirs = Arc::clone(&requests);
-            self.spawn_request(Box::new(move || theirs.send()));
+            let job: Job = Box::new(move || theirs.send());
+            match self.threads() {
+                Some(threads) => threads.spawn(job),
+                None => self.request_threads.spawn(job),
+            }
         }
         requests.send();
         // Jobs that have not started a request by now find none. So this waits only for the LUN, never for a free thread.

@@ -36,10 +36,7 @@ enum State {
 enum Event {
     DeliveredNew,
     DeliveredResumed,
-    /// The attempt has failed, and there is no connection any more.
     Failed(Error),
-    /// The attempt could not get the send lock, and the connection of an earlier one is still open. That does not count against the target.
-    FailedWhileConnected(Error),
     Reported,
 }
 
@@ -50,13 +47,10 @@ impl State {
         match (self, event) {
             (Self::Attempting { .. }, Event::DeliveredNew) => Self::Delivered,
             (Self::Attempting { targets_left }, Event::DeliveredResumed) => Self::Attempting { targets_left },
-            (Self::Attempting { targets_left }, Event::Failed(error) | Event::FailedWhileConnected(error))
-                if targets_left == 1 || error.is::<NeedsDecision>() =>
-            {
+            (Self::Attempting { targets_left }, Event::Failed(error)) if targets_left == 1 || error.is::<NeedsDecision>() => {
                 Self::Failed(error)
             }
             (Self::Attempting { targets_left }, Event::Failed(error)) => Self::Reporting { error, targets_left: targets_left - 1 },
-            (Self::Attempting { targets_left }, Event::FailedWhileConnected(error)) => Self::Reporting { error, targets_left },
             (Self::Reporting { targets_left, .. }, Event::Reported) => Self::Attempting { targets_left },
             _ => unreachable!("the event does not belong to this state of a single run"),
         }
@@ -85,7 +79,6 @@ fn attempt(sender: &mut Sender<'_>, store: &Store) -> Event {
     match sender.attempt(store) {
         Ok(delivery) if delivery.is_resumed => Event::DeliveredResumed,
         Ok(_) => Event::DeliveredNew,
-        Err(error) if sender.is_connected() => Event::FailedWhileConnected(error),
         Err(error) => Event::Failed(error),
     }
 }
@@ -116,8 +109,6 @@ mod tests {
             (attempting(2), Event::Failed(anyhow!("timeout")), "reporting timeout, 1 left"),
             (attempting(1), Event::Failed(anyhow!("timeout")), "failed: timeout"),
             (attempting(2), Event::Failed(anyhow!(NeedsDecision("diverged".into()))), "failed: diverged"),
-            (attempting(2), Event::FailedWhileConnected(anyhow!("no lock")), "reporting no lock, 2 left"),
-            (attempting(1), Event::FailedWhileConnected(anyhow!("no lock")), "failed: no lock"),
             (State::Reporting { error: anyhow!("timeout"), targets_left: 1 }, Event::Reported, "attempting, 1 left"),
         ];
         for (state, event, expected) in table {
