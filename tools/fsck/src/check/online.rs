@@ -6,6 +6,7 @@
 //! Invariants:
 //! - A finding is *confirmed* only if [`EXACT_CONFIRMATIONS`] exact checks have it, or if [`CONFIRMATIONS`] checks have it word for word.
 //! - It is *dismissed* only if [`DISMISSALS`] checks that could have seen it have nothing with its code in its place, or if one check is clean.
+//!   If an exact check has found it, only a later exact check can dismiss it.
 //! - Any other finding is *undecided*, and then so is the volume. The number of checks is limited, whatever the hosts do.
 
 use super::view::{Sight, View};
@@ -79,6 +80,8 @@ struct Suspect {
     complete_sightings: usize,
     /// How many exact checks have reported any text. The numbers in it change if the damaged image or group is in use.
     exact_sightings: usize,
+    /// The number of the last of them.
+    last_exact_check: usize,
 }
 
 /// What the checks have found so far.
@@ -86,6 +89,8 @@ struct Suspect {
 struct Examination {
     checks: usize,
     complete_checks: usize,
+    /// The number of the last check that was both complete and exact.
+    last_exact_check: usize,
     suspects: BTreeMap<(Code, Place), Suspect>,
 }
 
@@ -101,17 +106,29 @@ impl Examination {
         let is_complete = has_listed_all && !checked.summary.has_skipped_metadata;
         self.checks += 1;
         self.complete_checks += usize::from(is_complete);
+        if is_complete && checked.sight == Sight::Exact {
+            self.last_exact_check = self.checks;
+        }
         let mut places = BTreeMap::<_, Vec<&Finding>>::new();
         for finding in checked.findings.iter().filter(|finding| finding.severity != Severity::Note) {
             places.entry(key(finding)).or_default().push(finding);
         }
         for (key, findings) in places {
             let last_seen = findings[0].clone();
-            let unseen = Suspect { last_seen: last_seen.clone(), texts: BTreeMap::new(), complete_sightings: 0, exact_sightings: 0 };
+            let unseen = Suspect {
+                last_seen: last_seen.clone(),
+                texts: BTreeMap::new(),
+                complete_sightings: 0,
+                exact_sightings: 0,
+                last_exact_check: 0,
+            };
             let suspect = self.suspects.entry(key).or_insert(unseen);
             suspect.last_seen = last_seen;
             suspect.complete_sightings += usize::from(is_complete);
-            suspect.exact_sightings += usize::from(checked.sight == Sight::Exact);
+            if checked.sight == Sight::Exact {
+                suspect.exact_sightings += 1;
+                suspect.last_exact_check = self.checks;
+            }
             for text in BTreeSet::from_iter(findings.iter().map(|finding| &finding.text)) {
                 *suspect.texts.entry(text.clone()).or_default() += 1;
             }
@@ -119,6 +136,9 @@ impl Examination {
     }
 
     fn is_dismissed(&self, suspect: &Suspect) -> bool {
+        if suspect.exact_sightings > 0 {
+            return self.last_exact_check > suspect.last_exact_check;
+        }
         self.complete_checks - suspect.complete_sightings >= DISMISSALS
     }
 
@@ -130,7 +150,8 @@ impl Examination {
 
     /// Adds the result of a check. `None` asks for another one.
     fn add(&mut self, checked: Checked) -> Option<Verdict> {
-        if checked.summary.is_clean() {
+        let is_overruled = checked.sight != Sight::Exact && self.suspects.values().any(|suspect| suspect.exact_sightings > 0);
+        if checked.summary.is_clean() && !is_overruled {
             return Some(Verdict { summary: checked.summary, findings: checked.findings, undecided: Vec::new() });
         }
         self.note(&checked);

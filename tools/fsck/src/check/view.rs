@@ -52,6 +52,12 @@ struct State {
     is_blurred: bool,
 }
 
+impl State {
+    fn blocks(&self) -> usize {
+        self.known.len() + self.initial.len() + self.later.len()
+    }
+}
+
 pub(super) struct View<'a> {
     disk: &'a dyn Disk,
     id: VolumeId,
@@ -121,14 +127,16 @@ impl<'a> View<'a> {
                 later.newest = image;
             }
         }
-        state.is_blurred |= state.known.len() + state.later.len() > self.max_blocks;
+        state.is_blurred |= state.blocks() > self.max_blocks;
     }
 
-    /// Whether a record that seemed to be missing had only not been written yet.
+    /// Whether a record that seemed to be missing had only not been written yet. If not, the records after it cannot be followed.
     pub(super) fn has_passed(&self, slot: Slot, record: Sequence) -> bool {
         let Some(follower) = self.followers.get(&slot) else { return false };
         self.poll(follower);
-        follower.lock().next_sequence() > record
+        let has_passed = follower.lock().next_sequence() > record;
+        self.state.lock().is_blurred |= !has_passed;
+        has_passed
     }
 
     /// The content of a block, if it need not be read from the LUN.
@@ -147,7 +155,7 @@ impl<'a> View<'a> {
             Some(image) if home_version < Some(image.header().version) => Arc::clone(image),
             _ => home?,
         };
-        state.is_blurred |= state.known.len() + state.later.len() >= self.max_blocks;
+        state.is_blurred |= state.blocks() >= self.max_blocks;
         if !state.is_blurred {
             state.fetched.insert(block);
             state.known.insert(block, Arc::clone(&content));
@@ -162,7 +170,9 @@ impl<'a> View<'a> {
 
     /// Judges the pass that has just ended, and moves the cut to the present for the next one.
     pub(super) fn end_pass(&self) -> Sight {
-        self.poll_all();
+        if !self.state.lock().is_blurred {
+            self.poll_all();
+        }
         let mut state = self.state.lock();
         if state.is_blurred {
             return Sight::Blurred;

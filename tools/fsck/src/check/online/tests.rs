@@ -54,6 +54,8 @@ fn only_what_recurs_is_an_error_and_only_what_is_gone_is_clean() {
         ("damage", "a1, a1, a1", 3, "a", ""),
         ("a wrong count of a busy image", "! a1, ! a2", 2, "a", ""),
         ("a heartbeat in flight", "! a1, ! b1, !", 3, "", ""),
+        ("damage that arises during the checks", "a1, b1, ! c1, ! c2", 4, "c", ""),
+        ("a clean check that is not exact", "! a1, , ! a2", 3, "a", ""),
         ("one exact check is not enough", "! a1, a2, a3, a4, a5, a6", 6, "", "a"),
         ("damage beside changes", "a1 b1, a1 c1, a1 d1", 3, "a", ""),
         ("damage that one check has missed", "a1, b1, a1, a1", 4, "a", ""),
@@ -175,6 +177,15 @@ fn records_that_were_overwritten_unread_make_a_check_inexact() {
         host.step().expect("a step");
     }
     assert_eq!(view.end_pass(), Sight::Blurred);
+}
+
+#[test]
+fn a_damaged_record_makes_a_check_inexact() {
+    let disk = Arc::new(volume().snapshot());
+    corrupt::run(disk.clone(), Code::J01, 0).expect("the damage");
+    let checked = check(&*disk, &CheckOptions::default(), MEMORY_BYTES).expect("a check");
+    assert!(checked.summary.counts.contains_key(&Code::J01));
+    assert_eq!(checked.sight, Sight::Blurred);
 }
 
 /// The host may repair the damage by chance, or refuse to work on it. So the check of what it has left decides what had to be found.
