@@ -9,16 +9,18 @@ use crate::metadata::cache::DirtyBlock;
 use crate::volume::{MAX_PARALLEL_REQUESTS, Volume};
 use luna_dlm::Answer;
 use luna_format::{BLOCK_U64, BlockNo};
-use luna_lun::{Durability, LunError, WriteDone};
+use luna_lun::{DataQueue, Durability, LunError, WriteDone};
 use parking_lot::Mutex;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
 
 /// Maximum number of adjacent blocks in one write request.
 const MAX_REQUEST_BLOCKS: usize = 256;
 /// The requests of one round. A LUN that accepts fewer at a time makes the I/O of guests wait for up to one such round.
 const MAX_QUEUED_REQUESTS: usize = 256;
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Why blocks are written back.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,6 +31,12 @@ pub(super) enum Urgency {
     LockIsWanted,
     /// Nothing uses a lock any more, and another host or a snapshot is waiting for its blocks.
     Release,
+}
+
+/// One write for the queue.
+struct Request {
+    run: usize,
+    answer: Arc<Answer<Result<(), LunError>>>,
 }
 
 /// The home writes of one turn.
@@ -70,6 +78,30 @@ impl HomeWrites {
 
     fn images(&self, run: usize) -> Vec<&[u8]> {
         self.blocks[self.runs[run].clone()].iter().map(|dirty| &dirty.image.0[..]).collect()
+    }
+
+    /// Returns the number of requests without an answer, which the completions count down.
+    fn submit(&self, queue: &dyn DataQueue, requests: Vec<Request>) -> Arc<AtomicUsize> {
+        let unanswered = Arc::new(AtomicUsize::new(requests.len()));
+        for Request { run, answer } in requests {
+            let unanswered = Arc::clone(&unanswered);
+            let done: WriteDone = Box::new(move |result| {
+                unanswered.fetch_sub(1, Ordering::AcqRel);
+                answer.give(result);
+            });
+            queue.write(self.offset(run), &self.images(run).concat(), Durability::Plain, done);
+        }
+        unanswered
+    }
+
+    /// A poll returns at once if a FUSE thread is receiving NBD replies. That thread may leave for good, as in an unmount, so this one repeats it.
+    fn submit_and_poll(&self, queue: &dyn DataQueue, requests: Vec<Request>) {
+        let unanswered = self.submit(queue, requests);
+        queue.poll_completions(&|| false);
+        while queue.needs_receiver() && unanswered.load(Ordering::Acquire) > 0 {
+            std::thread::sleep(POLL_INTERVAL);
+            queue.poll_completions(&|| false);
+        }
     }
 
     fn note_failure(&self, error: LunError) {
@@ -116,17 +148,14 @@ impl Volume {
     /// Returns the runs that a full LUN has refused, and that the queue has given back together with the writes of guests.
     fn write_queued(&self, writes: &Arc<HomeWrites>, runs: &[usize]) -> Vec<usize> {
         let answers = Vec::from_iter(runs.iter().map(|_| Arc::new(Answer::default())));
-        let requests = Vec::from_iter(runs.iter().copied().zip(answers.iter().cloned()));
+        let requests = Vec::from_iter(runs.iter().zip(&answers).map(|(run, answer)| Request { run: *run, answer: Arc::clone(answer) }));
         let queue = Arc::clone(&self.queue);
         let submitted = Arc::clone(writes);
         // Whoever polls may have to receive the replies of busy guests for a long time, so that must not be the thread with the turn.
-        self.spawn_request(Box::new(move || {
-            for (run, answer) in requests {
-                let done: WriteDone = Box::new(move |result| answer.give(result));
-                queue.write(submitted.offset(run), &submitted.images(run).concat(), Durability::Plain, done);
-            }
-            queue.poll_completions(&|| false);
-        }));
+        match self.threads() {
+            Some(threads) => threads.spawn(Box::new(move || drop(submitted.submit(&*queue, requests)))),
+            None => self.queue_threads.spawn(Box::new(move || submitted.submit_and_poll(&*queue, requests))),
+        }
         let mut given_back = Vec::new();
         for (run, answer) in runs.iter().zip(answers) {
             match answer.take(self.threads()).map_err(luna_lun::given_back) {
@@ -136,5 +165,45 @@ impl Volume {
             }
         }
         given_back
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use luna_format::Block;
+    use luna_lun::ReadDone;
+
+    /// Like NBD while a FUSE thread is the receiver and then leaves: the first polls do nothing.
+    #[derive(Default)]
+    struct DesertedQueue {
+        in_flight: Mutex<Vec<WriteDone>>,
+        polls: AtomicUsize,
+    }
+
+    impl DataQueue for DesertedQueue {
+        fn read(&self, _: u64, _: u32, _: ReadDone) {}
+        fn flush(&self, _: WriteDone) {}
+        fn send_buffered(&self) {}
+
+        fn write(&self, _: u64, _: &[u8], _: Durability, done: WriteDone) {
+            self.in_flight.lock().push(done);
+        }
+
+        fn poll_completions(&self, _: &dyn Fn() -> bool) {
+            if self.polls.fetch_add(1, Ordering::Relaxed) >= 2 {
+                for done in self.in_flight.lock().drain(..) {
+                    done(Ok(()));
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn queued_writes_are_received_although_the_receiver_leaves() {
+        let writes = HomeWrites::new(vec![DirtyBlock { block: 7, image: Arc::new(Block::zeroed()), sequence: 1 }]);
+        let answer = Arc::new(Answer::default());
+        writes.submit_and_poll(&DesertedQueue::default(), vec![Request { run: 0, answer: Arc::clone(&answer) }]);
+        assert!(matches!(answer.take_within(None, Duration::ZERO), Some(Ok(()))));
     }
 }

@@ -108,6 +108,8 @@ pub(crate) trait Listener: Send + Sync {
 /// Maximum number of requests of one call in flight. Fewer than the connections of an NBD client, so that journal records and other reads of
 /// metadata need not wait for one.
 const MAX_PARALLEL_REQUESTS: usize = 12;
+/// One write-back runs at a time, but the thread of an earlier one may still be the receiver of an NBD connection.
+const MAX_QUEUE_THREADS: usize = 64;
 
 /// Everything that a volume consists of, for [`Volume::new`].
 pub struct VolumeConfig {
@@ -186,6 +188,8 @@ pub struct Volume {
     has_tiny_write_backs: AtomicBool,
     /// Threads that read or write metadata blocks at the same time.
     request_threads: Workers,
+    /// Threads that submit a write-back to the queue, and poll for its completions.
+    queue_threads: Workers,
     pub(crate) zeroing: Turn<()>,
     unflushed: unflushed::UnflushedWrites,
     /// A thread that discards freed blocks is queued or running.
@@ -288,6 +292,7 @@ impl Volume {
             locks_awaiting_write_back: Arc::default(),
             has_tiny_write_backs: AtomicBool::new(false),
             request_threads: Workers::new("luna-meta", MAX_PARALLEL_REQUESTS - 1),
+            queue_threads: Workers::new("luna-queue", MAX_QUEUE_THREADS),
             retention: retention::state::RetentionState::new(waiter.clone()),
             image_events: Arc::default(),
             background_errors: background_errors::BackgroundErrors::default(),
