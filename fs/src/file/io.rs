@@ -60,7 +60,7 @@ pub(crate) struct FileIo {
     pub(super) appended: AtomicU64,
     /// Bytes of mapped pages that the kernel has sent, and that are not on the LUN yet.
     pub(super) pages: AtomicU64,
-    /// Bytes of both that were lost since the unmount began.
+    /// Bytes of append buffers and mapped pages that were lost since the unmount began.
     pub(super) lost_at_end: AtomicU64,
     pub(crate) losses: Arc<Losses>,
     pub(super) cache_losses: CacheLosses,

@@ -1,6 +1,6 @@
 //! Passes the signals that the supervisor gets on to the daemon that serves. A signal waits while there is none.
 //!
-//! Invariant: a daemon that exits before it can act on a stop signal does not undo it. The next daemon gets SIGTERM.
+//! Invariant: a daemon that exits before it can act on a stop signal does not undo it. The next daemon gets SIGTERM, but no later one.
 
 use luna_client::signals::{STOP, on_signal};
 use parking_lot::{Condvar, Mutex};

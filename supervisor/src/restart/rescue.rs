@@ -129,7 +129,7 @@ impl Rescuer {
         error
     }
 
-    /// Commands take the process that has last called listen(2) on the control socket for the daemon.
+    /// Commands identify the daemon as the last caller of listen(2) on the control socket.
     fn listen(&self) -> Result<()> {
         Ok(rustix::net::listen(self.descriptor(CONTROL)?, libc::SOMAXCONN)?)
     }

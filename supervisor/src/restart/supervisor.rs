@@ -118,7 +118,7 @@ fn supervise(mut supervised: Supervised, relay: &Relay, args: &SupervisorArgs) -
     match (ending, rescuer) {
         (Ending::HandedOver { order, descriptors }, rescuer) => {
             if let Some(socket) = descriptors.0.get(CONTROL) {
-                // Commands take the process that has last called listen(2) for the daemon, and a reaped one for a crash.
+                // Commands identify the daemon as the last caller of listen(2), and would report a crash once it is reaped.
                 let _ = rustix::net::listen(socket, libc::SOMAXCONN);
             }
             daemon.reap()?;

@@ -23,7 +23,7 @@
 //!   as zeroes until it completes.
 
 use super::allocation_batch::destinations;
-use super::pending::{AllocatingWrite, Guards, PendingWrite, Unallocated, Unconverted};
+use super::pending::{AllocatingWrite, Guards, PendingWrite, Pushed, Unallocated, Unconverted};
 use super::request::{Batching, Padding, WriteRequest};
 use crate::file::allocation::spare::assign_fitted;
 use crate::file::blocks_of;
@@ -66,7 +66,7 @@ impl FileIo {
         if let Some(runs) = prepared.or_else(|| self.allocate_here(inode, &write)) {
             return self.submit_allocating_write(inode, write.write, runs, data.bytes());
         }
-        if inode.allocating_writes.unallocated.push((write, data.into_copy(&self.copies, |_| None))) {
+        if inode.allocating_writes.unallocated.push((write, data.into_copy(&self.copies, |_| None))) == Pushed::CallerMustDrain {
             let io = Arc::clone(self);
             let inode = Arc::clone(inode);
             self.pool.spawn_transaction(move || io.run_allocation_worker(&inode));
@@ -116,11 +116,16 @@ impl FileIo {
         if !refused.is_empty() {
             self.defer_rest(&inode, &mut completed, refused);
         }
-        let has_written = !completed.runs.is_empty();
-        if has_written && needs_conversion {
-            self.start_conversion(inode, completed);
-        } else if has_written && completed.write.request.is_sync() {
-            // The mapping that another write has made for these blocks may not be durable yet.
+        if completed.runs.is_empty() {
+            // The LUN has refused all of it, and the reply now starts the retries.
+            inode.await_last_change();
+            return completed.write.finish(Ok(()));
+        }
+        if needs_conversion {
+            return self.start_conversion(inode, completed);
+        }
+        // Another write has mapped these blocks, and that may not be durable yet.
+        if completed.write.request.is_sync() {
             let sequence = self.volume.last_change(&lock_names::inode(inode.ino)).unwrap_or(0);
             self.finish_allocating_writes(&inode, vec![completed.write], sequence);
         } else {
@@ -129,7 +134,8 @@ impl FileIo {
         }
     }
 
-    /// Removes the parts of a write for which the LUN had no space. They are retried once the other parts are complete and the locks are released.
+    /// Removes the parts of a write for which the LUN had no space. When the other parts are complete, the reply of the write goes to
+    /// [`Self::write_rest`] instead of the application. That retries the refused parts without the locks, and then sends the real reply.
     fn defer_rest(self: &Arc<Self>, inode: &Arc<OpenInode>, completed: &mut Unconverted, refused: Parts) {
         let Unconverted { write, runs } = completed;
         // Each retry in a batch would take new slots and leave the old ones allocated. Alone, a write uses the same blocks every time.

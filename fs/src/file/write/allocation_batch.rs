@@ -46,6 +46,7 @@ impl FileIo {
     }
 
     fn allocate_and_submit(self: &Arc<Self>, inode: &Arc<OpenInode>, mut batch: Vec<(Unallocated, WriteData<'static>)>, needs: &mut Needs) {
+        // A transaction that completes no write has still filled some holes or refilled the spare extent, so this ends.
         while !batch.is_empty() {
             let writes = Vec::from_iter(batch.iter().map(|(write, _)| write));
             match self.allocate_batch(inode, &writes, needs, Wait::Yes) {

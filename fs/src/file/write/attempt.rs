@@ -141,7 +141,7 @@ impl Attempt<'_> {
     fn lock_range(&self) -> Result<LockedRange, Halt> {
         let Self { io, inode, access, request, stage, .. } = *self;
         let io_guard = io.lock_shared_with(inode, self.wait()).ok_or(Obstacle::Stage)?;
-        let may_remap = stage != Stage::Fast && access.mode() == Mode::Ex;
+        let may_remap = stage != Stage::First && access.mode() == Mode::Ex;
         let may_be_padded = may_remap || io.lun_sector_bytes > SECTOR;
         let mut blocks = None;
         if may_be_padded && !io.disabled.contains(Rule::LockPartialBlocks) {
@@ -150,8 +150,8 @@ impl Attempt<'_> {
         let (first, end) = request.blocks();
         inode.write_tracker.note_write(first..end);
         let mapping = match stage {
-            Stage::Quick | Stage::Worker => Some(io.map_range(inode, access, first, end)?),
-            Stage::Fast | Stage::Queued => FileIo::cached_mapping(inode, first, end),
+            Stage::QuickLun | Stage::Worker => Some(io.map_range(inode, access, first, end)?),
+            Stage::First | Stage::NonBlocking => FileIo::cached_mapping(inode, first, end),
         };
         if inode.block_locks.has_unjournaled(first..end) && !io.disabled.contains(Rule::AwaitOverwrittenMapping) {
             inode.await_last_change();

@@ -3,7 +3,7 @@
 //!
 //! The thread that has received the completions converts one batch itself if that needs no waiting. One worker per file does all the rest.
 
-use super::pending::{AllocatingWrite, Unconverted};
+use super::pending::{AllocatingWrite, Pushed, Unconverted};
 use crate::error::{FsError, Step};
 use crate::file::allocation::allocate::{convert_runs_of_batch, update_inode_after_write};
 use crate::file::io::FileIo;
@@ -28,7 +28,8 @@ enum Outcome {
     StaleBlocks { size: u64, end_block: u64 },
 }
 
-/// The writes at the start of a batch that are converted. There may be none, and then the caller tries again.
+/// The writes at the start of a batch that are converted. There are none if stale blocks were in the way. A worker has then freed those, so
+/// its next try gets further.
 struct Converted {
     count: usize,
     /// The journal batch that has the conversion.
@@ -38,7 +39,7 @@ struct Converted {
 impl FileIo {
     /// Queues a write whose data has just been completed. Never blocks.
     pub(super) fn start_conversion(self: &Arc<Self>, inode: Arc<OpenInode>, write: Unconverted) {
-        if !inode.allocating_writes.unconverted.push(write) {
+        if inode.allocating_writes.unconverted.push(write) == Pushed::WorkerIsRunning {
             return;
         }
         let io = Arc::clone(self);

@@ -28,7 +28,7 @@ enum Route {
     /// It continues on a worker, and keeps the inode lock. The attempt may have written some of the data. Without the lock, another host could
     /// write to that range in between, and the retry would overwrite the newer data.
     WorkerWithLock,
-    /// It releases the inode lock, requests EX, and continues on a worker.
+    /// It releases the inode lock, requests EX, and continues on a worker. Only mapped pages and repeated writes keep their lock, which is EX.
     WorkerWithEx,
     /// It waits with the inode lock, which the other write holds too, until that write releases the block.
     BehindOtherWrite,
@@ -42,15 +42,15 @@ fn route(obstacle: Obstacle, stage: Stage) -> Route {
     match (obstacle, stage) {
         (Obstacle::Block, _) => Route::BehindOtherWrite,
         (Obstacle::Lease, _) => Route::UntilLease,
-        (Obstacle::Stage | Obstacle::Space, Stage::Fast) => Route::TakeEx,
-        (Obstacle::Stage | Obstacle::Space, Stage::Queued | Stage::Quick) => Route::WorkerWithLock,
+        (Obstacle::Stage | Obstacle::Space, Stage::First) => Route::TakeEx,
+        (Obstacle::Stage | Obstacle::Space, Stage::NonBlocking | Stage::QuickLun) => Route::WorkerWithLock,
         (Obstacle::Stage, Stage::Worker) => Route::WorkerWithEx,
         (Obstacle::Space, Stage::Worker) => Route::UntilSpace,
     }
 }
 
 impl FileIo {
-    /// Makes the first attempt. An overwrite gets [`Stage::Fast`] if this host already has the weakest lock that it needs.
+    /// Makes the first attempt. An overwrite gets [`Stage::First`] if this host already has the weakest lock that it needs.
     pub(super) fn start(self: &Arc<Self>, inode: &Arc<OpenInode>, write: PendingWrite<'_, impl WriteReply>) {
         let request = &write.request;
         if let Err(error) = write.ticket.check() {
@@ -60,7 +60,7 @@ impl FileIo {
         if request.alignment.overwrites_in_place()
             && let Some(access) = inode.try_access(mode, request.page_use())
         {
-            return self.run_stage(inode, write, access, Stage::Fast);
+            return self.run_stage(inode, write, access, Stage::First);
         }
         self.continue_with_ex(inode, write);
     }
@@ -75,7 +75,7 @@ impl FileIo {
     ) {
         let attempt = Attempt { io: self, inode, access: &access, request: &write.request, ticket: &write.ticket, stage };
         let data = write.data.bytes();
-        let outcome = if stage == Stage::Quick { lane::briefly(|| attempt.run(data)) } else { attempt.run(data) };
+        let outcome = if stage == Stage::QuickLun { lane::briefly(|| attempt.run(data)) } else { attempt.run(data) };
         let obstacle = match outcome {
             Ok(Progress::Written(len)) => return (write.reply)(Ok(len)),
             Ok(Progress::Ready(executor, no_pages, range)) => {
@@ -87,7 +87,7 @@ impl FileIo {
             }
             Err(Halt::Wait(obstacle)) => obstacle,
             // The LUN has stopped being quick before the mapping was read.
-            Err(Halt::Failed(FsError::WouldBlock)) if stage == Stage::Quick => Obstacle::Stage,
+            Err(Halt::Failed(FsError::WouldBlock)) if stage == Stage::QuickLun => Obstacle::Stage,
             Err(Halt::Failed(error)) if self.volume.may_wait_for_space(&error) => Obstacle::Space,
             Err(Halt::Failed(error)) => return (write.reply)(Err(error)),
         };
@@ -144,8 +144,8 @@ impl FileIo {
     fn continue_with_ex(self: &Arc<Self>, inode: &Arc<OpenInode>, write: PendingWrite<'_, impl WriteReply>) {
         let request = write.request;
         match inode.try_access(Mode::Ex, request.page_use()) {
-            Some(access) if self.may_block(request.durability()) => self.run_stage(inode, write, access, Stage::Quick),
-            Some(access) => self.run_stage(inode, write, access, Stage::Queued),
+            Some(access) if self.may_block(request.durability()) => self.run_stage(inode, write, access, Stage::QuickLun),
+            Some(access) => self.run_stage(inode, write, access, Stage::NonBlocking),
             None => {
                 // The mapping is unknown without a lock. If this turns out to be an overwrite, it need not take the lock from other writers.
                 let may_be_overwrite = request.origin.is_direct() && request.alignment.overwrites_in_place();
@@ -168,7 +168,7 @@ impl FileIo {
         if self.has_ended() {
             return (write.reply)(Err(FsError::ended()));
         }
-        self.run_stage(inode, write, access, Stage::Queued);
+        self.run_stage(inode, write, access, Stage::NonBlocking);
         self.poll_completions();
     }
 

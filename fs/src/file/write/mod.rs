@@ -211,7 +211,7 @@ impl FileIo {
     pub(super) fn write_borrowed(self: &Arc<Self>, inode: &Arc<OpenInode>, offset: u64, data: &[u8], reply: BoxedReply) {
         let request = WriteRequest::new(Origin::Redo, offset, data.len() as u32, self.lun_sector_bytes);
         let write = PendingWrite { request, data: WriteData::Request(data), ticket: Ticket::default(), reply };
-        self.run_stage(inode, write, InodeAccess::Borrowed, Stage::Queued);
+        self.run_stage(inode, write, InodeAccess::Borrowed, Stage::NonBlocking);
     }
 
     /// Counts the bytes of a page write-back until its reply. Older kernels consider the pages clean before the reply, and there may be no

@@ -105,6 +105,14 @@ pub(super) struct BatchQueue<T> {
     queue: Mutex<Queue<T>>,
 }
 
+/// Who takes a write that was just queued.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Pushed {
+    WorkerIsRunning,
+    /// The caller now counts as the worker. It must drain the queue, or start a thread for that.
+    CallerMustDrain,
+}
+
 struct Queue<T> {
     writes: VecDeque<T>,
     /// A worker is draining the queue, or is about to start.
@@ -118,11 +126,10 @@ impl<T> Default for BatchQueue<T> {
 }
 
 impl<T> BatchQueue<T> {
-    /// Adds a write. Returns `true` if the queue has no worker, in which case the caller must start one.
-    pub(super) fn push(&self, write: T) -> bool {
+    pub(super) fn push(&self, write: T) -> Pushed {
         let mut queue = self.queue.lock();
         queue.writes.push_back(write);
-        !std::mem::replace(&mut queue.has_worker, true)
+        if std::mem::replace(&mut queue.has_worker, true) { Pushed::WorkerIsRunning } else { Pushed::CallerMustDrain }
     }
 
     /// For the worker: stops it if the queue is empty. Returns whether it must continue.

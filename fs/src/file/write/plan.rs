@@ -20,15 +20,15 @@ use luna_dlm::Mode;
 use luna_format::BLOCK_U64;
 use luna_format::inode::MAX_SIZE;
 
-/// Where an attempt runs. A write goes through the stages in this order, but through only one of `Queued` and `Quick`.
+/// What an attempt may wait for. A write goes through the stages in this order, but through only one of `NonBlocking` and `QuickLun`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Stage {
-    /// On the thread of the request, with the weakest lock that an overwrite needs.
-    Fast,
-    /// On the thread of the request, with EX. The attempt never blocks.
-    Queued,
-    /// On the thread of the request, with EX. The attempt blocks on the LUN, whose latency is lower than a thread wakeup.
-    Quick,
+    /// It waits for nothing, and has only the weakest lock that an overwrite needs.
+    First,
+    /// It waits for nothing, but normally has EX.
+    NonBlocking,
+    /// It has EX, and waits on the FUSE thread for a LUN whose latency is lower than a thread wakeup.
+    QuickLun,
     /// On a worker thread, which may wait for anything.
     Worker,
 }
@@ -50,7 +50,7 @@ pub(super) struct Known<'a> {
 impl Known<'_> {
     /// The first stage takes no locks of blocks, even if this host has EX.
     fn may_change_mapping(&self) -> bool {
-        self.stage != Stage::Fast && self.mode == Mode::Ex
+        self.stage != Stage::First && self.mode == Mode::Ex
     }
 }
 
@@ -117,9 +117,9 @@ fn plan_mapped(request: &WriteRequest, known: &Known<'_>, mapping: &FileMapping)
 
 fn plan_overwrite(request: &WriteRequest, known: &Known<'_>, mapping: &FileMapping) -> Plan {
     match known.stage {
-        Stage::Fast | Stage::Queued if (known.needs_journal)() => Plan::Later,
-        Stage::Fast | Stage::Queued => Plan::Submit,
-        Stage::Quick => Plan::Overwrite,
+        Stage::First | Stage::NonBlocking if (known.needs_journal)() => Plan::Later,
+        Stage::First | Stage::NonBlocking => Plan::Submit,
+        Stage::QuickLun => Plan::Overwrite,
         Stage::Worker => {
             // A blocking overwrite would send several runs one after the other.
             let is_divided = matches!(mapping.coverage, Coverage::Many(_));
@@ -139,13 +139,13 @@ fn plan_zeroes(request: &WriteRequest, known: &Known<'_>, mapping: &FileMapping)
 
 /// `plan`, if the attempt has what a blocking change of the mapping needs.
 fn when_blocking_with_ex(known: &Known<'_>, plan: Plan) -> Plan {
-    let may_block = matches!(known.stage, Stage::Quick | Stage::Worker);
+    let may_block = matches!(known.stage, Stage::QuickLun | Stage::Worker);
     if may_block && known.mode == Mode::Ex { plan } else { Plan::Later }
 }
 
 fn may_batch(request: &WriteRequest, known: &Known<'_>, mapping: &FileMapping) -> bool {
     // A blocking copy-on-write or partial write would lock the whole file, however quick the LUN is.
-    let is_quicker_alone = known.stage == Stage::Quick && request.alignment == Alignment::Blocks && !has_inherited(mapping);
+    let is_quicker_alone = known.stage == Stage::QuickLun && request.alignment == Alignment::Blocks && !has_inherited(mapping);
     request.batching == Batching::Allowed && !known.had_pages && !is_quicker_alone
 }
 

@@ -35,7 +35,7 @@ fn case(size: u64, kinds: &[RunKind]) -> (WriteRequest, FileMapping) {
 /// The plans of all stages.
 fn plans((request, mapping): &(WriteRequest, FileMapping), mode: Mode, needs_journal: bool) -> [Plan; 4] {
     let mapping = request.alignment.has_sectors().then_some(mapping);
-    [Stage::Fast, Stage::Queued, Stage::Quick, Stage::Worker]
+    [Stage::First, Stage::NonBlocking, Stage::QuickLun, Stage::Worker]
         .map(|stage| plan(request, &Known { stage, mode, had_pages: false, mapping, needs_journal: &|| needs_journal }))
 }
 

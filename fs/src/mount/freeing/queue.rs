@@ -59,6 +59,11 @@ impl Job {
         }
     }
 
+    /// The lowest rank gets the next turn: 0 for a job without a whole turn so far, and otherwise one more than its seconds of work.
+    fn rank(&self) -> u64 {
+        if self.worked < TURN_TIME { 0 } else { 1 + self.worked.as_secs() }
+    }
+
     fn apply(&mut self, event: Event) -> Next {
         let next = self.state.step(event);
         if let Next::Stay(state) = next {
@@ -198,7 +203,7 @@ impl Queue {
             return None;
         }
         let ready = self.jobs.values_mut().filter(|job| job.state.is_ready(now));
-        let Some(job) = ready.min_by_key(|job| (job.worked >= TURN_TIME, job.worked.as_secs())) else {
+        let Some(job) = ready.min_by_key(|job| job.rank()) else {
             self.lead = Lead::Vacant;
             return None;
         };

@@ -128,10 +128,6 @@ impl<'a> Sender<'a> {
         Ok(store)
     }
 
-    pub(super) fn is_connected(&self) -> bool {
-        self.connection.is_some()
-    }
-
     pub(super) fn disconnect(&mut self) {
         self.connection = None;
     }
@@ -172,7 +168,10 @@ impl<'a> Sender<'a> {
                     is_resumed: delivery.is_resumed,
                     is_checked: self.options.checks && !delivery.is_resumed,
                 }));
-                self.options.checks &= delivery.is_resumed;
+                // All data is compared only once, and only for a new recovery point.
+                if !delivery.is_resumed {
+                    self.options.checks = false;
+                }
                 self.warn_of_concerns(store);
             }
             Err(_) => {
