@@ -8,7 +8,7 @@
 #   make test          proves each feature of the README once, on real mounts (tests/promises)
 #   make test-unit     all tests without a real mount: unit tests, models and simulations
 #   make test-all      both, and the other real mounts, the SAN guests, the CSI calls, the previous release, packages, linters and the manual
-#   make test-release  everything: also the slow tests, test-kubernetes, test-xen, test-first-day, test-dist, test-old-kernel, model-large and san. Takes about five hours on two cores
+#   make test-release  everything: also the slow tests, test-kubernetes, test-xen, test-first-day, test-dist, test-old-kernel, model-large and san. Takes about five hours on two cores, and can be continued
 #   make bench         measures Luna, and for comparison the bare LUN and ext4 on it
 #   make book          builds the searchable manual in target/book, and checks its links
 #   make manual        rewrites the pages of the manual that are generated from the source code
@@ -72,8 +72,9 @@ test-all:
 	$(TIMED) "previous release" tests/earlier.sh
 	+$(SUMMARY) $(SUBMAKE) -j2 tests book lint
 
+# Skips what has already passed on this source. RELEASE: options, for example "--only Xen" or --report (.ci/release.py --help).
 test-release:
-	+$(SUMMARY) tests/release.sh
+	+$(SUMMARY) .ci/release.py $(RELEASE)
 
 # Reads datastores that ESXi has written. They are not in the repository: LUNA_VMFS names their directory (docs/internals/testing.md).
 test-esxi: setup-test built
@@ -198,9 +199,10 @@ rounds: setup-test-all built
 # Faults of a SAN, each for SAN_TIMES seconds, with multipath that queues and with multipath that returns errors (tests/san/README.md). Then
 # the cases on NVMe (tests/nvme/README.md). Takes over an hour.
 SAN_TIMES ?= 5,20,60,300
+SAN_GUESTS ?= san nvme
 san: setup-test-all setup-older-libvirt built
 	cargo build --release --locked -p luna -p luna-tests
-	$(SUMMARY) bash -c 'tests/san/long.sh $(SAN_TIMES); san=$$?; tests/nvme/long.sh && exit $$san'
+	$(SUMMARY) bash -c 'status=0; for guest in $(SAN_GUESTS); do tests/$$guest/long.sh $(SAN_TIMES) || status=1; done; exit $$status'
 
 # The models of the protocol at larger sizes; `make test-unit` runs the small sizes. Needs a minute and a few gigabytes of memory.
 model-large: setup-build

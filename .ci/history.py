@@ -5,16 +5,19 @@
     .ci/history.py FILE gate      adds the results of the gate, from nextest's reports
     .ci/history.py FILE report    adds the steps from target/times, and prints the slowest ones and the oldest pass
 
-Invariant: the history decides only the order of tests. Losing it fails no run, and lets no test count as passed.
+`make test-release` keeps a history of its own, and adopts the passes of CI on the same source (release.py).
+
+Invariant: in CI, the history decides only the order of tests. Losing it fails no run, and lets no test count as passed.
 """
 
 import json
-import subprocess
 import sys
 import time
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from xml.etree import ElementTree
+
+import source
 
 MAX_RUNS = 20
 SLOWEST_TESTS = 20
@@ -31,6 +34,8 @@ class Record:
     passed_at: float = 0
     passed_in_run: int = 0
     failed_in_run: int = 0
+    passed_commit: str = ""
+    passed_source: str = ""
 
     def is_failing(self) -> bool:
         return self.failed_in_run > self.passed_in_run
@@ -42,6 +47,7 @@ class Run:
     commit: str
     step_seconds: dict[str, int] = field(default_factory=dict)
     has_reached_queue: bool = False
+    source: str = ""
 
 
 @dataclass
@@ -70,15 +76,16 @@ class History:
         staging.write_text(json.dumps(stored, indent=1))
         staging.replace(self.path)
 
-    def begin_run(self, commit: str) -> None:
+    def begin_run(self, commit: str, digest: str = "") -> None:
         number = self.runs[-1].number + 1 if self.runs else 1
-        self.runs = [*self.runs, Run(number, commit)][-MAX_RUNS:]
+        self.runs = [*self.runs, Run(number, commit, source=digest)][-MAX_RUNS:]
 
     def record_of(self, test: str) -> Record:
         return self.tests.setdefault(test, Record())
 
     def note_pass(self, test: str, seconds: float) -> None:
-        self.tests[test] = Record(round(seconds, 2), round(time.time()), self.runs[-1].number)
+        run = self.runs[-1]
+        self.tests[test] = Record(round(seconds, 2), round(time.time()), run.number, passed_commit=run.commit, passed_source=run.source)
 
     def note_failure(self, test: str) -> None:
         self.record_of(test).failed_in_run = self.runs[-1].number
@@ -136,7 +143,7 @@ def main() -> None:
     history = History.load(Path(sys.argv[1]))
     match sys.argv[2]:
         case "begin":
-            history.begin_run(subprocess.check_output(["git", "rev-parse", "HEAD"], text=True).strip())
+            history.begin_run(source.commit(), source.digest(source.Scope.CODE))
         case "gate":
             for path in Path("target/nextest").glob("*/junit.xml"):
                 history.add_junit_report(path)

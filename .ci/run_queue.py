@@ -34,16 +34,16 @@ class Capacity:
     threads_of_group: dict[str, int]
 
 
-def load_tests(end: float) -> tuple[list[Test], Capacity]:
-    """As in nextest, the first override that sets a value counts."""
+def load_tests(end: float, listing: str = "outside-gate") -> tuple[list[Test], Capacity]:
+    """`listing` is a subcommand of tests/nextest.sh. As in nextest, the first override that sets a value counts."""
     config = tomllib.loads(Path(".config/nextest.toml").read_text())
     threads = int(output_of(NEXTEST, "threads")[0])
-    settings: dict[str, dict[str, str]] = {test: {} for test in output_of(NEXTEST, "outside-gate")}
+    settings: dict[str, dict[str, str]] = {test: {} for test in output_of(NEXTEST, listing)}
     for override in config["profile"]["default"]["overrides"]:
         # Each listing takes a moment, and the settings no longer matter once no test can start.
         if time.monotonic() >= end:
             break
-        for test in output_of(NEXTEST, "outside-gate", override["filter"]):
+        for test in output_of(NEXTEST, listing, override["filter"]):
             settings[test] = override | settings[test]
     tests = []
     for test, values in settings.items():
@@ -99,8 +99,9 @@ class Queue:
     def start(self, test: Test) -> None:
         self.waiting.remove(test)
         log = LOGS / f"{test.name}.log"
+        selection = f"binary_id(={test.program}) and test(={test.name})"
         # When nextest dies, tests/contain.sh removes the test's processes and mounts.
-        command = ["setpriv", "--pdeathsig", "KILL", NEXTEST, "run", "-E", f"binary_id(={test.program}) and test(={test.name})"]
+        command = ["setpriv", "--pdeathsig", "KILL", NEXTEST, "run", "--run-ignored", "all", "-E", selection]
         with log.open("wb") as output:
             process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=output, stderr=output)
         self.running.append(Job(test, process, log, time.monotonic()))

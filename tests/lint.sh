@@ -47,6 +47,6 @@ mypy=target/mypy-$mypy_version
 [ -x $mypy/bin/mypy ] || python3 -m pip install --quiet --target $mypy mypy==$mypy_version
 # The stand-ins have the types of XCP-ng's storage manager.
 PYTHONPATH=$mypy MYPYPATH=integrations/xcp-ng/t/sm python3 -m mypy --strict --no-error-summary --cache-dir $mypy/cache integrations/xcp-ng/driver \
-    .ci/{history,order,run_queue}.py
+    .ci/{history,order,release,run_queue,source}.py
 for file in tests/bench/c/*.c tests/first-day/*.c tests/old-kernel/*.c tests/xen/guest/*.c; do cc -Wall -Wextra -Werror -fanalyzer -S -o /dev/null "$file"; done
 tools/monitoring/web/lint.sh

@@ -10,6 +10,7 @@
 #   tests/nextest.sh rest                    those that it does not name
 #   tests/nextest.sh gate                    the unit tests without tests/slow-units, and what tests/safety adds to tests/promises
 #   tests/nextest.sh outside-gate [FILTER]   only prints the tests that are left for CI's queue
+#   tests/nextest.sh for-release [FILTER]    only prints the ignored tests that `make test-release` adds
 #   tests/nextest.sh listed FILE             the tests that FILE names, one in each line
 #   tests/nextest.sh ignored TARGET          the tests that are marked as #[ignore = "REASON: make TARGET"]; options for nextest may follow
 #   tests/nextest.sh names TARGET            only prints the names of those tests
@@ -53,6 +54,10 @@ ignored_names() {
     grep -rhA 1 --include='*.rs' --exclude-dir=target --exclude-dir=.git "^ *#\[ignore = \".*: make $1\"\]" . | sed -n 's/^ *fn \([a-z0-9_]*\)(.*/\1/p'
 }
 
+ignored_filter() {
+    echo "test(/(^|::)($(ignored_names "$1" | paste -sd '|'))\$/)"
+}
+
 unit="(not package(luna-tests) or test(/^(cycles|docs|setup|suites|supply|tidy)::/) or test(/^interface::/) - test(/full_lun/))"
 promises="(package(luna-tests) and $(filter_of tests/promises))"
 gate="(($unit - $(filter_of tests/slow-units)) or package(luna-tests) and $(filter_of tests/safety))"
@@ -68,8 +73,9 @@ promises) nextest run --profile promises -E "$promises" ;;
 rest) nextest run -E "not ($unit or $promises)" ;;
 gate) nextest run --profile gate -E "$gate - $promises" ;;
 outside-gate) nextest list --color never --message-format oneline -E "(${2:-all()}) - ($gate or $promises)" ;;
+for-release) nextest list --color never --message-format oneline --run-ignored only -E "(${2:-all()}) and $(ignored_filter test-release)" ;;
 listed) nextest run -E "$(filter_of "$2")" ;;
-ignored) nextest run --profile slow --run-ignored only -E "test(/(^|::)($(ignored_names "$2" | paste -sd '|'))\$/)" "${@:3}" ;;
+ignored) nextest run --profile slow --run-ignored only -E "$(ignored_filter "$2")" "${@:3}" ;;
 names) ignored_names "$2" ;;
 threads) echo "$NEXTEST_TEST_THREADS" ;;
 run) nextest run "${@:2}" ;;

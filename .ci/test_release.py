@@ -1,0 +1,89 @@
+"""What a continued `make test-release` repeats, in a tiny repository."""
+
+import contextlib
+import io
+import re
+import subprocess
+import tempfile
+import unittest
+from pathlib import Path
+
+import source
+from history import History
+from release import Qualification, SourceHasChanged, State, Step, Suite
+from source import Scope
+
+
+def step(name, command="true", scope=Scope.CODE):
+    return Step(name, f"echo {name} >>target/ran; {command}", scope)
+
+
+PARTS = [step("first"), step("fragile", "test ! -e target/broken"), step("manual", scope=Scope.CODE_AND_DOCS)]
+
+
+class ContinuedRuns(unittest.TestCase):
+    def setUp(self):
+        self.enterContext(contextlib.chdir(self.enterContext(tempfile.TemporaryDirectory())))
+        self.enterContext(contextlib.redirect_stdout(io.StringIO()))
+        script = "git init -q; mkdir target docs; echo target >.gitignore; touch code.rs docs/page.md; git add .; "
+        subprocess.run(script + "git -c user.name=test -c user.email=test@localhost commit -qm start", shell=True, check=True)
+
+    def begin(self, parts=PARTS):
+        Path("target/ran").write_text("")
+        self.qualification = Qualification(parts, History.load(Path("target/history.json")))
+        self.qualification.history.begin_run(source.commit(), source.digest(Scope.CODE))
+
+    def steps_run(self, only=""):
+        self.begin()
+        self.qualification.run(re.compile(only))
+        return Path("target/ran").read_text().split()
+
+    def test_only_a_failed_step_is_repeated(self):
+        Path("target/broken").touch()
+        self.assertEqual(self.steps_run(), ["first", "fragile", "manual"])
+        self.assertFalse(self.qualification.is_complete())
+        self.assertIn("FAILED: fragile", self.qualification.report())
+        self.assertEqual(self.qualification.report()[-1].split(), ["total", "2", "-", "1", "-"])
+        Path("target/broken").unlink()
+        self.assertEqual(self.steps_run(), ["fragile"])
+        self.assertEqual(self.steps_run(), [])
+        self.assertTrue(self.qualification.is_complete())
+
+    def test_a_change_of_the_docs_repeats_only_their_check(self):
+        self.steps_run()
+        Path("docs/page.md").write_text("new")
+        Path("README.md").write_text("new")
+        self.assertEqual(self.steps_run(), ["manual"])
+        self.assertTrue(self.qualification.is_complete())
+
+    def test_older_passes_are_named_and_repeated_last(self):
+        self.steps_run(only="first")
+        Path("new.rs").touch()
+        self.assertEqual(self.steps_run(only="fragile"), ["fragile"])
+        self.assertFalse(self.qualification.is_complete())
+        self.assertIn(f"PASSED ON AN OLDER SOURCE: first (at {source.commit()[:8]})", self.qualification.report())
+        self.assertEqual(self.steps_run(), ["manual", "first"])
+
+    def test_a_step_during_which_the_source_changes_has_no_result(self):
+        self.begin([step("editing", "echo new >code.rs")])
+        with self.assertRaises(SourceHasChanged):
+            self.qualification.run(re.compile(""))
+        self.assertEqual(self.qualification.all_states(), {"editing": State.NOT_RUN})
+
+    def test_a_suite_that_could_not_be_built_has_not_run(self):
+        self.begin([step("first"), Suite("tests", "outside-gate", "false")])
+        self.qualification.run(re.compile(""))
+        self.assertEqual(self.qualification.all_states(), {"first": State.PASSED, "tests": State.NOT_RUN})
+
+    def test_only_the_results_of_ci_on_this_source_count(self):
+        ci = History(Path("target/ci.json"))
+        ci.begin_run("old", "another source")
+        ci.note_pass("older", 1)
+        ci.begin_run("new", source.digest(Scope.CODE))
+        ci.note_pass("same", 1)
+        ci.note_pass("flaky", 1)
+        ci.begin_run("new", source.digest(Scope.CODE))
+        ci.note_failure("flaky")
+        self.begin([step("older"), step("same"), step("flaky")])
+        self.qualification.adopt_results(ci)
+        self.assertEqual(self.qualification.all_states(), {"older": State.NOT_RUN, "same": State.PASSED, "flaky": State.FAILED})
