@@ -62,7 +62,7 @@ pub use luna_sys::AlignedBuf;
 pub use nbd::connection::NbdQueue;
 pub use nbd::fence::client_fence;
 pub use nbd::wire;
-pub use open::open;
+pub use open::{explain_missing_path, open};
 pub use opened::Lun;
 pub use options::{LunIdentity, OpenOptions, ResendHook};
 pub use queue::{DataQueue, InlineQueue, Receivers, may_wait_for};

@@ -62,7 +62,10 @@ impl<'a> NewFile<'a> {
         let context = cannot_create(kind, source.path, target);
         source.require_mount_of(dir_of(target)).context(context.clone())?;
         // the name can still be taken by another process until the file gets it
-        if target.symlink_metadata().is_ok() {
+        if let Ok(existing) = target.symlink_metadata() {
+            if source.has_inode(existing.ino()) {
+                bail!("{context}: that is the source itself; choose another name");
+            }
             bail!("{context}: it already exists; choose another name, or delete it with rm");
         }
         Ok(())

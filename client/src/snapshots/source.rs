@@ -2,7 +2,8 @@
 
 use super::attribute::{make, path_of, read_as};
 use crate::escape::escaped;
-use anyhow::{Context, Result, ensure};
+use crate::failure::one_line;
+use anyhow::{Context, Result, bail, ensure};
 use luna_format::attribute::{MakeAction, TOKEN};
 use rustix::fs::{AtFlags, FileType, Mode, OFlags, Statx, StatxFlags};
 use std::{fs::File, os::fd::OwnedFd, path::Path};
@@ -23,6 +24,21 @@ impl<'a> Source<'a> {
         let is_dir = FileType::from_raw_mode(attributes(&node)?.stx_mode.into()) == FileType::Directory;
         ensure!(!is_dir, "{shown} is a directory; specify the disk images in it");
         Ok(Self { path, node })
+    }
+
+    /// Like [`Self::open`], for a name that the user has typed. If it does not exist, the error says how to find the right one.
+    pub fn open_typed(path: &'a Path) -> Result<Self> {
+        match Self::open(path) {
+            Err(error) if error.downcast_ref() == Some(&rustix::io::Errno::NOENT) => {
+                bail!("{}; 'luna disks --snapshots' lists the images and their snapshots", one_line(&error))
+            }
+            opened => opened,
+        }
+    }
+
+    /// Whether a file with this inode number on the same mount is the source.
+    pub fn has_inode(&self, ino: u64) -> bool {
+        attributes(&self.node).is_ok_and(|own| own.stx_ino == ino)
     }
 
     /// Fails if `other` is on another mount. The daemon would not get the command then: other file systems store it as an ordinary attribute,
@@ -69,6 +85,6 @@ pub fn look_up(path: &Path) -> rustix::io::Result<OwnedFd> {
 
 /// Attributes that the kernel already has: this sends no request to the daemon.
 fn attributes(node: &OwnedFd) -> rustix::io::Result<Statx> {
-    let wanted = StatxFlags::TYPE | StatxFlags::MODE | StatxFlags::UID | StatxFlags::GID;
+    let wanted = StatxFlags::TYPE | StatxFlags::INO | StatxFlags::MODE | StatxFlags::UID | StatxFlags::GID;
     rustix::fs::statx(node, "", AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC, wanted)
 }

@@ -245,7 +245,7 @@ fn open_file(path: &Path, options: &OpenOptions) -> Result<(File, bool)> {
             Some(libc::EBUSY) => {
                 "in use on this host (mounted, used as swap, or part of a device-mapper or RAID device); see lsblk".to_owned()
             }
-            _ => format!("cannot be opened: {source}"),
+            _ => format!("cannot be opened: {}", crate::explain_missing_path(source)),
         };
         LunError::Refused(format!("{}: {why}", path.display()))
     };

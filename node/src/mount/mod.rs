@@ -82,7 +82,7 @@ pub fn mount_again(mut options: MountOptions, interrupted: &Interrupted<'_>) -> 
 fn join_and_serve(mut options: MountOptions, interrupted: Option<&Interrupted<'_>>) -> Result<MountedHost, NodeError> {
     if let LunSpec::Path(path) = &mut options.lun {
         // The LUN is opened several times from here on. udev may let a symbolic link lead to a copy of it meanwhile.
-        *path = path.canonicalize().map_err(NodeError::system("cannot find the LUN"))?;
+        *path = path.canonicalize().map_err(luna_lun::explain_missing_path).map_err(NodeError::system("cannot find the LUN"))?;
     }
     for _ in 0..MAP_CHANGES {
         match mount_once(options.clone(), interrupted) {

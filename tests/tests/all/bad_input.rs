@@ -72,6 +72,24 @@ fn wrong_luns() -> Result {
 }
 
 #[test]
+fn a_wrong_name_gets_harmless_advice() -> Result {
+    let mut cluster = Cluster::new("advice")?;
+    let host = cluster.add_host()?;
+    let missing = cluster.dir.join("nothing").display().to_string();
+    let mount_point = cluster.hosts[host].dir.display().to_string();
+    clear("formatting a missing LUN", &cluster.luna(&["mkfs", &missing])?, &["multipath -ll"])?;
+    clear("mounting a missing LUN", &cluster.luna(&["mount", &missing, &mount_point])?, &["multipath -ll"])?;
+    cluster.mount(host)?;
+    let image = format!("{mount_point}/web.raw");
+    std::fs::write(&image, "data")?;
+    clear("a clone onto its source", &cluster.luna(&["clone", &image, &image])?, &["the source itself"])?;
+    let snapshot = format!("{image}@monday");
+    clear("a clone of a missing snapshot", &cluster.luna(&["clone", &snapshot, &format!("{image}2")])?, &["luna disks --snapshots"])?;
+    clear("a snapshot of a missing image", &cluster.luna(&["snapshot", &format!("{image}2")])?, &["luna disks --snapshots"])?;
+    cluster.finish()
+}
+
+#[test]
 fn foreign_file_systems() -> Result {
     let mut c = small("foreign")?;
     let n = c.add_host()?;

@@ -240,7 +240,7 @@ fn the_site() -> Result {
         let time = protect(away.host, &replication_to(at_home.host)?)?;
         let last = away.change_secrets("away")?;
         away.virsh("destroy")?;
-        manual::HAND_OVER.run(away.host, &time)?;
+        sh(away.host, "luna replica handover /srv/vms")?;
         manual::FAIL_BACK.is_refused(at_home.host, &time, "managedsave-remove")?;
         at_home.virsh("managedsave-remove")?;
         manual::FAIL_BACK.run(at_home.host, &time)?;

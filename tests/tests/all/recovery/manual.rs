@@ -10,29 +10,33 @@ const PAGE: &str = "docs/restore.md";
 /// The only block below a heading that contains these words.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Step {
+    page: &'static str,
     heading: &'static str,
     words: &'static str,
 }
 
-pub(super) const MOUNT_BACKUP: Step = Step { heading: "Files inside a guest", words: "backup mount" };
-pub(super) const UNMOUNT_BACKUP: Step = Step { heading: "Files inside a guest", words: "umount" };
-pub(super) const ROLL_BACK: Step = Step { heading: "The content of a disk", words: "vm rollback" };
-pub(super) const RESTORE_DISK: Step = Step { heading: "The content of a disk", words: "vm restore" };
-pub(super) const UNDELETE: Step = Step { heading: "A deleted image", words: "undelete" };
-pub(super) const RESTORE_VM: Step = Step { heading: "A VM", words: "--replace" };
-pub(super) const RESTORE_BESIDE: Step = Step { heading: "A VM", words: "--as" };
-pub(super) const REGISTER: Step = Step { heading: "A host", words: "vm register" };
-pub(super) const RESTORE_VOLUME: Step = Step { heading: "The volume", words: "vm restore" };
-pub(super) const TEST_FAILOVER: Step = Step { heading: "The site", words: "replica test" };
-pub(super) const FAIL_OVER: Step = Step { heading: "The site", words: "replica --register" };
-pub(super) const HAND_OVER: Step = Step { heading: "The site", words: "replica handover" };
-pub(super) const FAIL_BACK: Step = Step { heading: "The site", words: "--replace" };
+pub(super) const MOUNT_BACKUP: Step = step("Files inside a guest", "backup mount");
+pub(super) const UNMOUNT_BACKUP: Step = step("Files inside a guest", "umount");
+pub(super) const ROLL_BACK: Step = step("The content of a disk", "vm rollback");
+pub(super) const RESTORE_DISK: Step = step("The content of a disk", "vm restore");
+pub(super) const UNDELETE: Step = step("A deleted image", "undelete");
+pub(super) const RESTORE_VM: Step = step("A VM", "--replace");
+pub(super) const RESTORE_BESIDE: Step = step("A VM", "--as");
+pub(super) const REGISTER: Step = step("A host", "vm register");
+pub(super) const RESTORE_VOLUME: Step = step("The volume", "vm restore");
+pub(super) const TEST_FAILOVER: Step = step("The site", "replica test");
+pub(super) const FAIL_OVER: Step = step("The site", "replica --register");
+pub(super) const FAIL_BACK: Step = Step { page: "docs/disaster-recovery.md", heading: "Planned failover", words: "replica failover" };
+
+const fn step(heading: &'static str, words: &'static str) -> Step {
+    Step { page: PAGE, heading, words }
+}
 
 impl Step {
     fn text(self) -> Result<String> {
-        let mut blocks = recipe::blocks(PAGE)?;
+        let mut blocks = recipe::blocks(self.page)?;
         blocks.retain(|block| block.heading == self.heading && block.text.contains(self.words));
-        let [block] = &blocks[..] else { bail!("{PAGE} has {} blocks for {self:?}", blocks.len()) };
+        let [block] = &blocks[..] else { bail!("the page has {} blocks for {self:?}", blocks.len()) };
         Ok(block.text.clone())
     }
 
@@ -97,7 +101,7 @@ fn leaves_all_unchanged(host: &Machine, action: impl FnOnce() -> Result) -> Resu
 /// The compiler reports a step that no test uses, so counting the declarations is enough.
 #[test]
 fn every_block_of_the_page_is_a_step() -> Result {
-    let steps = include_str!("manual.rs").lines().filter(|line| line.starts_with("pub(super) const ")).count();
+    let steps = include_str!("manual.rs").lines().filter(|line| line.starts_with("pub(super) const ") && line.contains("= step(")).count();
     let blocks = recipe::blocks(PAGE)?.iter().filter(|block| block.words.is_empty()).count();
     ensure!(steps == blocks, "{PAGE} has {blocks} blocks of commands, but {steps} are tested; tag any others as 'sh untested'");
     Ok(())

@@ -34,7 +34,7 @@ pub struct CloneArgs {
 /// Runs the command.
 pub fn run(args: &CloneArgs) -> Result<()> {
     let _lun = args.targets.first().map(|target| require_lun_of(target, Some(args.patience.into()))).transpose()?;
-    let source = Source::open(&args.source)?;
+    let source = Source::open_typed(&args.source)?;
     if args.dry_run {
         source.token()?;
         args.targets.iter().try_for_each(|target| NewFile::check(NewKind::Clone, &source, target))?;

@@ -14,7 +14,7 @@ use luna_client::snapshots::source::Source;
 use luna_schedule::{Outcome, Policy, Report, Schedule};
 use std::{
     ffi::{OsStr, OsString},
-    path::{Path, PathBuf},
+    path::PathBuf,
 };
 
 /// The name of a schedule without `--name`.
@@ -66,7 +66,7 @@ pub struct SnapshotArgs {
 
 /// Runs the command.
 pub fn run(args: &SnapshotArgs) -> Result<()> {
-    reject_list_subcommand(&args.disks)?;
+    reject_subcommand(&args.disks)?;
     let default_name = if args.keep.is_some() { DEFAULT_SCHEDULE.to_owned() } else { time_as_name(jiff::Timestamp::now()) };
     let name = args.name.clone().unwrap_or(default_name.into());
     let is_valid = !name.is_empty() && !name.as_encoded_bytes().contains(&b'/');
@@ -103,16 +103,23 @@ pub fn run(args: &SnapshotArgs) -> Result<()> {
     Ok(())
 }
 
-/// Other tools have a `snapshot list` subcommand. Here `list` would be a file name, so point to the right command unless that file exists.
-fn reject_list_subcommand(images: &[PathBuf]) -> Result<()> {
-    let means_list = images.first().is_some_and(|first| first == Path::new("list") && first.symlink_metadata().is_err());
-    ensure!(!means_list, "there is no image named 'list'; to list snapshots, run 'luna disks --snapshots'");
+/// Other tools have subcommands such as `snapshot list`. Here that word would be a file name, so point to the right command unless the file exists.
+fn reject_subcommand(images: &[PathBuf]) -> Result<()> {
+    let Some(first) = images.first() else { return Ok(()) };
+    let advice = match first.to_str() {
+        Some("list" | "ls") => "to list snapshots, run 'luna disks --snapshots'",
+        Some("delete" | "destroy" | "remove" | "rm") => "to delete a snapshot, run 'rm IMAGE@NAME'",
+        Some("create") => "to take a snapshot, run 'luna snapshot IMAGE'",
+        Some("revert" | "rollback") => "to roll an image back, run 'luna rollback IMAGE SNAPSHOT'",
+        _ => return Ok(()),
+    };
+    ensure!(first.symlink_metadata().is_ok(), "there is no image named '{}'; {advice}", first.display());
     Ok(())
 }
 
 fn open_sources<'a>(args: &'a SnapshotArgs, name: &OsStr) -> Result<Vec<Source<'a>>> {
     let open = |(n, disk): (usize, &'a PathBuf)| {
-        Source::open(disk).map_err(|e| {
+        Source::open_typed(disk).map_err(|e| {
             // luna snapshot DISK --name before upgrade
             let is_word = n > 0 && args.name.is_some() && disk.components().count() == 1 && disk.symlink_metadata().is_err();
             let quoted = luna_client::paste::word(&format!("{} {}", name.to_string_lossy(), disk.to_string_lossy()));
@@ -189,11 +196,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn snapshot_list_points_to_the_right_command() {
-        let check = |line: &str| reject_list_subcommand(&line.split(' ').map(PathBuf::from).collect::<Vec<_>>());
+    fn a_subcommand_of_other_tools_points_to_the_right_command() {
+        let check = |line: &str| reject_subcommand(&line.split(' ').map(PathBuf::from).collect::<Vec<_>>());
         for line in ["list", "list /srv/vms"] {
             assert!(check(line).is_err_and(|e| e.to_string().contains("luna disks --snapshots")), "{line}");
         }
+        assert!(check("delete web.raw@monday").is_err_and(|e| e.to_string().contains("rm IMAGE@NAME")));
         for line in ["/srv/vms/list", "web.raw list"] {
             assert!(check(line).is_ok(), "{line}");
         }
