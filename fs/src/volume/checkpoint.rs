@@ -21,8 +21,8 @@ use std::sync::atomic::Ordering;
 
 /// Maximum number of blocks that are written back in one turn: about 50 ms on a LUN with a latency of 1 ms.
 const MAX_BLOCKS_PER_TURN: usize = 512;
-/// The guest of another image may be waiting for the next turn.
-const MAX_EARLY_BLOCKS_PER_TURN: usize = 128;
+/// Each turn costs a flush, and the host that wants the lock waits for all of them. Such a turn ends early if another lock needs the next one.
+const MAX_EARLY_BLOCKS_PER_TURN: usize = 2048;
 /// Number of other blocks that a lock release writes back along with its own, in the same [`MAX_PARALLEL_REQUESTS`] requests. Their locks are probably
 /// the next ones to be released: a host that needs one new file of a directory soon needs the others.
 const MAX_EXTRA_BLOCKS: usize = 256;
@@ -94,16 +94,22 @@ impl Volume {
                 return Ok(());
             }
             limit = addresses.len() / 2;
-            for chunk in addresses.chunks(MAX_EARLY_BLOCKS_PER_TURN) {
+            let mut left = &addresses[..];
+            while !left.is_empty() {
+                let chunk = &left[..left.len().min(MAX_EARLY_BLOCKS_PER_TURN)];
                 let turn = self.take_turn_for_lock();
                 let dirty = self.meta.lock().dirty_among(chunk);
-                self.write_back_blocks(dirty, Urgency::LockIsWanted)?;
+                let done = match self.write_back_blocks(dirty, Urgency::LockIsWanted)? {
+                    Some(first_skipped) => chunk.partition_point(|block| *block < first_skipped),
+                    None => chunk.len(),
+                };
                 MutexGuard::unlock_fair(turn);
+                left = &left[done..];
             }
         }
     }
 
-    /// Takes the write-back turn, and makes a routine write-back that has it give way.
+    /// Takes the write-back turn, and makes a routine or early write-back that has it give way.
     fn take_turn_for_lock(&self) -> MutexGuard<'_, ()> {
         self.locks_awaiting_write_back.fetch_add(1, Ordering::Relaxed);
         let turn = self.writeback.take();
@@ -127,12 +133,12 @@ impl Volume {
         let _turn = self.writeback.take();
         let mut dirty = self.meta.lock().dirty_in(0..BlockNo::MAX, usize::MAX);
         dirty.retain(|d| d.image.header().kind == Kind::AgHeader as u16);
-        self.write_back_blocks(dirty, Urgency::LockIsWanted).map(drop)
+        self.write_back_blocks(dirty, Urgency::Requested).map(drop)
     }
 
     /// Makes the journal durable, writes the home blocks, flushes the LUN, and frees journal space. For a release, it also writes dirty blocks
     /// near them for which no journal record must be written. The caller has the write-back turn. Returns the first block that a routine
-    /// write-back has left for its next turn.
+    /// or early write-back has left for its next turn.
     fn write_back_blocks(&self, mut dirty: Vec<DirtyBlock>, urgency: Urgency) -> Result<Option<BlockNo>, FsError> {
         self.check_active()?;
         let mut skipped = None;
@@ -286,6 +292,31 @@ mod tests {
         let longest_turn = sent.split(|request| *request == Request::Flush).map(<[Request]>::len).max();
         assert_eq!(longest_turn, Some(kit.vol.small_write_back()), "{sent:?}");
         assert!(kit.vol.meta.lock().dirty_in(0..BlockNo::MAX, usize::MAX).is_empty());
+    }
+
+    /// Writes back a directory with hundreds of dirty blocks early, and returns the number of flushes.
+    fn flushes_of_an_early_write_back(waiting_locks: u64) -> usize {
+        let (kit, watch) = kit_watched(256 << 20, 1);
+        let root = kit.sb().root_ino;
+        let lock = lock_names::inode(root);
+        for number in 0..3000 {
+            kit.vol.run(|tx| op::create(tx, root, format!("{number:0200}").as_bytes(), 0o644, 0, &Cred::default())).expect("create");
+        }
+        kit.vol.sync_all().expect("sync");
+        assert!(kit.vol.meta.lock().count_dirty(&lock, usize::MAX) > 200);
+        watch.take();
+        kit.vol.has_tiny_write_backs.store(true, Ordering::Relaxed);
+        kit.vol.locks_awaiting_write_back.store(waiting_locks, Ordering::Relaxed);
+        kit.vol.write_back_early(&lock).expect("write-back");
+        assert_eq!(kit.vol.meta.lock().count_dirty(&lock, usize::MAX), 0);
+        watch.take().into_iter().filter(|request| *request == Request::Flush).count()
+    }
+
+    /// The host that wants the lock waits for every flush, for example after a live migration.
+    #[test]
+    fn an_early_write_back_flushes_once_unless_another_lock_is_waiting() {
+        assert_eq!(flushes_of_an_early_write_back(0), 1);
+        assert!(flushes_of_an_early_write_back(1) > 10, "it has kept the turn");
     }
 
     /// The writer dirties as many blocks during each pass as the pass writes.

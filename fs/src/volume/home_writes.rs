@@ -29,6 +29,8 @@ pub(super) enum Urgency {
     Routine,
     /// Another host has asked for a lock that is still in use.
     LockIsWanted,
+    /// A caller needs exactly these blocks at home.
+    Requested,
     /// Nothing uses a lock any more, and another host or a snapshot is waiting for its blocks.
     Release,
 }
@@ -70,6 +72,10 @@ impl HomeWrites {
     /// The first block that is left for a later turn.
     pub(super) fn first_skipped(&self) -> Option<BlockNo> {
         self.blocks.get(self.written().len()).map(|dirty| dirty.block)
+    }
+
+    fn skip_from(&self, run: usize) {
+        self.first_skipped.fetch_min(self.runs[run].start, Ordering::AcqRel);
     }
 
     fn offset(&self, run: usize) -> u64 {
@@ -115,13 +121,22 @@ impl Volume {
         if self.has_tiny_write_backs.load(Ordering::Relaxed) { 0 } else { 2 * MAX_PARALLEL_REQUESTS }
     }
 
-    /// Writes the blocks, without a flush. A routine write-back stops early if a lock is waiting for the turn.
+    fn requests_per_round(&self) -> usize {
+        if self.has_tiny_write_backs.load(Ordering::Relaxed) { 2 } else { MAX_QUEUED_REQUESTS }
+    }
+
+    /// Writes the blocks, without a flush. A routine or early write-back stops short if a lock is waiting for the turn.
     pub(super) fn write_homes(&self, writes: &Arc<HomeWrites>, urgency: Urgency) -> Result<(), LunError> {
         let runs = Vec::from_iter(0..writes.runs.len());
         if urgency == Urgency::Routine || runs.len() <= self.small_write_back() {
             self.write_blocking(writes, runs, urgency);
         } else {
-            for round in runs.chunks(MAX_QUEUED_REQUESTS) {
+            for round in runs.chunks(self.requests_per_round()) {
+                let may_give_way = urgency == Urgency::LockIsWanted && round[0] > 0;
+                if may_give_way && self.locks_awaiting_write_back.load(Ordering::Relaxed) > 0 {
+                    writes.skip_from(round[0]);
+                    break;
+                }
                 let given_back = self.write_queued(writes, round);
                 self.write_blocking(writes, given_back, urgency);
             }
@@ -138,7 +153,7 @@ impl Volume {
         self.send_in_parallel(runs.len(), move |index| {
             let run = runs[index];
             if urgency == Urgency::Routine && run >= min_runs && waiting_locks.load(Ordering::Relaxed) > 0 {
-                writes.first_skipped.fetch_min(writes.runs[run].start, Ordering::AcqRel);
+                writes.skip_from(run);
             } else if let Err(error) = disk.write_vectored_at(&writes.images(run), writes.offset(run), Durability::Plain) {
                 writes.note_failure(error);
             }
