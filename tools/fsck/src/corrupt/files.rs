@@ -176,13 +176,17 @@ pub(crate) fn invalid_acl(w: &mut Injector) -> InjectResult {
     Ok(Some(format!("the ACL of inode {} disagrees with its mode", n.ino)))
 }
 
-/// Duplicates an attribute.
+/// Duplicates an attribute, if its block has room for that.
 pub(crate) fn attribute_twice(w: &mut Injector) -> InjectResult {
     let Some(n) = w.pick(|n| n.inode.xattr_block != 0) else { return Ok(None) };
     let block = n.inode.xattr_block;
+    let attributes = w.read(block)?;
+    let used = attributes.view::<u64>(USED_AT).copied().unwrap_or(0) as usize;
+    let first = attributes.view::<XattrHead>(RECORDS_AT).map_or(0, |h| h.len as usize);
+    if RECORDS_AT + used + first > attributes.0.len() {
+        return Ok(None);
+    }
     w.edit(block, |b| {
-        let used = b.view::<u64>(USED_AT).copied().unwrap_or(0) as usize;
-        let first = b.view::<XattrHead>(RECORDS_AT).map_or(0, |h| h.len as usize);
         debug_assert!(entries(block, &b.0[RECORDS_AT..RECORDS_AT + used]).is_ok());
         b.0.copy_within(RECORDS_AT..RECORDS_AT + first, RECORDS_AT + used);
         b.0[USED_AT..RECORDS_AT].copy_from_slice(&((used + first) as u64).to_le_bytes());

@@ -368,6 +368,16 @@ fn blocks_of_a_newer_format_are_not_cleared() {
 }
 
 #[test]
+fn an_attribute_that_fills_its_block_is_not_duplicated() {
+    let kit = kit_of(256 << 20, 2);
+    let file = kit.vol.run(|tx| create(tx, kit.sb().root_ino, b"file", 0o644, 0, &Cred::default())).unwrap().ino;
+    kit.vol.run(|tx| xattr::set(tx, file, b"user.large", &[7; 3000], 0)).unwrap();
+    kit.vol.checkpoint().unwrap();
+    let result = corrupt::run(Arc::new(kit.disk.snapshot()), Code::I08, 0);
+    assert!(matches!(result, Err(corrupt::InjectError::NoTarget(_))), "{result:?}");
+}
+
+#[test]
 fn the_safe_level_makes_only_repairs_without_loss() {
     let clean = volume();
     let before = snapshot_content(&clean);
