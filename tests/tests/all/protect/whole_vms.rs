@@ -253,6 +253,33 @@ fn a_proxmox_guest_is_set_back_only_under_its_own_identity() -> Result {
 }
 
 #[test]
+fn a_snapshot_of_proxmox_ve_needs_only_the_disks_that_the_guest_uses() -> Result {
+    const PATH: &str = "etc/pve/qemu-server/100.conf";
+    const VM: &str = "scsi0: vms:100/vm-100-disk-1.raw\nsmbios1: uuid=1-1\nunused0: vms:100/vm-100-disk-0.raw\n";
+    const ROLLBACK: &str = "vm rollback VOLUME 100 --at upgrade";
+    let lab = Lab::new("vm-unused-disk", 1)?;
+    let host = Platform::new(&lab, "host")?;
+    let images = ["images/100/vm-100-disk-0.raw", "images/100/vm-100-disk-1.raw"];
+    let [unused, used] = images.map(|image| lab.path(image));
+    create_images(&lab, &images)?;
+    host.write(PATH, VM)?;
+    ok(&host, "protect VOLUME/images --snapshots daily=1 --run")?;
+    // `qm snapshot` leaves out the unused disks.
+    lab.ok("snapshot VOLUME/images/100/vm-100-disk-1.raw --name upgrade")?;
+    create_images(&lab, &images)?;
+    let unused_content = fs::read(&unused)?;
+
+    // The saved definition does not have this change yet.
+    host.write(PATH, &VM.replace("unused0", "scsi1"))?;
+    refused(&host, ROLLBACK, "no snapshot of all its disks")?;
+    host.write(PATH, VM)?;
+    ok(&host, ROLLBACK)?;
+    compare(&used, &used.with_extension("raw@upgrade"))?;
+    ensure!(fs::read(&unused)? == unused_content);
+    lab.finish()
+}
+
+#[test]
 fn the_firmware_history_of_an_earlier_version_moves_into_the_store() -> Result {
     let lab = Lab::new("vm-earlier-store", 1)?;
     let host = Platform::new(&lab, "host")?;

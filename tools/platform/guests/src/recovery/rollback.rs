@@ -80,8 +80,16 @@ pub fn has_undo_snapshot(store: &JobStore, guest: &Description, name: &str) -> b
     instants::read(&Directory::of(store, guest)).is_ok_and(|all| all.iter().any(|instant| instant.is_undo && instant.name == name))
 }
 
-/// The recorded instants, and the other names that all present disks have. The oldest comes first.
-fn snapshots_of(root: &Path, recorded: Vec<Instant>, disks: &[PathBuf]) -> Result<Vec<VmSnapshot>> {
+/// The disks without which a snapshot is incomplete. A platform's own snapshots leave out the unused images in the guest's directory.
+fn required_disks(site: &Site, guest: Option<&Description>, disks: &[PathBuf]) -> Result<Vec<PathBuf>> {
+    let known = guest.map(|guest| site.find(guest)).transpose()?.flatten();
+    let is_used = |disk: &&PathBuf| known.as_ref().is_some_and(|known| known.facts.uses(disk));
+    let used: Vec<PathBuf> = disks.iter().filter(is_used).cloned().collect();
+    Ok(if used.is_empty() { disks.to_vec() } else { used })
+}
+
+/// The recorded instants, and the other names that all `required` disks have. The oldest comes first.
+fn snapshots_of(root: &Path, recorded: Vec<Instant>, disks: &[PathBuf], required: &[PathBuf]) -> Result<Vec<VmSnapshot>> {
     let mut found = Vec::new();
     for instant in recorded.into_iter().filter(|instant| instant.lost_snapshots(root).len() < instant.snapshots.len()) {
         let images = instant.snapshots.keys().map(|image| instant.moves.locate(root, image)).collect();
@@ -92,17 +100,17 @@ fn snapshots_of(root: &Path, recorded: Vec<Instant>, disks: &[PathBuf]) -> Resul
             instant: Some(instant),
         });
     }
-    if let Some(first) = disks.first() {
+    if let Some(first) = required.first() {
         let prefix = format!("{}@", first.display());
         for path in entries(dir_of(first))? {
             let Some(name) = path.to_str().and_then(|path| path.strip_prefix(&prefix)) else { continue };
-            let is_common = || disks.iter().all(|disk| matches!(is_snapshot(&snapshot_path(disk, name)), Ok(true)));
-            if found.iter().all(|known| known.name != name) && is_common() {
+            let has_snapshot = |disk: &PathBuf| matches!(is_snapshot(&snapshot_path(disk, name)), Ok(true));
+            if found.iter().all(|known| known.name != name) && required.iter().all(has_snapshot) {
                 let time = read(&path, SCHEDULE_MARK).ok().and_then(|_| parse_local(name.rsplit('.').next()?, DayBound::End));
                 found.push(VmSnapshot {
                     name: name.to_owned(),
                     time_ms: time.map(|time| time.as_millisecond()),
-                    images: disks.to_vec(),
+                    images: disks.iter().filter(|disk| has_snapshot(disk)).cloned().collect(),
                     instant: None,
                 });
             }
@@ -140,7 +148,8 @@ pub fn roll_back(site: &Rc<Site>, inventory: &Inventory, source: &Path, at: Opti
     let guest = inventory.catalog.descriptions().get(source);
     let directory = guest.map(|guest| Directory::of(&store, guest));
     let recorded = guest.map(|guest| instants_of(&store, guest)).transpose()?.unwrap_or_default();
-    let snapshots = snapshots_of(&store.root, recorded, &inventory.disks(source)?)?;
+    let disks = inventory.disks(source)?;
+    let snapshots = snapshots_of(&store.root, recorded, &disks, &required_disks(site, guest, &disks)?)?;
     let rollback = Rollback { site, store, inventory, source, directory };
     let mut marks: Vec<PathBuf> = snapshots.iter().flat_map(|snapshot| &snapshot.images).map(|image| rollback.mark_beside(image)).collect();
     marks.sort();
@@ -153,7 +162,7 @@ pub fn roll_back(site: &Rc<Site>, inventory: &Inventory, source: &Path, at: Opti
             paste::path(&rollback.store.root),
             paste::word(&format!("./{}", rollback.store.relative(source)))
         );
-        bail!("it has no snapshot of all its disks{which}; give --at one of the names that this command shows: {list}");
+        bail!("it has no snapshot of all its disks{which}; give --at a name that this command shows with all of them: {list}");
     };
     let stamps = Stamps::take(snapshot.images.clone());
     let mut copy = rollback.copy_of(snapshot)?;
