@@ -147,6 +147,8 @@ subtest 'the files that luna protect has saved go with the last disk' => sub {
     protect_guest($_, $disks{$_}) for sort keys %disks;
     ok(-e "$images/$_/$_.conf.luna-vm", "the files of guest $_ are saved") for sort keys %disks;
     run("touch $images/310/.restored-310.conf $images/310/310.conf.fw $images/312/notes");
+    # A restore with --replace and a failback leave such a snapshot.
+    run("$luna snapshot --name before-00001 $images/$_/$_.conf >$dir/log") for 310, 311;
 
     $plugin->free_image('vms', $host, $disks{$_}, undef, 'raw') for 310, 312;
     $plugin->rename_volume($host, 'vms', $disks{311}, 313);

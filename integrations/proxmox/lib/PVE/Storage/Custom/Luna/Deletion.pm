@@ -109,7 +109,7 @@ sub delete_snapshots {
 }
 
 # Removes the directory of a guest if only Luna's own files are left in it: the copies of its configuration and its firewall
-# rules, the list of its files, and what a restore has set aside.
+# rules, the list of its files, and what a restore has set aside or kept as their snapshots.
 sub remove_saved_configuration {
     my ($dir, $retains) = @_;
 
@@ -118,9 +118,10 @@ sub remove_saved_configuration {
     my @left = grep { !m/^\.\.?\z/ } readdir($handle);
     closedir($handle);
     my @own = grep { -f } map { "$dir/$_" } $name, "$name.luna-vm", "$name.fw", ".restored-$name";
-    return if !@own || @own != @left;
+    my @snapshots = map { m/^(\Q$name\E(?:\.luna-vm|\.fw)?\@.+)\z/s ? "$dir/$1" : () } @left;
+    return if !@own || @own + @snapshots != @left;
     retain_as_archive("$dir/$name.tar", @own) if $retains;
-    for my $path (@own) {
+    for my $path (@snapshots, @own) {
         unlink($path) or warn "unlink '$path' failed - $!\n";
     }
     rmdir($dir);
