@@ -370,8 +370,8 @@ fn unnoticed_departures(survey: &Survey<'_>, record: &Record) -> Vec<Disk> {
     record.newest.iter().flat_map(|newest| &newest.disks).filter(|disk| !remains(disk) && survey.store.is_lost(disk, vm)).cloned().collect()
 }
 
-/// Confirms that the VMs and disks that have left this tree are gone on purpose, and that its late or failed jobs outside a policy have
-/// ended. Returns how many jobs that concerns.
+/// Confirms that the VMs and disks that have left this tree are gone on purpose, and that its jobs outside a policy have ended if they
+/// are late, have failed or have lost their VM. Returns how many jobs that concerns.
 pub fn forget(store: &JobStore, directory: &Path, now_ms: i64) -> Result<usize> {
     let survey = Survey::of_tree(store, directory)?;
     let mut count = 0;
@@ -379,7 +379,10 @@ pub fn forget(store: &JobStore, directory: &Path, now_ms: i64) -> Result<usize> 
         let job = &record.job;
         let policy = survey.policies.owner_of(job);
         let confirmable = record.departed.len() + usize::from(!record.history.lost_ms.is_empty());
-        let has_ended = if policy.is_some() { survey.is_removed(job) } else { record.troubles(now_ms).len() > confirmable };
+        let has_ended = match policy {
+            Some(_) => survey.is_removed(job),
+            None => record.troubles(now_ms).len() > confirmable || survey.has_lost_source(job),
+        };
         let replicating = policy.filter(|_| job.kind == JobKind::Replication);
         let replica = replicating.and_then(|policy| policy.own_replica(&job.source)).map(|replica| store.absolute(&replica));
         // After a failover, only the set knows of a disk that had left.

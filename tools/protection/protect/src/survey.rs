@@ -216,9 +216,18 @@ impl<'a> Survey<'a> {
 
     /// Whether this job of a policy has lost its VM. A job whose source is an image was started by hand.
     pub(crate) fn is_removed(&self, job: &Job) -> bool {
+        self.policies.owner_of(job).is_some() && self.has_lost_vm(job)
+    }
+
+    /// Whether nothing is left of what a job outside a policy has copied.
+    pub(crate) fn has_lost_source(&self, job: &Job) -> bool {
+        self.has_lost_vm(job) && self.store.absolute(&job.source).try_exists().is_ok_and(|exists| !exists)
+    }
+
+    fn has_lost_vm(&self, job: &Job) -> bool {
         let source = self.store.absolute(&job.source);
         let is_unknown = || source.ancestors().any(|above| self.vms.get(above).is_some_and(Result::is_err));
-        self.policies.owner_of(job).is_some() && !self.has_vm(&source) && !is_unknown() && !source.is_file() && !self.is_regrouped(job)
+        !self.has_vm(&source) && !is_unknown() && !source.is_file() && !self.is_regrouped(job)
     }
 
     /// Whether the disks of this job have all become part of other VMs.
