@@ -29,6 +29,6 @@ fn a_real_cluster_passes() -> Result {
     let quoted = remote.iter().map(|word| format!("'{}'", word.replace('\'', r"'\''")));
     let output = Command::new("ssh").args(["-o", "BatchMode=yes", "-l", "root", "--", first]).args(quoted).output()?;
     let tap = String::from_utf8_lossy(&output.stdout);
-    ensure!(output.status.success() && tap.contains("\nok 11 "), "{tap}{}", String::from_utf8_lossy(&output.stderr));
+    ensure!(output.status.success() && tap.contains("\nok 12 "), "{tap}{}", String::from_utf8_lossy(&output.stderr));
     Ok(())
 }

@@ -51,11 +51,11 @@ subtest 'a command that hangs' => sub {
 };
 
 subtest '--clean' => sub {
-    my @vm = left_by_a_test(900000007, node => 'pve2', is_running => 1, lock => 'backup');
+    my @vm = left_by_a_test(900000007, node => 'pve2', is_running => 1, lock => 'backup', is_excluded => 1);
     my $trial = Trial->new(@vm, left_by_a_test(900000008, type => 'lxc'));
     $trial->run(args => 'vms --clean', input => "no\n");
     like($trial->{err}, qr/destroyed:\n  900000008 on pve1\n  900000007 on pve2\nContinue/, 'it lists the guests of tests, and asks');
-    is_deeply($trial->leftovers(), [900000007, 900000008], 'they stay without a confirmation');
+    is_deeply($trial->leftovers(), [900000007, 900000008, 'exclusion of 900000007'], 'they stay without a confirmation');
     $trial->run(args => 'vms --clean --yes');
     is($trial->{status}, 0, 'exit status') or diag($trial->{err});
     is_deeply($trial->leftovers(), [], 'they are destroyed');

@@ -12,12 +12,14 @@ use File::Temp ();
 use Getopt::Long qw(GetOptionsFromArray);
 
 use Luna::Selftest::Command;
+use Luna::Selftest::Exclusion;
 use Luna::Selftest::Guest;
 use Luna::Selftest::Node;
 use Luna::Selftest::Report;
 use Luna::Selftest::Steps::Cleanup;
 use Luna::Selftest::Steps::Container;
 use Luna::Selftest::Steps::Copies;
+use Luna::Selftest::Steps::Recovery;
 use Luna::Selftest::Steps::Setup;
 use Luna::Selftest::Steps::Vm;
 
@@ -47,6 +49,7 @@ my @STEPS = (
     { name => 'clones, disk moves and templates', needs => 'images_dir', run => \&Luna::Selftest::Steps::Copies::clones },
     { name => 'backup and restore', needs => 'images_dir', run => \&Luna::Selftest::Steps::Copies::backups },
     { name => 'a container', needs => 'images_dir', run => \&Luna::Selftest::Steps::Container::life_cycle },
+    { name => "Luna's rollback and restores", needs => 'images_dir', run => \&Luna::Selftest::Steps::Recovery::restores },
 );
 my $CLEANUP = { name => 'nothing is left behind', run => \&Luna::Selftest::Steps::Cleanup::everything };
 
@@ -67,7 +70,7 @@ sub main {
     STDOUT->autoflush(1);
     my $status = eval {
         die "this command needs root; run it as root on a Proxmox VE node\n" if $> != 0;
-        $options{clean} ? clean(\%options) : run(prepare($args[0], \%options), \%options);
+        $options{clean} ? clean($args[0], \%options) : run(prepare($args[0], \%options), \%options);
     };
     print STDERR "error: $@" if !defined($status);
     return $status // NOT_STARTED;
@@ -125,10 +128,11 @@ sub plan_text {
     my $nodes = join(' and ', map { $_->{name} } grep { defined } @$test{qw(here other)});
     my $containers = $test->{template} ? " and 2 containers from $test->{template}" : '';
     return <<"END";
-This test creates 11 small VMs$containers on the storage '$test->{storage}', on $nodes.
+This test creates 13 small VMs$containers on the storage '$test->{storage}', on $nodes.
 They have unused IDs above 900000000, the tag luna-selftest, no network and no HA. The VMs use less than 1 GiB.
 One disk of 128 MiB is moved to another storage of this node and back, and backups are written to a temporary directory.
-All of this is deleted at the end, even after Ctrl-C. No other guest and no configuration is changed.
+The policies of 'luna protect' get an exclusion for each of these guests.
+All of this is deleted at the end, even after Ctrl-C. No other guest and no other configuration is changed.
 END
 }
 
@@ -178,12 +182,18 @@ sub run_step {
 }
 
 sub clean {
-    my ($options) = @_;
+    my ($storage, $options) = @_;
 
-    my ($guests, @errors) = Luna::Selftest::Guest::find_own([Luna::Selftest::Node::all()]);
+    my @nodes = Luna::Selftest::Node::all();
+    my ($here) = grep { $_->{local} } @nodes;
+    my ($guests, @errors) = Luna::Selftest::Guest::find_own(\@nodes);
     if (@$guests) {
         confirm($options, join('', "These guests of earlier tests will be destroyed:\n", map { "  $_->{id} on $_->{node}->{name}\n" } @$guests));
-        push @errors, Luna::Selftest::Guest::destroy_all(@$guests);
+        my $images_dir = $here->images_dir($storage);
+        for my $guest (@$guests) {
+            my @failures = Luna::Selftest::Guest::destroy_all($guest);
+            push @errors, @failures ? @failures : Luna::Selftest::Exclusion::remove($here, $images_dir, $guest->{id});
+        }
     }
     print STDERR "error: $_" for @errors;
     print @$guests ? "Destroyed all guests of earlier tests.\n" : "No test has left a guest.\n" if !@errors;

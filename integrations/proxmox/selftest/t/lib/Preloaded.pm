@@ -10,6 +10,7 @@ use POSIX ();
 use Luna::Selftest::Command;
 use StandIn;
 use StandIn::Guests;
+use StandIn::Protection;
 
 my $start = \&Luna::Selftest::Command::start;
 

@@ -116,6 +116,10 @@ sub luna {
     my ($command, @args) = @_;
 
     return "luna 0.0.0\n" if $command eq '--version';
+    if ($command =~ m/^(?:protect|backup|vm)\z/) {
+        require StandIn::Protection;
+        return StandIn::Protection::run($command, @args);
+    }
     die "error: unexpected arguments '@args'\n" if "@args" ne "--json $DIR/vms";
     if ($command eq 'doctor') {
         my @checks = qw(fstab boot-mount lvm-filter proxmox-plugin proxmox-storage proxmox-kernel on-evict);

@@ -39,7 +39,8 @@ sub new {
     symlink("$SOURCE/t/lib/command", "$dir/bin/$_") for qw(ssh qm pct pvesh pvesm vzdump pveversion luna findmnt losetup journalctl qemu-io);
     $guests{$_} = { config => $FOREIGN{$_}, is_running => 1 } for keys %FOREIGN;
     $guests{$_} = { id => $_, type => 'qemu', node => 'pve1', $guests{$_}->%* } for keys %guests;
-    Storable::store({ guests => \%guests }, "$dir/state");
+    my %records = map { ("exclusion of $_" => 1) } grep { $guests{$_}->{is_excluded} } keys %guests;
+    Storable::store({ guests => \%guests, records => \%records }, "$dir/state");
     return bless({ dir => $dir }, $class);
 }
 
@@ -75,12 +76,13 @@ sub results {
     return join('', map { m/^not ok/ ? 'F' : m/# SKIP/ ? 's' : '.' } $self->{out} =~ m/^((?:not )?ok .*)/mg);
 }
 
-# The guests other than the foreign ones, and all files on the storages and in the temporary directory.
+# The guests other than the foreign ones, what Luna has recorded about guests, and all files on the storages and in the temporary directory.
 sub leftovers {
     my ($self) = @_;
 
-    my $guests = Storable::retrieve("$self->{dir}/state")->{guests};
-    return [(grep { !$FOREIGN{$_} } sort keys %$guests), glob("$self->{dir}/{vms,local}/images/*/* $self->{dir}/tmp/*")];
+    my $state = Storable::retrieve("$self->{dir}/state");
+    my @guests = grep { !$FOREIGN{$_} } sort keys $state->{guests}->%*;
+    return [@guests, (sort keys $state->{records}->%*), glob("$self->{dir}/{vms,local}/images/*/* $self->{dir}/tmp/*")];
 }
 
 # The commands that name a foreign guest, other than reading its configuration.

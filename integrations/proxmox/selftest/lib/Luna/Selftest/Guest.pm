@@ -8,6 +8,7 @@ package Luna::Selftest::Guest;
 use strict;
 use warnings;
 
+use Luna::Selftest::Exclusion;
 
 use constant TAG => 'luna-selftest';
 
@@ -28,6 +29,7 @@ sub new {
     my $id = $test->{ids}->@* ? $test->{ids}->[-1] + 1 : MIN_ID + int(rand(ID_RANGE));
     # If the ID is taken after all, Proxmox VE refuses to create the guest, and the cleanup finds another description.
     push $test->{ids}->@*, $id;
+    Luna::Selftest::Exclusion::add($test, $id) if $test->{images_dir};
     return bless({ id => $id, type => $type, node => $test->{here} }, $class);
 }
 

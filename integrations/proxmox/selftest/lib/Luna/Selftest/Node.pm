@@ -8,6 +8,7 @@ package Luna::Selftest::Node;
 use strict;
 use warnings;
 
+use File::Basename qw(dirname);
 use JSON::PP ();
 
 use Luna::Selftest::Command;
@@ -67,6 +68,14 @@ sub get {
     my ($self, $path, @options) = @_;
 
     return $self->json('pvesh', 'get', $path, @options, '--output-format', 'json');
+}
+
+# The directory of a storage that has one subdirectory for each guest.
+sub images_dir {
+    my ($self, $storage) = @_;
+
+    # the option content-dirs can rename the directory; this volume need not exist
+    return dirname(dirname($self->run('pvesm', 'path', "$storage:100/vm-100-disk-0.raw")->{out}));
 }
 
 # The reply of 'luna status' for the storage. The first step finds the mount point.

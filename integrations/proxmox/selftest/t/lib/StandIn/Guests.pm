@@ -51,6 +51,8 @@ sub add_guest {
 
     die "unable to create VM $id - VM $id already exists\n" if $StandIn::STATE->{guests}->{$id};
     $StandIn::STATE->{last_id} = $id;
+    my $records = $StandIn::STATE->{records} //= {};
+    $records->{"backup of $id by the policy"} = 1 if !$records->{"exclusion of $id"};
     # a description is stored as comment lines
     $config{description} =~ s/\n?\z/\n/ if $config{description};
     return $StandIn::STATE->{guests}->{$id} = { id => $id, type => $type, node => $StandIn::NODE, config => \%config, disks => 0 };
@@ -201,6 +203,7 @@ sub destroy {
     for my $path (map { path($guest->{config}, $_) } drives($guest->{config})) {
         unlink($path, $FAULT->{'keeps-snapshots'} ? () : map { "$path\@$_" } keys $guest->{snapshots}->%*);
     }
+    rmdir("$StandIn::DIR/vms/images/$guest->{id}");
     delete $StandIn::STATE->{guests}->{ $guest->{id} };
     $StandIn::STATE->{has_destroyed} = 1;
     return '';
@@ -241,6 +244,7 @@ my %COMMANDS = (
     'qm disk move' => { run => \&move, options => 'format delete' },
     'qm disk resize' => { run => \&resize },
     'qm template' => { run => \&template },
+    'qm set' => { run => sub { $_[0]->{config}->{description} = "$_[1]->{description}\n"; '' }, options => 'description' },
     'qm showcmd' => { run => sub { "/usr/bin/kvm\n" } },
     'pct snapshot' => { run => \&snapshot },
     'pct resize' => { run => \&resize },

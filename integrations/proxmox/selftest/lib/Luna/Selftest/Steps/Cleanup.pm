@@ -6,6 +6,7 @@ use strict;
 use warnings;
 
 use Luna::Selftest::Command;
+use Luna::Selftest::Exclusion;
 use Luna::Selftest::Guest;
 
 # Directories and allocation metadata may keep some space.
@@ -52,6 +53,7 @@ sub everything {
 
     my $files = image_files($test);
     my @problems = map { "the file $_ is left\n" } $files->{own}->@*;
+    push @problems, map { Luna::Selftest::Exclusion::remove(@$test{qw(here images_dir)}, $_) } sort keys $test->{is_excluded}->%*;
     push @problems, Luna::Selftest::Command::settle(sub { map { devices_left($test, $_) } $test->{mounted}->@* });
     # the space of a deleted file is freed in the background
     my @missing = Luna::Selftest::Command::settle(sub { space_missing($test) });

@@ -5,8 +5,6 @@ package Luna::Selftest::Steps::Setup;
 use strict;
 use warnings;
 
-use File::Basename qw(dirname);
-
 use Luna::Selftest::Command;
 
 # The checks of 'luna doctor' whose warnings fail the step. Its other warnings are only printed.
@@ -86,8 +84,7 @@ sub nodes {
     $test->{mounted} = [grep { $volume_of{ $_->{name} } } $test->{users}->@*];
     if ($volume && (!$test->{other} || $volume_of{ $test->{other}->{name} })) {
         $test->{free_bytes} = $test->{here}->luna_status()->{space}->{free_bytes};
-        # the option content-dirs can rename the directory; this volume need not exist
-        $test->{images_dir} = dirname(dirname($test->{here}->run('pvesm', 'path', "$test->{storage}:100/vm-100-disk-0.raw")->{out}));
+        $test->{images_dir} = $test->{here}->images_dir($test->{storage});
     }
     die join('', @problems) if @problems;
     return;
