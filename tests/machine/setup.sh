@@ -89,4 +89,14 @@ umount /srv/new/b
 for below in "$dir" /srv/new/b /srv/new/b/images; do
     if touch "$below/image.raw" 2>/dev/null; then false; fi
 done
+
+# With libvirt and SELinux, which these files stand for, VMs need a boolean unless the volume has a context.
+touch /usr/sbin/virtqemud
+mount -t tmpfs stand-in /sys/fs
+mkdir -p /sys/fs/selinux/booleans
+printf '0 0' >/sys/fs/selinux/booleans/virt_use_fusefs
+luna setup "/shared/a 1.lun" "$dir" --dry-run --json >/shared/out
+json "[c['actions'] for c in r['changes'] if c['check'] == 'selinux'] == [[{'run': ['setsebool', '-P', 'virt_use_fusefs', 'on']}]]"
+luna setup "/shared/a 1.lun" "$dir" --dry-run --json -o context=system_u:object_r:svirt_image_t:s0 >/shared/out
+json "not [c for c in r['changes'] if c['check'] == 'selinux']"
 echo passed

@@ -18,6 +18,7 @@ mod mounting;
 mod plan;
 pub mod proxmox;
 mod qemu_conf;
+mod selinux;
 mod storage;
 mod systemd;
 
@@ -27,5 +28,6 @@ pub use host::Host;
 pub use libvirt::MIGRATION_PORTS;
 pub use mounting::{different_mount_point, restart_can_add};
 pub use plan::{Plan, drift, lacking_logins};
+pub use selinux::denied_images;
 pub use storage::{label_link, missing_map, unmapped};
 pub use systemd::{Mounting, unit_instance};

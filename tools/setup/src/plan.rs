@@ -6,7 +6,7 @@ use crate::fstab::{self, BOOT_OPTIONS, Edit};
 use crate::gap::{Gap, Goal, Need};
 use crate::host::Host;
 use crate::systemd::{self, Needed};
-use crate::{libvirt, login, mounting, proxmox, storage};
+use crate::{libvirt, login, mounting, proxmox, selinux, storage};
 use anyhow::{Result, ensure};
 use luna_client::address;
 use luna_client::luns::find;
@@ -157,6 +157,8 @@ impl Plan {
     }
 
     fn use_libvirt(&mut self, host: &Host, goal: &Goal) -> Result<()> {
+        let options = if goal.mounted.is_some() { goal.running_options() } else { &self.options };
+        self.gaps.extend(selinux::denied_images(host, options));
         self.gaps.extend(libvirt::shared_filesystems(host, goal)?);
         if host.has_systemd() {
             self.gaps.extend(libvirt::restart(host, goal, &self.gaps));
@@ -167,9 +169,6 @@ impl Plan {
         }
         if !libvirt::knows_shared_filesystems(host) {
             self.todo.push(format!("This libvirt migrates VMs only with --unsafe. Prepare them as {} says.", page("use/libvirt.md")));
-        }
-        if host.ask(&["getsebool", "virt_use_fusefs"]).is_some_and(|state| state.ends_with("off")) {
-            self.todo.push("Let VMs use FUSE file systems under SELinux: setsebool -P virt_use_fusefs on".into());
         }
         Ok(())
     }

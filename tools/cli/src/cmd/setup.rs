@@ -24,7 +24,8 @@ const SETTLING_TIME: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 const HELP: &str = "Run this on every host. It shows each change, asks, makes the changes, and checks the host as 'luna doctor' does. It \
-covers multipath and the iSCSI login for the volume's LUNs, firewalld or ufw, /etc/fstab, the mount, Luna's services, and libvirt or Proxmox VE.
+covers multipath and the iSCSI login for the volume's LUNs, firewalld or ufw, /etc/fstab, the mount, Luna's services, and \
+libvirt or Proxmox VE. With libvirt and SELinux, it turns on the boolean virt_use_fusefs.
 
 It is safe while VMs run, and can be repeated. It never formats or unmounts, and reports a conflict instead of replacing a value that \
 somebody has set. The former content of each edited FILE stays in FILE.before-luna.N, and 'journalctl -t luna-setup' lists the changes. \

@@ -1,7 +1,7 @@
 //! The table of all checks of `luna doctor`. `docs/reference/doctor.md` is generated from it.
 
 use super::scene::{Finding, Scene};
-use super::{boot, cluster, fragmentation, host, kernel, lun, lvm, migration, mount_points, proxmox, signature};
+use super::{boot, cluster, fragmentation, host, kernel, lun, lvm, migration, mount_points, proxmox, selinux, signature};
 
 /// Which checks run for what.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -370,6 +370,14 @@ pub const CHECKS: &[Check] = &[
         impact: "the next mount or migration fails, or images end up on the local disk; `luna setup` repairs that",
         details: "",
         run: boot::drift,
+    },
+    Check {
+        name: "selinux",
+        group: Group::Mount,
+        finding: "with libvirt and SELinux, the boolean `virt_use_fusefs` is not on permanently, and the mount has no `context=`",
+        impact: "no VM can open its images, now or after a reboot",
+        details: "",
+        run: selinux::check,
     },
     Check {
         name: "migration",

@@ -19,6 +19,7 @@ mod mount_points;
 mod nvme;
 mod proxmox;
 mod scene;
+mod selinux;
 mod signature;
 
 use crate::assessment::problems_in;

@@ -1,4 +1,4 @@
-//! The checks of fstab, LVM and Proxmox VE.
+//! The checks of fstab, LVM, SELinux and Proxmox VE.
 
 use super::{
     scene::{Finding, Scene, State},
@@ -207,5 +207,18 @@ fn a_limit_for_resuming_is_kept_in_fstab_and_must_cover_a_crash() {
         let (_root, scene) = scene(&[("etc/fstab", "")], status);
         assert!(super::boot::boot_mount(&scene)[0].advice.contains(options), "{options}");
         assert_eq!(super::cluster::resume(&scene)[0].advice == "mount with resume_within=42s", is_too_short);
+    }
+}
+
+#[test]
+fn the_selinux_boolean_is_named_unless_the_mount_has_a_context() {
+    let context = "context=\"system_u:object_r:svirt_image_t:s0:c1,c2\"";
+    for (boolean, option, is_reported) in [("0 0", "allow_other", true), ("1 1", "allow_other", false), ("0 0", context, false)] {
+        let table = format!("36 1 0:45 / /other rw - fuse.luna luna rw,{context}\n37 1 0:46 / ROOT/mnt rw - fuse.luna luna rw,{option}");
+        let files = [("usr/sbin/virtqemud", ""), ("sys/fs/selinux/booleans/virt_use_fusefs", boolean), ("proc/self/mountinfo", &table)];
+        let (_root, scene) = scene(&files, alone());
+        let warning = scene.run(&ALL).into_iter().find(|finding| finding.check == "selinux" && finding.state == State::Warn);
+        let advice = warning.map(|finding| finding.advice);
+        assert_eq!(advice.as_deref(), is_reported.then_some("setsebool -P virt_use_fusefs on"), "{boolean} {option}");
     }
 }
