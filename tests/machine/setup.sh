@@ -99,4 +99,8 @@ luna setup "/shared/a 1.lun" "$dir" --dry-run --json >/shared/out
 json "[c['actions'] for c in r['changes'] if c['check'] == 'selinux'] == [[{'run': ['setsebool', '-P', 'virt_use_fusefs', 'on']}]]"
 luna setup "/shared/a 1.lun" "$dir" --dry-run --json -o context=system_u:object_r:svirt_image_t:s0 >/shared/out
 json "not [c for c in r['changes'] if c['check'] == 'selinux']"
+mount "$dir"
+luna setup "/shared/a 1.lun" "$dir" --dry-run --json -o context=system_u:object_r:svirt_image_t:s0 >/shared/out
+json "not [c for c in r['changes'] if c['check'] == 'selinux'] and 'mount it again' in str(r['todo'])"
+umount "$dir"
 echo passed

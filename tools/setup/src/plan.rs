@@ -156,9 +156,20 @@ impl Plan {
         Ok(())
     }
 
+    /// The options of the next mount decide, because the boolean is permanent. Those of a unit are known only once it has mounted the volume.
+    fn satisfy_selinux(&mut self, host: &Host, goal: &Goal) {
+        let denied_now = goal.mounted.as_ref().and_then(|mounted| selinux::denied_images(host, &mounted.options));
+        if self.options.is_empty() {
+            self.gaps.extend(denied_now);
+        } else if let Some(gap) = selinux::denied_images(host, &self.options) {
+            self.gaps.push(gap);
+        } else if denied_now.is_some() {
+            self.todo.push("Unmount the volume and mount it again, because a running mount cannot get the option context=.".into());
+        }
+    }
+
     fn use_libvirt(&mut self, host: &Host, goal: &Goal) -> Result<()> {
-        let options = if goal.mounted.is_some() { goal.running_options() } else { &self.options };
-        self.gaps.extend(selinux::denied_images(host, options));
+        self.satisfy_selinux(host, goal);
         self.gaps.extend(libvirt::shared_filesystems(host, goal)?);
         if host.has_systemd() {
             self.gaps.extend(libvirt::restart(host, goal, &self.gaps));
