@@ -7,6 +7,6 @@ mod store;
 
 pub use record::{Coverage, Disk, Filling, History, Job, JobKind, Record, Trouble, Writer};
 pub(crate) use store::read_trusted;
-pub use store::{AFTER_BACKUP_SUFFIX, JobStore, STORE_DIRECTORY, StoreLock};
+pub use store::{AFTER_BACKUP_SUFFIX, JobStore, POLICIES_LOCK, STORE_DIRECTORY, StoreLock};
 
 pub use crate::short_hash::short_hash;

@@ -19,10 +19,15 @@ use std::fs::{self, DirBuilder, File, Metadata, TryLockError};
 use std::io::{self, ErrorKind, Read, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
 /// In the root of the volume.
 pub const STORE_DIRECTORY: &str = luna_format::lock_files::STORE_DIRECTORY;
+/// Whoever writes the policies holds the lock with this name.
+pub const POLICIES_LOCK: &str = "policies";
 const RECORD_SUFFIX: &str = ".job";
+const MAX_POLICIES_WAIT: Duration = Duration::from_secs(10);
+const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Follows the key of a job in the name of the file with the result of `--after-backup`.
 pub const AFTER_BACKUP_SUFFIX: &str = ".after";
 const MAX_FILE_BYTES: u64 = 16 << 20;
@@ -116,7 +121,8 @@ impl JobStore {
         !is_medium(disk.path.as_ref()) && !vm.committed.contains(&self.absolute(&disk.path)) && !self.has(disk)
     }
 
-    fn has(&self, file: &Disk) -> bool {
+    /// Whether this file is still at its path.
+    pub fn has(&self, file: &Disk) -> bool {
         let path = self.absolute(&file.path);
         // A symbolic link in its place could lead to a share that hangs.
         !path.is_symlink() && FileId::of(&path).ok() == Some(file.id)
@@ -197,6 +203,23 @@ impl JobStore {
             Err(TryLockError::WouldBlock) => Ok(None),
             Err(TryLockError::Error(error)) => Err(error).with_context(context),
         }
+    }
+
+    /// Like [`Self::try_lock`], but waits up to `limit` for the other process.
+    pub fn lock_within(&self, name: &str, limit: Duration) -> Result<Option<StoreLock>> {
+        let start = Instant::now();
+        loop {
+            let lock = self.try_lock(name)?;
+            if lock.is_some() || start.elapsed() >= limit {
+                return Ok(lock);
+            }
+            std::thread::sleep(LOCK_POLL_INTERVAL);
+        }
+    }
+
+    /// Takes the lock of the policies for a command. The service holds it briefly after each new exclusion.
+    pub fn lock_policies(&self) -> Result<StoreLock> {
+        self.lock_within(POLICIES_LOCK, MAX_POLICIES_WAIT)?.context("another command is changing the policies; try again")
     }
 
     /// Takes the lock of a job, which protects its record and its working directory.

@@ -96,6 +96,34 @@ fn the_manual_backups_of_a_deleted_vm_can_be_forgotten_before_they_are_late() ->
 }
 
 #[test]
+fn a_manual_job_is_not_forgotten_while_one_of_its_images_exists() -> Result {
+    let lab = Lab::new("reports-manual-images", 1)?;
+    create_images(&lab, &["images/os.raw", "images/data.raw"])?;
+    lab.ok("backup run VOLUME/images/os.raw VOLUME/images/data.raw --to SHARE")?;
+    fs::remove_file(lab.path("images/os.raw"))?;
+    lab.ok("protect VOLUME --forget")?;
+    let jobs = lab.json("protect VOLUME")?["other_jobs"].to_string();
+    ensure!(jobs.contains("images/os.raw"), "{jobs}");
+    lab.finish()
+}
+
+#[test]
+fn a_change_of_the_policies_waits_for_another_one() -> Result {
+    let lab = Lab::new("reports-busy-policies", 1)?;
+    create_images(&lab, &["images/web/os.raw"])?;
+    lab.ok("protect VOLUME --snapshots daily=1")?;
+    let lock = File::open(lab.path(".luna-protect/policies.lock"))?;
+    lock.lock()?;
+    let holder = std::thread::spawn(move || {
+        std::thread::sleep(std::time::Duration::from_secs(2));
+        drop(lock);
+    });
+    lab.ok("protect VOLUME/images/web --exclude")?;
+    ensure!(holder.join().is_ok());
+    lab.finish()
+}
+
+#[test]
 fn forgetting_a_vm_names_the_snapshots_that_keep_its_space() -> Result {
     let lab = Lab::new("reports-leftovers", 1)?;
     let host = Platform::new(&lab, "host")?;

@@ -15,7 +15,7 @@ use std::path::{Component, Path};
 /// Does nothing if the volume has policies, or is the one that the backups come from.
 pub fn adopt_policies(store: &JobStore, catalog: &Catalog, lost_volume: &str) -> Result<()> {
     let volume = volume_of(&store.root)?;
-    let _lock = store.try_lock("policies")?.context("another command is changing them")?;
+    let _lock = store.lock_policies()?;
     if volume == lost_volume || !Policies::read(store)?.policies.is_empty() {
         return Ok(());
     }

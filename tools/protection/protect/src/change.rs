@@ -217,7 +217,7 @@ fn require_no_vms_in(store: &JobStore, replica_parent: &Path) -> Result<()> {
 fn update(store: &JobStore, directory: &Path, change: impl FnOnce(&mut Policies, String) -> Result<()>) -> Result<()> {
     let relative = store.relative(directory);
     ensure!(store.absolute(&relative) == directory, "the path {} is not UTF-8; rename the directory", escaped(directory));
-    let _lock = store.try_lock("policies")?.context("another command is changing the policies; try again")?;
+    let _lock = store.lock_policies()?;
     let before = Policies::read(store)?;
     let mut after = before.clone();
     inheritance::settle(&mut after);
@@ -381,7 +381,7 @@ pub fn forget(store: &JobStore, directory: &Path, now_ms: i64) -> Result<usize> 
         let confirmable = record.departed.len() + usize::from(!record.history.lost_ms.is_empty());
         let has_ended = match policy {
             Some(_) => survey.is_removed(job),
-            None => record.troubles(now_ms).len() > confirmable || survey.has_lost_source(job),
+            None => record.troubles(now_ms).len() > confirmable || survey.has_lost_source(record),
         };
         let replicating = policy.filter(|_| job.kind == JobKind::Replication);
         let replica = replicating.and_then(|policy| policy.own_replica(&job.source)).map(|replica| store.absolute(&replica));

@@ -7,7 +7,7 @@
 use super::policy::{Identity, Policies};
 use anyhow::Result;
 use luna_client::images::vm::FileId;
-use luna_client::jobs::JobStore;
+use luna_client::jobs::{JobStore, POLICIES_LOCK};
 use luna_client::progress;
 use luna_client::vms::{Catalog, Description};
 use luna_guests::Host;
@@ -87,7 +87,7 @@ pub(crate) fn review(store: &JobStore) -> Result<bool> {
         return Ok(false);
     }
     // If the policies are being changed, the next review repeats this.
-    let lock = store.try_lock("policies")?;
+    let lock = store.try_lock(POLICIES_LOCK)?;
     if lock.is_none() || Policies::read(store)? != before {
         return Ok(false);
     }

@@ -220,8 +220,11 @@ impl<'a> Survey<'a> {
     }
 
     /// Whether nothing is left of what a job outside a policy has copied.
-    pub(crate) fn has_lost_source(&self, job: &Job) -> bool {
-        self.has_lost_vm(job) && self.store.absolute(&job.source).try_exists().is_ok_and(|exists| !exists)
+    pub(crate) fn has_lost_source(&self, record: &Record) -> bool {
+        let is_gone = self.store.absolute(&record.job.source).try_exists().is_ok_and(|exists| !exists);
+        // The source of a job for several images is only the first one.
+        let has_disk = record.newest.iter().flat_map(|newest| &newest.disks).any(|disk| self.store.has(disk));
+        self.has_lost_vm(&record.job) && is_gone && !has_disk
     }
 
     fn has_lost_vm(&self, job: &Job) -> bool {

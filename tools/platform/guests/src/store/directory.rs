@@ -11,14 +11,13 @@ use serde::{Serialize, de::DeserializeOwned};
 use std::fs::{self, DirBuilder, File};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 const STORE: &str = "guests";
 /// Earlier versions of Luna have kept the firmware state here, by the path of the saved definition.
 const EARLIER_STORE: &str = "firmware";
 const MAX_LABEL_CHARS: usize = 50;
 const MAX_LOCK_WAIT: Duration = Duration::from_secs(120);
-const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The other suffixes are those of the firmware state.
 pub(crate) const DEFINITION_SUFFIX: &str = "definition";
 
@@ -28,14 +27,7 @@ pub(crate) fn lock(store: &JobStore) -> Result<StoreLock> {
 }
 
 pub(crate) fn lock_within(store: &JobStore, limit: Duration) -> Result<StoreLock> {
-    let start = Instant::now();
-    loop {
-        if let Some(lock) = store.try_lock(STORE)? {
-            return Ok(lock);
-        }
-        ensure!(start.elapsed() < limit, "another process has been saving definitions for {} s", limit.as_secs());
-        std::thread::sleep(LOCK_POLL_INTERVAL);
-    }
+    store.lock_within(STORE, limit)?.with_context(|| format!("another process has been saving definitions for {} s", limit.as_secs()))
 }
 
 /// The UUID of a libvirt domain, or the ID of a Proxmox VE guest.
