@@ -273,7 +273,8 @@ fn a_snapshot_of_proxmox_ve_needs_only_the_disks_that_the_guest_uses() -> Result
     host.write(PATH, &VM.replace("unused0", "scsi1"))?;
     refused(&host, ROLLBACK, "no snapshot of all its disks")?;
     host.write(PATH, VM)?;
-    ok(&host, ROLLBACK)?;
+    let warnings = ok(&host, ROLLBACK)?.err;
+    ensure!(warnings.contains("vm-100-disk-0.raw is not in the snapshot"), "{warnings}");
     compare(&used, &used.with_extension("raw@upgrade"))?;
     ensure!(fs::read(&unused)? == unused_content);
     lab.finish()

@@ -166,6 +166,11 @@ pub fn roll_back(site: &Rc<Site>, inventory: &Inventory, source: &Path, at: Opti
     };
     let stamps = Stamps::take(snapshot.images.clone());
     let mut copy = rollback.copy_of(snapshot)?;
+    if snapshot.instant.is_none() {
+        for unused in disks.iter().filter(|disk| !snapshot.images.contains(disk)) {
+            progress::warn(format!("the unused image {} is not in the snapshot, and stays as it is", escaped(unused)));
+        }
+    }
     copy.was_begun = begun.is_some();
     let recovery = copy.plan(site)?;
     let planned = |(path, action): (&PathBuf, &Action)| RestoredFile::planned(path.clone(), *action);
