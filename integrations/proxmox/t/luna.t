@@ -156,7 +156,7 @@ subtest 'the files that luna protect has saved go with the last disk' => sub {
     ok(!-e "$images/311", 'after a move to another guest');
     ok(-e "$images/312/312.conf", 'they stay beside any other file');
     run("$luna undelete $images/310/310.conf.tar >$dir/log && tar -xf $images/310/310.conf.tar -C $images/310");
-    ok(-e "$images/310/$_", "$_ can be undeleted") for qw(310.conf 310.conf.luna-vm 310.conf.fw .restored-310.conf);
+    ok(-e "$images/310/$_", "$_ can be undeleted") for qw(310.conf 310.conf.luna-vm 310.conf.fw .restored-310.conf 310.conf@before-00001);
 };
 
 # Sends a command to QEMU, and returns its reply.

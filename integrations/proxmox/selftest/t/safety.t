@@ -62,6 +62,21 @@ subtest '--clean' => sub {
     is_deeply($trial->foreign_commands(), [], 'no other guest was touched');
 };
 
+subtest '--clean after a guest could not be destroyed' => sub {
+    my $trial = Trial->new()->run(args => 'vms --yes --other pve2 --template local:vztmpl/alpine.tar.xz', faults => 'keeps-container');
+    like($trial->{out}, qr/the storage is busy\n.* --clean$/m, 'the test advises it');
+    $trial->run(args => 'vms --clean --yes');
+    is($trial->{status}, 0, 'exit status') or diag($trial->{err});
+    is_deeply($trial->leftovers(), [], 'no exclusion or job of the other guests is left');
+};
+
+subtest '--clean on a node without the mount' => sub {
+    my $trial = Trial->new(left_by_a_test(900000007), left_by_a_test(900000008))->run(args => 'vms --clean --yes', faults => 'not-mounted');
+    is($trial->{status}, 1, 'exit status');
+    like($trial->{err}, qr/guest 900000007 .* 'luna protect/s, 'it says what is left to do');
+    is_deeply($trial->leftovers(), [], 'all guests are destroyed');
+};
+
 subtest '--clean with an unfinished guest that has no tag' => sub {
     my $trial = Trial->new(900000009 => { config => { lock => 'clone' } })->run(args => 'vms --clean --yes');
     is($trial->{status}, 1, 'exit status');

@@ -175,6 +175,7 @@ sub dispatch {
     return luna(@args) if $program eq 'luna';
     return qemu_io(@args) if $program eq 'qemu-io';
     return path_of($args[1]) . "\n" if $program eq 'pvesm' && $args[0] eq 'path';
+    die "findmnt: no such directory\n" if $program eq 'findmnt' && $FAULT{'not-mounted'};
     return json({ filesystems => [{ target => "$DIR/vms" }] }) if $program eq 'findmnt';
     return $FAULT{'keeps-loop'} ? "$DIR/vms/images/$STATE->{last_id}/vm-$STATE->{last_id}-disk-0.raw (deleted)\n" : '' if $program eq 'losetup';
     return "pve-manager: 9.1.1 (running version: 9.1.1/0)\n" if $program eq 'pveversion';

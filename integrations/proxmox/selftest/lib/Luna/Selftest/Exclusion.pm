@@ -28,7 +28,8 @@ sub remove {
 
     my $dir = "$images_dir/$id";
     rmdir($dir);
-    my $mounts = $node->json(qw(findmnt --json --output TARGET --target), $images_dir)->{filesystems};
+    my $mounts = eval { $node->json(qw(findmnt --json --output TARGET --target), $images_dir)->{filesystems} };
+    return "guest $id is gone, but may still be excluded; once the storage is mounted, run 'luna protect $dir --remove': $@" if !$mounts;
     remove_tree("$mounts->[-1]->{target}/.luna-protect/guests/$id");
     my @results = map { $node->attempt('luna', 'protect', $dir, $_) } qw(--forget --remove);
     # The test may have been interrupted before it excluded the directory.

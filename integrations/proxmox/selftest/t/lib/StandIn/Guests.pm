@@ -200,6 +200,7 @@ sub destroy {
     my ($guest) = @_;
 
     die "VM $guest->{id} is running - destroy failed\n" if $guest->{is_running};
+    die "the storage is busy\n" if $FAULT->{'keeps-container'} && $guest->{type} eq 'lxc';
     for my $path (map { path($guest->{config}, $_) } drives($guest->{config})) {
         unlink($path, $FAULT->{'keeps-snapshots'} ? () : map { "$path\@$_" } keys $guest->{snapshots}->%*);
     }

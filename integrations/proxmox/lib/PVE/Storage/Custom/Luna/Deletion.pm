@@ -120,7 +120,7 @@ sub remove_saved_configuration {
     my @own = grep { -f } map { "$dir/$_" } $name, "$name.luna-vm", "$name.fw", ".restored-$name";
     my @snapshots = map { m/^(\Q$name\E(?:\.luna-vm|\.fw)?\@.+)\z/s ? "$dir/$1" : () } @left;
     return if !@own || @own + @snapshots != @left;
-    retain_as_archive("$dir/$name.tar", @own) if $retains;
+    retain_as_archive("$dir/$name.tar", @own, @snapshots) if $retains;
     for my $path (@snapshots, @own) {
         unlink($path) or warn "unlink '$path' failed - $!\n";
     }

@@ -43,17 +43,26 @@ sub space_missing {
     return $lost_bytes > MAX_LOST_BYTES ? sprintf("the volume has %d MiB less free space than before the test\n", $lost_bytes >> 20) : ();
 }
 
+# Skips the guests that still exist, because --clean finds an exclusion only through its guest.
+sub remove_exclusions {
+    my ($test) = @_;
+
+    my %exists = map { $_->{vmid} => 1 } $test->{here}->get('/cluster/resources', '--type', 'vm')->@*;
+    my @destroyed = grep { !$exists{$_} } sort keys $test->{is_excluded}->%*;
+    return map { Luna::Selftest::Exclusion::remove(@$test{qw(here images_dir)}, $_) } @destroyed;
+}
+
 sub everything {
     my ($test) = @_;
 
     return 'SKIP no guest was created' if !$test->{ids}->@*;
     my ($guests, @errors) = Luna::Selftest::Guest::find_own($test->{nodes}, $test->{ids});
     push @errors, Luna::Selftest::Guest::destroy_all(@$guests);
-    die join('', @errors) . "When the cause is fixed, run: luna-proxmox-selftest $test->{storage} --clean\n" if @errors;
+    my @problems = remove_exclusions($test);
+    die join('', @problems, @errors) . "When the cause is fixed, run: luna-proxmox-selftest $test->{storage} --clean\n" if @errors;
 
     my $files = image_files($test);
-    my @problems = map { "the file $_ is left\n" } $files->{own}->@*;
-    push @problems, map { Luna::Selftest::Exclusion::remove(@$test{qw(here images_dir)}, $_) } sort keys $test->{is_excluded}->%*;
+    push @problems, map { "the file $_ is left\n" } $files->{own}->@*;
     push @problems, Luna::Selftest::Command::settle(sub { map { devices_left($test, $_) } $test->{mounted}->@* });
     # the space of a deleted file is freed in the background
     my @missing = Luna::Selftest::Command::settle(sub { space_missing($test) });
