@@ -36,9 +36,11 @@ class Record:
     failed_in_run: int = 0
     passed_commit: str = ""
     passed_source: str = ""
+    failed_at: float = 0
 
     def is_failing(self) -> bool:
-        return self.failed_in_run > self.passed_in_run
+        """A pass clears `failed_in_run`."""
+        return self.failed_in_run > 0
 
 
 @dataclass
@@ -85,10 +87,11 @@ class History:
 
     def note_pass(self, test: str, seconds: float) -> None:
         run = self.runs[-1]
-        self.tests[test] = Record(round(seconds, 2), round(time.time()), run.number, passed_commit=run.commit, passed_source=run.source)
+        self.tests[test] = Record(round(seconds, 2), time.time(), run.number, passed_commit=run.commit, passed_source=run.source)
 
     def note_failure(self, test: str) -> None:
         self.record_of(test).failed_in_run = self.runs[-1].number
+        self.record_of(test).failed_at = time.time()
 
     def keep_only(self, tests: list[str]) -> None:
         """Forgets the tests that were renamed or removed, and adds new ones as never passed."""

@@ -120,16 +120,16 @@ class Qualification:
         return {test.id: state_of(self.history.record_of(test.id), self.digests[Scope.CODE]) for test in tests}
 
     def adopt_results(self, ci: History) -> None:
-        """Takes what CI has found on this source. A failure there counts until the test has passed here."""
+        """Takes what CI has found on this source. A failure there counts until the test has passed here afterwards."""
         runs = {run.number for run in ci.runs if run.source == self.digests[Scope.CODE]}
         for test, theirs in ci.tests.items():
-            state = state_of(self.history.record_of(test), self.digests[Scope.CODE])
-            if state in (State.PASSED, State.FAILED):
-                continue
+            ours = self.history.record_of(test)
+            state = state_of(ours, self.digests[Scope.CODE])
             if theirs.is_failing():
-                if theirs.failed_in_run in runs:
+                has_passed_since = state is State.PASSED and ours.passed_at > theirs.failed_at
+                if theirs.failed_in_run in runs and not has_passed_since:
                     self.history.note_failure(test)
-            elif theirs.passed_source == self.digests[Scope.CODE]:
+            elif theirs.passed_source == self.digests[Scope.CODE] and state not in (State.PASSED, State.FAILED):
                 self.history.note_pass(test, theirs.seconds)
 
     def run(self, selection: re.Pattern[str]) -> None:
@@ -172,7 +172,7 @@ class Qualification:
         tests, capacity = self.suites[suite]
         LOGS.mkdir(parents=True, exist_ok=True)
         waiting = in_order([test for test in tests if test.id in due], self.history, near=(), sample=0, thread_seconds=0)
-        Queue(waiting, capacity, self.history).run(math.inf, math.inf)
+        Queue(waiting, capacity, self.history, before_results=self.check_source).run(math.inf, math.inf)
 
     def all_states(self) -> dict[str, State]:
         return {check: state for part in self.parts for check, state in self.states(part).items()}
@@ -207,6 +207,12 @@ class Qualification:
         return set(self.all_states().values()) == {State.PASSED}
 
 
+def make_hides_failures(flags: str) -> bool:
+    """With -n, -i, -q or -t, which the steps would inherit, make reports a success without one. MAKEFLAGS begins with its one-letter options."""
+    letters = flags.split(" ")[0]
+    return letters.isalpha() and bool(set(letters) & set("niqt"))
+
+
 def load_history(path: Path) -> History:
     """A test that skips itself or tries another binary seems to pass, so such a run is not remembered."""
     for variable in ("LUNA_ALLOW_SKIP", "LUNA_BIN", "LUNA_CSI_BIN"):
@@ -223,6 +229,8 @@ def main() -> None:
     parser.add_argument("--report", action="store_true", help="run nothing, and only print the table")
     parser.add_argument("--history", type=Path, default=HISTORY, metavar="FILE", help="where the results are kept (default: %(default)s)")
     options = parser.parse_args()
+    if make_hides_failures(os.environ.get("MAKEFLAGS", "")):
+        parser.error("make's options -n, -i, -q and -t would record steps as passed; use RELEASE=--report to see what is left")
     qualification = Qualification(PARTS, load_history(options.history))
     qualification.history.begin_run(source.commit(), qualification.digests[Scope.CODE])
     qualification.adopt_results(History.load(HISTORY_OF_CI))

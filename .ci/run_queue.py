@@ -13,6 +13,7 @@ import subprocess
 import sys
 import time
 import tomllib
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -81,6 +82,7 @@ class Queue:
     history: History
     running: list[Job] = field(default_factory=list)
     has_failure: bool = False
+    before_results: Callable[[], None] = lambda: None
 
     def next_test(self, seconds_left: float) -> Test | None:
         """A test that lacks threads is not overtaken, because smaller ones could otherwise keep it waiting forever."""
@@ -108,6 +110,7 @@ class Queue:
 
     def collect_results(self) -> None:
         for job in [job for job in self.running if job.process.poll() is not None]:
+            self.before_results()
             self.running.remove(job)
             if job.process.returncode == 0:
                 print(f"PASS [{job.seconds():7.1f}s] {job.test.id}", flush=True)
@@ -120,15 +123,17 @@ class Queue:
 
     def run(self, end: float, stop: float) -> None:
         """The times are those of the monotonic clock."""
-        while time.monotonic() < stop:
-            while test := self.next_test(end - time.monotonic()):
-                self.start(test)
-            if not self.running:
-                return
-            time.sleep(POLL_SECONDS)
-            self.collect_results()
-        for job in self.running:
-            job.process.kill()
+        try:
+            while time.monotonic() < stop:
+                while test := self.next_test(end - time.monotonic()):
+                    self.start(test)
+                if not self.running:
+                    return
+                time.sleep(POLL_SECONDS)
+                self.collect_results()
+        finally:
+            for job in self.running:
+                job.process.kill()
 
     def name_tests_not_run(self) -> None:
         names = [job.test.name for job in self.running] + sorted(test.name for test in self.waiting)

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import source
 from history import History
-from release import Qualification, SourceHasChanged, State, Step, Suite
+from release import Qualification, SourceHasChanged, State, Step, Suite, make_hides_failures
 from source import Scope
 
 
@@ -87,3 +87,20 @@ class ContinuedRuns(unittest.TestCase):
         self.begin([step("older"), step("same"), step("flaky")])
         self.qualification.adopt_results(ci)
         self.assertEqual(self.qualification.all_states(), {"older": State.NOT_RUN, "same": State.PASSED, "flaky": State.FAILED})
+
+    def test_a_failure_in_ci_counts_until_a_later_pass(self):
+        self.steps_run()
+        ci = History(Path("target/ci.json"))
+        ci.begin_run("new", source.digest(Scope.CODE))
+        ci.note_failure("first")
+        for expected in (State.FAILED, State.PASSED):
+            self.begin()
+            self.qualification.adopt_results(ci)
+            self.assertEqual(self.qualification.all_states()["first"], expected)
+            self.qualification.run(re.compile(""))
+
+    def test_a_dry_run_of_make_is_recognized(self):
+        for flags in ("n", "ik -- RELEASE=--report", "t"):
+            self.assertTrue(make_hides_failures(flags), flags)
+        for flags in ("", "k", " -j2 --jobserver-auth=3,4 --no-print-directory", " -- RELEASE=--only"):
+            self.assertFalse(make_hides_failures(flags), flags)
