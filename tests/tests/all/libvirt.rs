@@ -10,7 +10,7 @@ use luna_tests::{
     Cluster, Result,
     machine::{Machines, layers},
     posix::{Mode, file_lock, flock},
-    recipe::Recipe,
+    recipe::{self, Recipe},
     wait_until,
 };
 use rustix::fs::FlockOperation;
@@ -114,6 +114,7 @@ fn run_page(layer: &Path, way: &str, other: &str) -> Result {
     let hosts = Hosts { machines: &machines };
     by_hand.run("Mount the volume")?;
     by_hand.run("Create a storage pool")?;
+    create_first_vm(&machines)?;
     guide.run("Create a virtual machine")?;
     hosts.guest_writes()?;
     hosts.run_and_check(&mut by_hand, "Why a migration is refused", true)?;
@@ -141,6 +142,15 @@ fn run_page(layer: &Path, way: &str, other: &str) -> Result {
         machine.sh("for vm in $(virsh list --name); do virsh destroy $vm; done; virsh pool-destroy vms")?.ok("switching off")?;
     }
     machines.finish("/srv/vms")
+}
+
+fn create_first_vm(machines: &Machines) -> Result {
+    const PAGE: &str = "docs/first-cluster.md";
+    const HEADING: &str = "Create a VM";
+    // This only saves the definition, because the commands of that section name no host.
+    Recipe::new(PAGE, machines)?.run(HEADING)?;
+    let commands = recipe::blocks(PAGE)?.into_iter().find(|block| block.heading == HEADING && block.words == ["sh"]);
+    machines.all[0].sh(&commands.context("the section has no commands")?.text)?.ok(HEADING).map(drop)
 }
 
 /// The running clone is backed up, and then loses its disk and its definition. Its neighbor in the pool keeps running.

@@ -6,7 +6,7 @@ use luna_tests::{Result, recipe};
 
 const A: usize = 0;
 const B: usize = 1;
-const IS_OFF: &str = "test ! -e /run/libvirt/qemu/vm100.pid";
+const IS_OFF: &str = "test ! -e /run/libvirt/qemu/web.pid";
 const WAITS: &str = "luna ha /srv/vms | grep 'all hosts were down, so it may have failed over'";
 
 /// Runs the commands for libvirt of one step, and returns how many have failed.
@@ -22,12 +22,11 @@ fn with_two_sites(test: impl FnOnce(&mut Site) -> Result) -> Result {
     Site::run(Layout { volumes: &["vms", "far"], ..Layout::default() }, |site| {
         site.sh(B, "luna umount /srv/vms; luna umount /srv/far; sed -i '/ .srv.vms /d; s,/srv/far,/srv/vms,' /etc/fstab; mount -a")?;
         site.sh(B, "luna ha /srv/vms --enable")?;
-        [A, B].into_iter().try_for_each(|host| site.sh(host, "mkdir -p /srv/vms/replica /srv/vms/images").map(drop))?;
-        site.define(A, "vm100", "")?;
-        site.sh(A, "cd /srv/vms; mkdir images/100; mv vm100.raw images/100; sed -i s,vm100.raw,images/100/vm100.raw, vm100.def")?;
-        site.sh(A, "virsh define /srv/vms/vm100.def; virsh start vm100; virsh autostart vm100")?;
-        site.sh(A, "luna protect /srv/vms/images --replicate hostb:/srv/vms/replica --every 1h --run")?;
-        site.await_running(A, "vm100")?;
+        [A, B].into_iter().try_for_each(|host| site.sh(host, "mkdir -p /srv/vms/replica").map(drop))?;
+        site.define(A, "web", "")?;
+        site.sh(A, "virsh start web; virsh autostart web")?;
+        site.sh(A, "luna protect /srv/vms --replicate hostb:/srv/vms/replica --every 1h --run")?;
+        site.await_running(A, "web")?;
         site.power_off(A)?;
         test(site)
     })
@@ -44,26 +43,26 @@ fn boot_without_other_site(site: &mut Site) -> Result {
 #[test]
 fn the_failback_runbook_never_runs_the_vm_at_both_sites() -> Result {
     with_two_sites(|site| {
-        site.sh(B, "luna replica failover /srv/vms/replica --register; virsh start vm100")?;
-        site.await_running(B, "vm100")?;
+        site.sh(B, "luna replica failover /srv/vms/replica --register; virsh start web")?;
+        site.await_running(B, "web")?;
         // Site A boots before anybody could disable its autostart.
         site.power_on(A)?;
         site.until(A, "luna ha /srv/vms | grep 'it has failed over to the other site'")?;
         site.sh(A, &format!("{IS_OFF}; luna umount /srv/far; sed -i '/ .srv.far /d' /etc/fstab"))?;
         ensure!(follow(site, A, "When site A returns", "virsh autostart")? == 1, "only 'virsh destroy' has nothing to do");
-        site.sh(A, "luna protect /srv/vms/images --run || true")?;
-        site.fails(A, "virsh start vm100", "it has failed over to the other site")?;
+        site.sh(A, "luna protect /srv/vms --run || true")?;
+        site.fails(A, "virsh start web", "it has failed over to the other site")?;
         ensure!(follow(site, A, "When site A returns", "--stop")? + follow(site, B, "When site A returns", "--replicate")? == 0);
-        site.sh(B, "luna protect /srv/vms/images --run")?;
+        site.sh(B, "luna protect /srv/vms --run")?;
 
         // The small guest ignores the request to shut down.
         ensure!(follow(site, B, "Planned failover", "virsh shutdown")? == 0);
-        site.sh(B, "virsh destroy vm100; sha256sum /srv/vms/images/100/vm100.raw >sum")?;
+        site.sh(B, "virsh destroy web; sha256sum /srv/vms/web.raw >sum")?;
         ensure!(follow(site, B, "Planned failover", "handover")? + follow(site, A, "Planned failover", "--replace")? == 0);
-        ensure!(site.sh(A, &format!("sleep 5; {IS_OFF}; sha256sum /srv/vms/images/100/vm100.raw"))? == site.sh(B, "cat sum")?);
-        site.sh(A, "! grep 'starting vm100' /run/luna/ha.log; virsh start vm100")?;
-        site.await_running(A, "vm100")?;
-        site.fails(B, "luna ha /srv/vms vm100 --start", "it has failed over to the other site")
+        ensure!(site.sh(A, &format!("sleep 5; {IS_OFF}; sha256sum /srv/vms/web.raw"))? == site.sh(B, "cat sum")?);
+        site.sh(A, "! grep 'starting web' /run/luna/ha.log; virsh start web")?;
+        site.await_running(A, "web")?;
+        site.fails(B, "luna ha /srv/vms web --start", "it has failed over to the other site")
     })
 }
 
@@ -74,13 +73,13 @@ fn a_site_that_is_still_primary_starts_its_vm_once_the_other_one_confirms_that()
         let before = site.sh(B, points)?;
         boot_without_other_site(site)?;
         // `libvirt-guests` waits too, even after the attempt of the autostart.
-        site.sh(A, "uuid=$(virsh domuuid vm100); rm -f /run/luna/ha/$uuid.prepared; virsh autostart --disable vm100")?;
-        site.fails(A, "echo default $(virsh domuuid vm100) >/var/lib/libvirt/libvirt-guests; virsh start vm100", "all hosts were down")?;
+        site.sh(A, "uuid=$(virsh domuuid web); rm -f /run/luna/ha/$uuid.prepared; virsh autostart --disable web")?;
+        site.fails(A, "echo default $(virsh domuuid web) >/var/lib/libvirt/libvirt-guests; virsh start web", "all hosts were down")?;
         site.sh(B, "mount /srv/vms")?;
-        site.await_running(A, "vm100")?;
+        site.await_running(A, "web")?;
         ensure!(site.sh(B, points)? == before, "the VM has waited for a transfer");
         ensure!(
-            site.sh(B, "luna replica list /srv/vms/replica/100 --json; cat /srv/vms/replica/100/status.json")?.contains(r#""error": null"#)
+            site.sh(B, "luna replica list /srv/vms/replica/web --json; cat /srv/vms/replica/web/status.json")?.contains(r#""error": null"#)
         );
         Ok(())
     })
@@ -94,11 +93,11 @@ fn without_the_other_site_one_command_or_the_end_of_the_replication_starts_the_v
         site.power_off(A)?;
         site.power_on(A)?;
         site.until(A, WAITS)?;
-        site.sh(A, "luna protect /srv/vms/images --snapshots daily=1 --replicate off")?;
-        site.await_running(A, "vm100")?;
+        site.sh(A, "luna protect /srv/vms --snapshots daily=1 --replicate off")?;
+        site.await_running(A, "web")?;
         site.power_off(A)?;
         site.power_on(A)?;
-        site.await_running(A, "vm100")?;
+        site.await_running(A, "web")?;
         site.sh(B, "mount /srv/vms").map(drop)
     })
 }

@@ -1,7 +1,7 @@
 //! `docs/backup.md`, from top to bottom. In a block with a prompt, the other lines are output that the command must print.
 
 use super::losses::boot;
-use super::site::{running_guest, sh, with_sites};
+use super::site::{DELETE_GUEST, running_guest, sh, with_sites};
 use anyhow::{Context, ensure};
 use luna_tests::judge::Judge;
 use luna_tests::machine::Machine;
@@ -54,7 +54,7 @@ fn a_reader_tests_a_backup_undoes_a_change_and_brings_back_a_vm() -> Result {
     with_sites(&[1], |machines| {
         let host = &machines.all[0];
         let web = running_guest(host)?;
-        Judge { host, domain: "db" }.create(["/srv/vms/db/system.raw", "/srv/vms/db/data.raw"])?;
+        Judge { host, domain: "db" }.create(["/srv/vms/db.raw", "/srv/vms/db-data.raw"])?;
         let good = web.verdict()?.approved()?;
         let mut reader = Reader { host, blocks: recipe::blocks(PAGE)?.into_iter() };
 
@@ -77,7 +77,7 @@ fn a_reader_tests_a_backup_undoes_a_change_and_brings_back_a_vm() -> Result {
         reader.follow("Undo a bad change")?;
         boot(web, &good)?;
 
-        sh(host, "virsh destroy web; virsh undefine web --nvram; rm -r /srv/vms/web")?;
+        sh(host, DELETE_GUEST)?;
         reader.follow("Bring back a deleted VM")?;
         boot(web, &good)?;
         // The report exits with 1 if the test VM or the restored one has left anything that needs attention.

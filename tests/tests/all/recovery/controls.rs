@@ -32,7 +32,7 @@ fn the_guest_approves_of_a_crash_but_not_of_mixed_instants_or_blank_firmware() -
         let after = web.start()?.continues(&before)?;
         ensure!(after.name == "web" && after.uuid == web.virsh("domuuid")? && after.boot_id != before.boot_id, "{after:?}");
 
-        sh(web.host, &format!("virsh destroy web; cp data.raw {DATA_DISK}; rm -r {VARIABLES} /var/lib/libvirt/swtpm/*"))?;
+        sh(web.host, &format!("virsh destroy web; cp web-data.raw {DATA_DISK}; rm -r {VARIABLES} /var/lib/libvirt/swtpm/*"))?;
         expect_faults(web, &[Fault::MixedInstants, Fault::BlankTpm, Fault::BlankVariables])
     })
 }
@@ -44,7 +44,7 @@ fn the_guest_disapproves_of_a_changed_base_and_of_outdated_firmware() -> Result 
         copy_and_continue(web)?;
         web.virsh("snapshot-create-as --name overlay --disk-only --no-metadata")?;
         web.change_secrets("second")?;
-        sh(web.host, &format!("virsh destroy web; cp system.raw data.raw /srv/vms/web; cp web_VARS.fd {VARIABLES}; cp tpm2-* {TPM}"))?;
+        sh(web.host, &format!("virsh destroy web; cp web.raw web-data.raw /srv/vms; cp web_VARS.fd {VARIABLES}; cp tpm2-* {TPM}"))?;
         expect_faults(web, &[Fault::LostRecord, Fault::WrongTpm, Fault::WrongVariables])
     })
 }
@@ -54,7 +54,7 @@ fn the_guest_disapproves_of_newer_memory_and_of_a_damaged_file_system() -> Resul
     with_sites(&[1], |machines| {
         let web = running_guest(&machines.all[0])?;
         copy_and_continue(web)?;
-        sh(web.host, "virsh managedsave web; cp system.raw data.raw /srv/vms/web")?;
+        sh(web.host, "virsh managedsave web; cp web.raw web-data.raw /srv/vms")?;
         expect_faults(web, &[Fault::DiskDiffersFromMemory])?;
 
         sh(web.host, &format!("e2fsck -p -E journal_only {DATA_DISK}; debugfs -w -R 'set_inode_field name links_count 5' {DATA_DISK}"))?;

@@ -1,6 +1,6 @@
 //! `luna vm list` and `luna disks VM`, asked on another host than the one that has the domains. The guests stay paused.
 
-use super::site::{DATA_DISK, SYSTEM_DISK, sh, with_sites};
+use super::site::{sh, with_sites};
 use anyhow::ensure;
 use luna_tests::judge::Judge;
 use luna_tests::machine::Machine;
@@ -35,7 +35,7 @@ fn vms_are_listed_with_their_hosts_disks_and_leftovers() -> Result {
     with_sites(&[2], |machines| {
         let host = &machines.all[0];
         let other = &machines.all[1];
-        Judge { host, domain: "web" }.create([SYSTEM_DISK, DATA_DISK])?;
+        Judge { host, domain: "web" }.create(["/srv/vms/web/system.raw", "/srv/vms/web/data.raw"])?;
         Judge { host, domain: "old" }.create(["/srv/vms/old-1.raw", "/srv/vms/old-2.raw"])?;
         Judge { host, domain: "db" }.create(["/srv/vms/db-1.raw", "/srv/vms/db-2.raw"])?;
         sh(host, HISTORY)?;

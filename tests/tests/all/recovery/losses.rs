@@ -67,7 +67,9 @@ fn files_inside_a_guest() -> Result {
         manual::MOUNT_BACKUP.run(web.host, &good.time)?;
         let found = web.secret_on_attached_disk()?;
         ensure!(found == good.verdict.secret, "the mounted backup has the secret '{found}'");
-        let keys = web.host.sh("setpriv --reuid nobody --regid nogroup --clear-groups cat /mnt/view/web/web.xml.tpm2-00.permall")?;
+        let tpm_state = "/mnt/view/web.xml.tpm2-00.permall";
+        sh(web.host, &format!("test -s {tpm_state}"))?;
+        let keys = web.host.sh(&format!("setpriv --reuid nobody --regid nogroup --clear-groups cat {tpm_state}"))?;
         ensure!(keys.out.is_empty(), "every user can read the TPM state in the mounted backup");
         manual::UNMOUNT_BACKUP.run(web.host, &good.time)?;
         web.verdict()?.continues(&latest.verdict).map(drop)

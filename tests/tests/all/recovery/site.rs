@@ -5,8 +5,10 @@ use luna_tests::judge::{self, Judge};
 use luna_tests::machine::{Machine, Machines, layers};
 use std::path::PathBuf;
 
-pub(super) const SYSTEM_DISK: &str = "/srv/vms/web/system.raw";
-pub(super) const DATA_DISK: &str = "/srv/vms/web/data.raw";
+pub(super) const SYSTEM_DISK: &str = "/srv/vms/web.raw";
+pub(super) const DATA_DISK: &str = "/srv/vms/web-data.raw";
+/// Removes the guest `web` with its images, their snapshots and its saved definition.
+pub(super) const DELETE_GUEST: &str = "virsh destroy web; virsh undefine web --nvram; rm /srv/vms/web.* /srv/vms/web-data*";
 
 /// Runs a script that must succeed, and returns its output.
 pub(super) fn sh(host: &Machine, script: &str) -> Result<String> {
