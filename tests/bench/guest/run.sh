@@ -50,7 +50,7 @@ build_initrd() {
     [ $large_gib = 0 ] || strip -o "$root/bin/luna-bench" "$(dirname "$luna")/luna-bench"
     cp "$NVME"/pkg/usr/sbin/{dmsetup,mkfs.ocfs2,mkfs.gfs2} "$(command -v qemu-img)" "$(command -v qemu-storage-daemon)" "$root/bin"
     cp /bin/cp "$root/bin/gnu-cp"
-    LD_LIBRARY_PATH=$NVME/pkg/usr/lib/x86_64-linux-gnu ldd "$root"/bin/* | grep -o '/[^ ]*\.so[^ ]*' | sort -u | while read -r library; do
+    LD_LIBRARY_PATH=$NVME/pkg/usr/lib/x86_64-linux-gnu ldd "$root"/bin/* | grep '^\s' | grep -o '/[^ ]*' | sort -u | while read -r library; do
         install -D "$library" "$root/${library#"$NVME/pkg"}"
     done
     cp -r "$HERE/init" "$NVME/pkg/usr/lib/on-demand" "$root"
