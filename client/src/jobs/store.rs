@@ -121,8 +121,7 @@ impl JobStore {
         !is_medium(disk.path.as_ref()) && !vm.committed.contains(&self.absolute(&disk.path)) && !self.has(disk)
     }
 
-    /// Whether this file is still at its path.
-    pub fn has(&self, file: &Disk) -> bool {
+    fn has(&self, file: &Disk) -> bool {
         let path = self.absolute(&file.path);
         // A symbolic link in its place could lead to a share that hangs.
         !path.is_symlink() && FileId::of(&path).ok() == Some(file.id)

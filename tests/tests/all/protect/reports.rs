@@ -86,9 +86,10 @@ fn a_domain_is_unprotected_on_a_host_that_runs_no_jobs() -> Result {
 #[test]
 fn the_manual_backups_of_a_deleted_vm_can_be_forgotten_before_they_are_late() -> Result {
     let lab = Lab::new("reports-manual", 1)?;
-    super::platform::create_images(&lab, &["images/old/os.raw", "images/web/os.raw"])?;
-    lab.ok("backup run VOLUME/images/old VOLUME/images/web --to SHARE")?;
-    std::fs::remove_dir_all(lab.path("images/old"))?;
+    create_images(&lab, &["images/old/os.raw", "images/older/os.raw", "images/web/os.raw"])?;
+    lab.ok("backup run VOLUME/images/old VOLUME/images/older VOLUME/images/web --to SHARE")?;
+    fs::remove_file(lab.path("images/old/os.raw"))?;
+    fs::remove_dir_all(lab.path("images/older"))?;
     lab.ok("protect VOLUME --forget")?;
     let jobs = lab.json("protect VOLUME")?["other_jobs"].to_string();
     ensure!(jobs.contains("images/web") && !jobs.contains("images/old"), "{jobs}");

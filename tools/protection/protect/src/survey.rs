@@ -221,10 +221,13 @@ impl<'a> Survey<'a> {
 
     /// Whether nothing is left of what a job outside a policy has copied.
     pub(crate) fn has_lost_source(&self, record: &Record) -> bool {
-        let is_gone = self.store.absolute(&record.job.source).try_exists().is_ok_and(|exists| !exists);
-        // The source of a job for several images is only the first one.
-        let has_disk = record.newest.iter().flat_map(|newest| &newest.disks).any(|disk| self.store.has(disk));
-        self.has_lost_vm(&record.job) && is_gone && !has_disk
+        let is_gone = |path: &str| self.store.absolute(path).try_exists().is_ok_and(|exists| !exists);
+        // The source is a directory, which may outlast its images, or only the first of several images.
+        let are_disks_gone = match record.newest.as_ref().filter(|newest| !newest.disks.is_empty()) {
+            Some(newest) => newest.disks.iter().all(|disk| is_gone(&disk.path)),
+            None => is_gone(&record.job.source),
+        };
+        self.has_lost_vm(&record.job) && are_disks_gone
     }
 
     fn has_lost_vm(&self, job: &Job) -> bool {

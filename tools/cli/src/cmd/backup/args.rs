@@ -52,7 +52,7 @@ pub struct BackupArgs {
 pub enum Action {
     /// Back up VMs while they run, and delete their expired backups
     #[command(after_help = "Images that you name one by one form one VM, which is named after the first. \
-After a run, 'luna status' expects a backup every day; to end that, run 'luna protect DIR --forget'.
+After a run, 'luna status' expects a backup every day. Once one is late or the VM is deleted, 'luna protect DIR --forget' ends that.
 
 Examples:
   luna backup run /srv/vms --to /mnt/backup
