@@ -48,19 +48,22 @@ const MEMORY_DIVISOR: u64 = 4;
 
 /// Arguments of `luna fsck`.
 #[derive(Clone, Debug, Default, clap::Args)]
-#[command(after_help = "Exit status, as fsck(8): 0 no errors, 1 errors repaired, 4 errors left, 8 operational error, 16 usage error.
+#[command(
+    after_help = "Exit status, as fsck(8): 0 no errors, 1 errors repaired, 4 errors left, 8 operational error or no verdict, 16 usage error.
 
 Examples:
   luna fsck -n LABEL=vms      # check, even while the volume is mounted
   luna fsck -n /srv/vms       # the same, given the mount point
-  luna fsck -p LABEL=vms      # repair only if nothing would be lost")]
+  luna fsck -p LABEL=vms      # repair only if nothing would be lost"
+)]
 pub struct FsckArgs {
     #[arg(value_name = "LUN", help = super::LUN_WITH_DIR_HELP)]
     pub lun: String,
     /// Check only, never write. On a mounted volume, it pauses no guest, and reports only errors that further checks confirm
     #[arg(short = 'n', conflicts_with_all = ["preen", "yes"])]
     pub no_write: bool,
-    /// Repair only if all repairs are safe (no data loss, no choice); otherwise change nothing. Waits while another host repairs the volume
+    /// Repair only if all repairs are safe (no data loss, no choice); otherwise change nothing. Skips a cleanly unmounted volume on which no host
+    /// has seen damage. Waits while another host repairs the volume
     #[arg(short = 'p', visible_short_alias = 'a', conflicts_with = "yes")]
     pub preen: bool,
     /// Repair all errors, and print what each repair loses
@@ -237,7 +240,8 @@ fn repair_when_free(args: &FsckArgs, disk: &dyn Disk, rescued: &Rescued) -> Resu
 fn check_quickly(args: &FsckArgs, disk: &dyn Disk) -> Result<Option<u8>> {
     match check::quick(disk)? {
         Quick::Clean => {
-            print_result(args, &QuickJson::Clean { lun: &args.lun, clean: true, checked: "short" }, &format!("{}: clean", args.lun))
+            let text = format!("{}: clean; not checked, because no host has seen damage (-y checks and repairs everything)", args.lun);
+            print_result(args, &QuickJson::Clean { lun: &args.lun, clean: true, checked: "short" }, &text)
         }
         // success, so that this host can boot while others use the volume
         Quick::InUse(n) => {

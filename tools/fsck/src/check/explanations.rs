@@ -68,7 +68,7 @@ explanations! {
         => "the older of the two records is cleared, and the newest record applies. Lost: part of the history.";
     C05: "A block in a slot's mailbox is torn, which a crash can cause. Its messages are resent."
         => "none is needed.";
-    C06: "If the host is up, the check may see a state that never existed. If all hosts have crashed, the next mount recovers it."
+    C06: "This is normal while the host is up. If all hosts have crashed, the next mount recovers it."
         => "none of its own. Any other repair first fences the host.";
     C07: "The next mount, or a running member, completes the recovery."
         => "none of its own, as for C06.";
