@@ -10,7 +10,14 @@ from pathlib import Path
 
 import source
 from history import History
-from release import Qualification, SourceHasChanged, State, Step, Suite, make_hides_failures
+from release import (
+    Qualification,
+    SourceHasChanged,
+    State,
+    Step,
+    Suite,
+    make_hides_failures,
+)
 from source import Scope
 
 
