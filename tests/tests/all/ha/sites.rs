@@ -14,7 +14,9 @@ fn follow(site: &Site, host: usize, heading: &str, words: &str) -> Result<usize>
     let blocks = recipe::blocks("docs/disaster-recovery.md")?;
     let block = blocks.iter().find(|block| block.heading == heading && block.text.contains(words)).context(words.to_owned())?;
     let commands = block.text.lines().filter(|line| line.starts_with("virsh ") || line.starts_with("luna "));
-    Ok(commands.filter(|line| site.sh(host, &line.replace("luna-a1", "hosta")).is_err()).count())
+    Ok(commands
+        .filter(|line| site.sh(host, &line.replace(" --replicate luna-a2:/srv/vms/replica", "").replace("luna-a1", "hosta")).is_err())
+        .count())
 }
 
 /// Site B is the second host, with a volume of its own. The VM runs at site A, and has a recovery point.
