@@ -40,7 +40,7 @@ pub mod vmfs;
 pub mod write_protection;
 
 pub use cluster::{Cluster, Host, Rescue, Setup};
-pub use proc::{Output, have, run, run_in, run_long, tool, wait_until};
+pub use proc::{Output, have, parent_of, run, run_in, run_long, tool, wait_until};
 pub use server::{Kind, Server};
 
 use std::{path::PathBuf, sync::OnceLock};

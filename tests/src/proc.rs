@@ -120,3 +120,9 @@ pub(crate) fn memory_bytes(pid: i32, field: &str) -> Option<u64> {
     let value = status.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':'))?;
     Some(value.split_whitespace().next()?.parse::<u64>().ok()? * 1024)
 }
+
+/// The process that has started `pid`.
+pub fn parent_of(pid: i32) -> Result<i32> {
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
+    Ok(status.lines().find_map(|line| line.strip_prefix("PPid:")).context("no parent")?.trim().parse()?)
+}

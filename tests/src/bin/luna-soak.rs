@@ -24,6 +24,9 @@ struct Args {
     /// Inject only tolerable faults, and treat any eviction as an error
     #[arg(long, conflicts_with = "devices")]
     availability: bool,
+    /// Mount with the options of 'luna setup', so that a mount survives a crash or an eviction
+    #[arg(long, conflicts_with = "features")]
+    resume: bool,
     /// The seed [default: a random one]
     #[arg(long)]
     seed: Option<u64>,
@@ -60,6 +63,7 @@ fn main() -> Result<ExitCode> {
         calm: Duration::try_from_secs_f64(args.calm)?,
         devices: args.devices,
         availability: args.availability,
+        resume: args.resume,
     };
     println!("seed {}", options.seed);
     if args.features {

@@ -60,7 +60,7 @@ impl Conductor {
         if let Some(status) = defrag.child.try_wait()? {
             ensure!(status.success(), "luna defrag failed on a healthy host: {status}: {}", fs::read_to_string(&defrag.log)?);
         }
-        self.kill(host)?;
+        self.crash(host)?;
         if self.wait_for_exit(&mut defrag)?.success() {
             self.defrags.completed += 1;
         } else {

@@ -108,7 +108,7 @@ impl Conductor {
         *self.faults.entry(format!("{fault:?}")).or_insert(0) += 1;
         match fault {
             Fault::Move => self.migrate()?,
-            Fault::Kill => self.kill(host)?,
+            Fault::Kill => self.crash(host)?,
             Fault::Defrag => self.defragment(host)?,
             Fault::KillDuringDefrag => self.kill_during_defrag(host)?,
             Fault::StopLong => self.evict(host, Cause::Stopped)?,
@@ -177,6 +177,7 @@ impl Conductor {
     pub(super) fn kill(&mut self, host: usize) -> Result {
         self.usable[host] = false;
         self.may_fail[host] = true;
+        self.kill_supervisor(host)?;
         self.cluster.signal(host, Signal::KILL)?;
         self.cluster.remove_mount(host)?;
         self.wait_until_unused(host)?;
@@ -229,6 +230,7 @@ impl Conductor {
     }
 
     fn evict(&mut self, host: usize, cause: Cause) -> Result {
+        let before_ms = self.last_resume_ms(host);
         self.usable[host] = false;
         self.may_fail[host] = true;
         match cause {
@@ -244,7 +246,15 @@ impl Conductor {
             Cause::Cut => self.cables[host].heal(),
         }
         passed?;
-        self.wait_for("the host knows that it was evicted", EVICTION, |s| s.cluster.is_in(host, "withdrawn"))?;
+        self.wait_for("the host knows that it was evicted", EVICTION, |s| {
+            s.cluster.is_in(host, "withdrawn") || s.has_resumed_since(host, before_ms)
+        })?;
+        if self.has_resumed_since(host, before_ms)
+            && let Some(resumes) = &mut self.resumes
+        {
+            resumes.after_eviction += 1;
+            return self.continue_after_resume(host);
+        }
         self.wait_until_unused(host)?;
         self.cluster.umount(host)?;
         self.mount(host)
@@ -261,6 +271,7 @@ impl Conductor {
 
     pub(super) fn mount(&mut self, host: usize) -> Result {
         self.cluster.mount(host)?;
+        self.note_new_mount(host)?;
         self.usable[host] = true;
         self.may_fail[host] = false;
         Ok(())

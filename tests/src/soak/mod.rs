@@ -16,6 +16,7 @@ mod disk;
 mod faults;
 mod features;
 mod pilot;
+mod resume;
 mod watch;
 mod worker;
 
@@ -34,6 +35,7 @@ use anyhow::{Context, bail, ensure};
 use defrag::DefragCounts;
 use faults::Fault;
 use pilot::{WorkerHandle, WorkerState};
+use resume::Resumes;
 use serde_json::{Value, json};
 use std::{
     collections::BTreeMap,
@@ -68,6 +70,8 @@ pub struct Options {
     pub devices: Vec<String>,
     /// Inject only tolerable faults (`availability`).
     pub availability: bool,
+    /// Mount with the options of `luna setup` (`resume`).
+    pub resume: bool,
 }
 
 /// The process that controls the test.
@@ -92,6 +96,8 @@ pub(crate) struct Conductor {
     watch: Watch,
     survivor: Survivor,
     defrags: DefragCounts,
+    /// `None` without the option `resume`.
+    resumes: Option<Resumes>,
     faults: BTreeMap<String, u64>,
     checks: u64,
     short: bool,
@@ -130,6 +136,7 @@ impl Conductor {
             // A file in memory cannot be write-protected while it is open.
             disk_bytes: if options.availability && WriteProtection::is_available() { 0 } else { DISK_BYTES },
             hosts: 0,
+            options: if options.resume { resume::MOUNT_OPTIONS } else { "" },
             time_limit,
             namespaces: net.namespaces.clone(),
             listen: "10.77.0.{}:7700",
@@ -150,6 +157,9 @@ impl Conductor {
             match &system_disk {
                 Some(disk) if n == SURVIVOR => cluster.mount_by(n, &disk.program())?,
                 _ => cluster.mount(n)?,
+            }
+            if options.resume {
+                resume::wait_until_ready(&cluster, n)?;
             }
         }
         if !options.availability && options.devices.is_empty() {
@@ -179,6 +189,7 @@ impl Conductor {
             watch: Watch::new(),
             survivor,
             defrags: DefragCounts::default(),
+            resumes: options.resume.then(Resumes::default),
             faults: BTreeMap::new(),
             checks: 0,
             short,
@@ -345,6 +356,7 @@ impl Conductor {
             "verified_bytes": self.sum(|p| p.tally.verified),
             "snapshots": self.sum(|p| p.tally.snapshots),
             "defrags": { "completed": self.defrags.completed, "interrupted": self.defrags.interrupted },
+            "resumes": self.resumes.as_ref().map(|resumes| json!({ "crash": resumes.after_crash, "eviction": resumes.after_eviction })),
             "attached_bytes": traffic.bytes,
             "attached_percent_past_luna": traffic.direct_percent(),
             "refused_names": self.refused,

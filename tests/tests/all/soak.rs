@@ -7,7 +7,16 @@ use std::time::Duration;
 
 #[test]
 fn short_soak() -> Result {
-    let out = run(env!("CARGO_BIN_EXE_luna-soak"), &["--short"])?;
+    soak_with(&["--short"])
+}
+
+#[test]
+fn short_soak_with_the_mount_options_of_setup() -> Result {
+    soak_with(&["--short", "--resume"])
+}
+
+fn soak_with(options: &[&str]) -> Result {
+    let out = run(env!("CARGO_BIN_EXE_luna-soak"), options)?;
     ensure!(out.code == 0, "it ended with {}: {}{}", out.code, out.out, out.err);
     ensure!(out.out.trim_end().ends_with("soak: held"), "no verdict: {}", out.out);
     println!("{}", out.out);

@@ -10,6 +10,8 @@ use rustix::process::Signal;
 use std::io::{BufRead, BufReader, Write};
 use std::process::{Child, ChildStdout, Command, Stdio};
 
+pub(super) use luna_tests::parent_of;
+
 /// Lifts the limits on how often a mount resumes.
 pub(super) const UNLIMITED: &str = "LUNA_UNLIMITED_RESUMES";
 
@@ -71,11 +73,6 @@ pub(super) fn expect_end(cluster: &Cluster, reason: &str) -> Result {
     wait_until(reason, LIMIT, || log_of(cluster, 0).lines().any(|line| line.contains("cannot be resumed") && line.contains(reason)))?;
     ensure!(std::fs::read_dir(&cluster.hosts[0].dir).is_err(), "the mount works");
     cluster.remove_mount(0)
-}
-
-pub(super) fn parent_of(pid: i32) -> Result<i32> {
-    let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
-    Ok(status.lines().find_map(|line| line.strip_prefix("PPid:")).context("no parent")?.trim().parse()?)
 }
 
 /// What `luna COMMAND DIR` prints for host 0.
