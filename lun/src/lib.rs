@@ -62,7 +62,7 @@ pub use luna_sys::AlignedBuf;
 pub use nbd::connection::NbdQueue;
 pub use nbd::fence::client_fence;
 pub use nbd::wire;
-pub use open::{explain_missing_path, open};
+pub use open::open;
 pub use opened::Lun;
 pub use options::{LunIdentity, OpenOptions, ResendHook};
 pub use queue::{DataQueue, InlineQueue, Receivers, may_wait_for};
@@ -70,7 +70,7 @@ pub use refused::{has_refused_flush, is_export_read_only, server_instance};
 pub use reminder::Reminder;
 pub use reserve::{Reservation, WritePermit};
 pub use space::{Parts, Shortage, given_back};
-pub use spec::LunSpec;
+pub use spec::{LunSpec, explain_missing_path};
 pub use stream::{Stream, is_again};
 pub use turn::{Turn, Waiter};
 

@@ -28,12 +28,3 @@ impl Lun {
         }
     }
 }
-
-/// Adds what to do, if the error says that the path of a LUN does not exist.
-pub fn explain_missing_path(error: std::io::Error) -> std::io::Error {
-    if error.kind() != std::io::ErrorKind::NotFound {
-        return error;
-    }
-    let advice = "check the name with 'lsblk' or 'multipath -ll', and that this host is logged in to the array";
-    std::io::Error::new(error.kind(), format!("{error}; {advice}"))
-}
