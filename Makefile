@@ -202,7 +202,10 @@ SAN_TIMES ?= 5,20,60,300
 SAN_GUESTS ?= san nvme
 san: setup-test-all setup-older-libvirt built
 	cargo build --release --locked -p luna -p luna-tests
-	$(SUMMARY) bash -c 'status=0; for guest in $(SAN_GUESTS); do tests/$$guest/long.sh $(SAN_TIMES) || status=1; done; exit $$status'
+	$(SUMMARY) bash -c 'status=0; \
+		[ -z "$(filter san,$(SAN_GUESTS))" ] || tests/san/long.sh $(SAN_TIMES) || status=1; \
+		[ -z "$(filter nvme,$(SAN_GUESTS))" ] || tests/nvme/long.sh $(SAN_TIMES) || status=1; \
+		exit $$status'
 
 # The models of the protocol at larger sizes; `make test-unit` runs the small sizes. Needs a minute and a few gigabytes of memory.
 model-large: setup-build

@@ -9,13 +9,18 @@ fn read(path: &str) -> Result<String> {
     fs::read_to_string(tree().join(path)).with_context(|| format!("cannot read {path}"))
 }
 
+fn is_script(word: &str) -> bool {
+    let is_of_tests = word.starts_with("tests/") && word.ends_with(".sh");
+    is_of_tests || word.starts_with(".ci/")
+}
+
 /// The recipe of a make target, and the scripts that it names, without comments.
 fn commands_of(target: &str) -> Result<String> {
     let makefile = read("Makefile")?;
     let (_, rule) = makefile.split_once(&format!("\n{target}:")).with_context(|| format!("there is no target '{target}'"))?;
     let recipe = rule.split("\n\n").next().unwrap_or(rule);
     let mut commands = format!("{}\n", recipe.replace("$@", target));
-    for script in recipe.split([' ', '\t', '\n', '\'', '+']).filter(|word| word.starts_with("tests/") && word.ends_with(".sh")) {
+    for script in recipe.split([' ', '\t', '\n', '\'', '+']).filter(|word| is_script(word)) {
         commands += &read(script)?;
     }
     Ok(commands.split_inclusive('\n').filter(|line| !line.trim_start().starts_with('#')).collect())
@@ -34,7 +39,11 @@ fn check_ignored_test(attribute: &str, function: &str, file: &str) -> Result {
         return Ok(());
     }
     let target = target_in(assignment)?;
-    let command = format!("tests/nextest.sh ignored {target}");
+    let command = match target {
+        // .ci/release.py runs the tests that this subcommand of tests/nextest.sh lists.
+        "test-release" => r#"Suite("slow tests", "for-release""#.to_owned(),
+        _ => format!("tests/nextest.sh ignored {target}"),
+    };
     ensure!(commands_of(target)?.contains(&command), "'make {target}' does not run '{command}'");
     let selected = run_in(&tree(), "bash", &["tests/nextest.sh", "names", target])?;
     ensure!(selected.lines().any(|name| function.contains(&format!("fn {name}("))), "'{command}' does not select it");
