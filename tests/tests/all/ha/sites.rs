@@ -14,9 +14,15 @@ fn follow(site: &Site, host: usize, heading: &str, words: &str) -> Result<usize>
     let blocks = recipe::blocks("docs/disaster-recovery.md")?;
     let block = blocks.iter().find(|block| block.heading == heading && block.text.contains(words)).context(words.to_owned())?;
     let commands = block.text.lines().filter(|line| line.starts_with("virsh ") || line.starts_with("luna "));
-    Ok(commands
-        .filter(|line| site.sh(host, &line.replace(" --replicate luna-a2:/srv/vms/replica", "").replace("luna-a1", "hosta")).is_err())
-        .count())
+    let mut failures = 0;
+    for command in commands {
+        // Here, site A has only one host.
+        let command = command.replace(" --replicate luna-a2:/srv/vms/replica", "").replace("luna-a1", "hosta");
+        if site.sh(host, &command).is_err() {
+            failures += 1;
+        }
+    }
+    Ok(failures)
 }
 
 /// Site B is the second host, with a volume of its own. The VM runs at site A, and has a recovery point.
@@ -24,7 +30,9 @@ fn with_two_sites(test: impl FnOnce(&mut Site) -> Result) -> Result {
     Site::run(Layout { volumes: &["vms", "far"], ..Layout::default() }, |site| {
         site.sh(B, "luna umount /srv/vms; luna umount /srv/far; sed -i '/ .srv.vms /d; s,/srv/far,/srv/vms,' /etc/fstab; mount -a")?;
         site.sh(B, "luna ha /srv/vms --enable")?;
-        [A, B].into_iter().try_for_each(|host| site.sh(host, "mkdir -p /srv/vms/replica").map(drop))?;
+        for host in [A, B] {
+            site.sh(host, "mkdir -p /srv/vms/replica")?;
+        }
         site.define(A, "web", "")?;
         site.sh(A, "virsh start web; virsh autostart web")?;
         site.sh(A, "luna protect /srv/vms --replicate hostb:/srv/vms/replica --every 1h --run")?;
