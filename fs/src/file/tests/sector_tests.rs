@@ -87,6 +87,20 @@ impl Rig {
         stamps(&fs, &open(&fs, self.file.ino(), libc::O_RDONLY))
     }
 
+    /// Runs `work` while no batch of the journal can become durable. It must not wait for one.
+    fn without_journal<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
+        // The first change of the tree and of the spare extent may have to wait for the journal.
+        apply(&self.fs, &self.file, &[(200..201, 2), (208..224, 0)]);
+        let closed_gate = self.journal_gate.write();
+        let (sender, done) = mpsc::channel();
+        std::thread::scope(|scope| {
+            scope.spawn(|| sender.send(work()).is_ok());
+            let result = done.recv_timeout(LONG);
+            drop(closed_gate);
+            result.expect("no wait for the journal")
+        })
+    }
+
     /// Flushes often enough for write-through to begin.
     fn commit_a_few_times(&self) {
         for _ in 0..4 {
@@ -270,16 +284,7 @@ fn the_partial_blocks_of_a_discard_are_zeroed_by_ordinary_writes() {
     let rig = Rig::new(512, None);
     let Rig { fs, file, .. } = &rig;
     snapshot(fs, file, "old");
-    // The first change of the tree and of the spare extent may have to wait for the journal.
-    apply(fs, file, &[(200..201, 2), (208..224, 0)]);
-    let closed_gate = rig.journal_gate.write();
-    let (sender, done) = mpsc::channel();
-    std::thread::scope(|scope| {
-        scope.spawn(|| sender.send(fs.fallocate_wait(file, FALLOC_PUNCH_HOLE | FALLOC_KEEP_SIZE, 7 * 512, 16384)));
-        let result = done.recv_timeout(LONG);
-        drop(closed_gate);
-        result.expect("no blocking write").expect("punch");
-    });
+    rig.without_journal(|| fs.fallocate_wait(file, FALLOC_PUNCH_HOLE | FALLOC_KEEP_SIZE, 7 * 512, 16384)).expect("punch");
     assert_eq!(stamps(fs, file)[..48], [&[1; 7][..], &[0; 32], &[1; 9]].concat());
 }
 
@@ -297,16 +302,20 @@ fn the_zeroes_at_the_ends_of_a_discard_survive_with_any_later_change() {
 /// A redo extends the file to the end of its data.
 #[test]
 fn the_ring_gets_no_zeroes_from_beyond_the_end_of_the_file() {
-    let Rig { fs, file, .. } = &Rig::new(512, None);
-    fs.ftruncate(file, 41_984).expect("truncate");
+    let rig = Rig::new(512, None);
+    let Rig { fs, file, .. } = &rig;
+    fs.ftruncate(file, 123_904).expect("truncate");
     let memory = Mirror::create().expect("memory");
-    fs.io.mirror.set(Arc::new(Mirror::open(&memory).expect("mirror"))).expect("the first");
-    fs.fallocate_wait(file, FALLOC_PUNCH_HOLE | FALLOC_KEEP_SIZE, 36_864, 4096).expect("punch");
-    fs.fallocate_wait(file, FALLOC_PUNCH_HOLE | FALLOC_KEEP_SIZE, 41_472, 3584).expect("punch");
-    let changes = Mirror::open(&memory).expect("mirror").ring.inherited();
+    // The ring neither takes nor keeps an entry once the last change of its file, here the first hole, is durable.
+    let changes = rig.without_journal(|| {
+        fs.io.mirror.set(Arc::new(Mirror::open(&memory).expect("mirror"))).expect("the first");
+        fs.fallocate_wait(file, FALLOC_PUNCH_HOLE | FALLOC_KEEP_SIZE, 118_784, 4096).expect("punch");
+        fs.fallocate_wait(file, FALLOC_PUNCH_HOLE | FALLOC_KEEP_SIZE, 123_392, 3584).expect("punch");
+        Mirror::open(&memory).expect("mirror").ring.inherited()
+    });
     let data: Vec<_> =
         changes.into_iter().filter(|change| matches!(change.content, Content::Data(_))).map(|change| change.range.end).collect();
-    assert_eq!(data, [41_984]);
+    assert_eq!(data, [123_904]);
 }
 
 /// Whether each commit of a database survives a power cut. Its flushes must send no request.
