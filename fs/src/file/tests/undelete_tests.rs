@@ -28,10 +28,14 @@ const DAY: Duration = Duration::from_secs(86_400);
 /// More extents than an inode holds.
 const TREE_EXTENTS: u64 = 170;
 
+/// A mount on which only requests free retained images. The background round would free them as soon as a test fills the volume.
 fn retaining() -> (Arc<MemoryDisk>, Arc<Fs>) {
     let disk = fresh();
     let fs = mounted(&(Arc::clone(&disk) as Arc<dyn Disk>), 1);
     fs.volume.retention().configure(DAY, "kvm1");
+    while !fs.volume.retention().claim_round() {
+        std::thread::yield_now();
+    }
     (disk, fs)
 }
 
