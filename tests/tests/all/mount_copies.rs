@@ -136,3 +136,21 @@ fn a_mount_waits_for_its_predecessor_to_leave() -> Result {
     ensure!(message.contains("waiting for the previous mount") && status.success(), "{status}: {message}");
     c.finish()
 }
+
+/// generic/604 of fstests starts both commands at almost the same time.
+#[test]
+fn a_mount_waits_for_an_unmount_that_has_just_begun() -> Result {
+    let c = one_host("unmounting")?;
+    let file = c.hosts[0].dir.join("file");
+    fs::write(&file, "content")?;
+    let refused = c.mount_command(0, &c.hosts[0].name).output()?;
+    let message = String::from_utf8_lossy(&refused.stderr);
+    ensure!(!refused.status.success() && message.contains("is already a Luna mount"), "{}: {message}", refused.status);
+    let mount = c.mount_command(0, &c.hosts[0].name).stderr(Stdio::piped()).spawn()?;
+    std::thread::sleep(Duration::from_millis(300));
+    rustix::mount::unmount(&c.hosts[0].dir, rustix::mount::UnmountFlags::DETACH)?;
+    let mounted = mount.wait_with_output()?;
+    ensure!(mounted.status.success(), "{}: {}", mounted.status, String::from_utf8_lossy(&mounted.stderr));
+    ensure!(fs::read(&file)? == b"content", "the file has changed");
+    c.finish()
+}

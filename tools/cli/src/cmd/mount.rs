@@ -72,7 +72,7 @@ pub fn run(mut args: MountArgs) -> Result<()> {
         anyhow::anyhow!("cannot mount on {}: {e}{advice}", args.dir.display())
     })?;
     ensure!(args.dir.is_dir(), "cannot mount on {}: not a directory", args.dir.display());
-    if mounts::at(&args.dir)?.is_some_and(|m| m.is_luna()) {
+    if predecessor::stays_mounted(&args.dir)? {
         bail!("{} is already a Luna mount; unmount it first with 'luna umount'", args.dir.display());
     }
     if let Some(program) = &settings.on_evict {

@@ -13,6 +13,8 @@ use std::time::{Duration, Instant};
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long it waits for a daemon whose file system is still alive. A daemon needs a moment to notice an unmount.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long it waits for its mount point. An unmount asks the daemon for unwritten data before it detaches the volume.
+const DETACH_TIMEOUT: Duration = Duration::from_secs(2);
 /// A shorter wait is not reported.
 const REPORT_DELAY: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -81,6 +83,18 @@ pub fn unreachable() -> Vec<Predecessor> {
     let is_visible = |device: String| visible.iter().any(|mount| mount.device == device && mount.is_whole());
     let local = daemons().filter(|daemon| mount_copies::namespace_of(&daemon.pid.to_string()) == own_namespace);
     local.filter(|daemon| !daemon.device().is_none_or(is_visible)).collect()
+}
+
+/// Whether a volume is mounted on `dir`, and still is after the time that an unmount needs which was started just before.
+pub fn stays_mounted(dir: &Path) -> anyhow::Result<bool> {
+    let begun = Instant::now();
+    while mounts::at(dir)?.is_some_and(|mount| mount.is_luna()) {
+        if begun.elapsed() > DETACH_TIMEOUT {
+            return Ok(true);
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+    Ok(false)
 }
 
 /// Waits for the daemons that are leaving `lun`. Returns those that still run then. They need not prevent a mount, which may use another name.
