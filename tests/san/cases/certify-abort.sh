@@ -1,6 +1,7 @@
 #!/bin/bash
 # `luna certify` on an array that treats PREEMPT AND ABORT as SCST does, and with hosts that give up or are suspended. None of this is unsafe.
 #   SAN_vendor=ARRAY san.sh run -n 2 -s 256M cases/certify-abort.sh
+# Needs the newer kernel. PREEMPT AND ABORT beside writes in flight often hangs the target of Linux 6.1, and with it the whole guest.
 # shellcheck source=tests/san/guest/check
 . check
 # shellcheck source=tests/san/guest/certify
