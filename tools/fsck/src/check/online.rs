@@ -1,11 +1,11 @@
 //! Checks a volume that hosts are changing, without stopping them.
 //!
-//! Each *check* reads the metadata afresh into a [`View`], and passes over it until it has seen the volume at one moment. If that fails, it can
-//! report a state that never existed. Such a finding goes away, and damage stays, so an [`Examination`] compares several checks.
+//! Each *check* reads the metadata afresh into a `View`, and passes over it until it has seen the volume at one moment. If that fails, it can
+//! report a state that never existed. Such a finding goes away, and damage stays, so an `Examination` compares several checks.
 //!
 //! Invariants:
-//! - A finding is *confirmed* only if [`EXACT_CONFIRMATIONS`] exact checks have it, or if [`CONFIRMATIONS`] checks have it word for word.
-//! - It is *dismissed* only if [`DISMISSALS`] checks that could have seen it have nothing with its code in its place, or if one check is clean.
+//! - A finding is *confirmed* only if `EXACT_CONFIRMATIONS` exact checks have it, or if `CONFIRMATIONS` checks have it word for word.
+//! - It is *dismissed* only if `DISMISSALS` checks that could have seen it have nothing with its code in its place, or if one check is clean.
 //!   If an exact check has found it, only a later exact check can dismiss it.
 //! - Any other finding is *undecided*, and then so is the volume. The number of checks is limited, whatever the hosts do.
 
