@@ -50,6 +50,10 @@ const COPY_TIMEOUT: Duration = Duration::from_secs(2);
 /// A LUN counts as full for some seconds after it has got space.
 const SPACE_TIMEOUT: Duration = Duration::from_secs(4);
 
+/// A mount is in use if it still is after half a second.
+const BUSY_RETRIES: u32 = 25;
+const BUSY_RETRY_DELAY: Duration = Duration::from_millis(20);
+
 const DAEMON_GONE: &str = "its daemon had already exited, or cannot be reached";
 
 /// Exit status: unmounted, but this host could not leave the cluster.
@@ -351,7 +355,18 @@ fn unmount_beside_reader(mount: &mounts::Mount, flags: UnmountFlags) -> rustix::
     }
     let _no_round = luna_ha::service::pause(&mount.dir);
     let _no_reader = reader_lock::lock(&mount.device, Instant::now() + reader_lock::TIME_LIMIT);
-    unmount(&mount.dir, flags)
+    outlast_brief_use(|| unmount(&mount.dir, flags))
+}
+
+/// Repeats an unmount that finds the mount in use. Even a stat(2) of any program uses it until the daemon has replied.
+fn outlast_brief_use(mut attempt: impl FnMut() -> rustix::io::Result<()>) -> rustix::io::Result<()> {
+    for _ in 0..BUSY_RETRIES {
+        match attempt() {
+            Err(Errno::BUSY) => std::thread::sleep(BUSY_RETRY_DELAY),
+            result => return result,
+        }
+    }
+    attempt()
 }
 
 /// Says what makes a mount busy and how to end that.
@@ -561,6 +576,17 @@ fn unprivileged(dir: &Path) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_lasting_use_fails_an_unmount() {
+        let outcome = |results: &[rustix::io::Result<()>]| {
+            let mut results = results.iter().copied();
+            outlast_brief_use(|| results.next().unwrap_or(Err(Errno::BUSY)))
+        };
+        assert_eq!(outcome(&[Err(Errno::BUSY), Err(Errno::BUSY), Ok(())]), Ok(()));
+        assert_eq!(outcome(&[Err(Errno::PERM), Ok(())]), Err(Errno::PERM));
+        assert_eq!(outcome(&[]), Err(Errno::BUSY));
+    }
 
     #[test]
     fn a_loss_counts_more_than_a_host_that_could_not_leave() {
