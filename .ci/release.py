@@ -16,8 +16,9 @@ import sys
 import tempfile
 import time
 from collections import Counter
+from collections.abc import Mapping
 from dataclasses import dataclass, field
-from enum import Enum
+from enum import Enum, auto
 from pathlib import Path
 
 import source
@@ -34,6 +35,8 @@ BUILD_WITH_PREVIOUS_RELEASE = f"{BUILD} packages && tests/earlier.sh"
 OLDER_RELEASES = " && ".join(f"tests/earlier.sh {name}" for name in ["oldest", "level-4", "level-7", "0.4", "0.5"])
 TESTS_OF_THE_MANUAL = "tests/nextest.sh run -E 'test(/^(docs|tidy)::/) or test(the_generated_pages_are_current)'"
 MAX_LISTED_CHECKS = 40
+# With these, tests skip themselves, try another binary or kernel, or take shorter faults.
+VARIABLES_THAT_CHANGE_TESTS = re.compile("LUNA_ALLOW_SKIP|LUNA_BIN|LUNA_CSI_BIN|OLD_KERNEL|BENCH_SAN|SAN_.*")
 
 
 class State(Enum):
@@ -43,11 +46,20 @@ class State(Enum):
     NOT_RUN = "not run"
 
 
+class Gate(Enum):
+    """How a step relates to CI's gate, whose tests belong to no suite."""
+
+    UNRELATED = auto()
+    SAME_TESTS_OTHER_BUILD = auto()
+    INCLUDES_THE_STEP = auto()
+
+
 @dataclass(frozen=True)
 class Step:
     name: str
     command: str
     scope: Scope = Scope.CODE
+    gate: Gate = Gate.UNRELATED
 
 
 @dataclass(frozen=True)
@@ -63,8 +75,8 @@ PARTS: list[Step | Suite] = [
     Step("linters and rustdoc", f"{MAKE} --assume-old=book doc"),
     Step("manual", f"{BUILD} book && {TESTS_OF_THE_MANUAL}", Scope.CODE_AND_DOCS),
     # This alone tries the unoptimized build, which a first `make demo` runs.
-    Step("make test", f"{MAKE} test"),
-    Step("unit and safety tests", f"{BUILD_WITH_PREVIOUS_RELEASE} && {MAKE} safety"),
+    Step("make test", f"{MAKE} test", gate=Gate.SAME_TESTS_OTHER_BUILD),
+    Step("unit and safety tests", f"{BUILD_WITH_PREVIOUS_RELEASE} && {MAKE} safety", gate=Gate.INCLUDES_THE_STEP),
     Suite("other tests", "outside-gate", BUILD_WITH_PREVIOUS_RELEASE),
     Suite("slow tests", "for-release", f"{BUILD_WITH_PREVIOUS_RELEASE} && {OLDER_RELEASES} && {MAKE} setup-exports setup-older-libvirt"),
     Step("Kubernetes", f"{MAKE} test-kubernetes"),
@@ -120,19 +132,40 @@ class Qualification:
         return {test.id: state_of(self.history.record_of(test.id), self.digests[Scope.CODE]) for test in tests}
 
     def adopt_results(self, ci: History) -> None:
-        """Takes what CI has found on this source. A failure there counts until the test has passed here afterwards."""
-        runs = {run.number for run in ci.runs if run.source == self.digests[Scope.CODE]}
+        """Takes what CI has found on this source. A failure there counts until the check has passed here afterwards."""
+        digest = self.digests[Scope.CODE]
+        runs = {run.number: run for run in ci.runs if run.source == digest}
+        steps = [part for part in self.parts if isinstance(part, Step)]
+        steps_of_gate = [step.name for step in steps if step.gate is not Gate.UNRELATED]
+        checks = self.all_states()
         for test, theirs in ci.tests.items():
-            ours = self.history.record_of(test)
-            state = state_of(ours, self.digests[Scope.CODE])
-            if theirs.is_failing():
-                has_passed_since = state is State.PASSED and ours.passed_at > theirs.failed_at
-                if theirs.failed_in_run in runs and not has_passed_since:
-                    self.history.note_failure(test)
-            elif theirs.passed_source == self.digests[Scope.CODE] and state not in (State.PASSED, State.FAILED):
-                self.history.note_pass(test, theirs.seconds)
+            if theirs.failed_in_run in runs:
+                for check in [test] if test in checks else steps_of_gate:
+                    self.adopt_failure(check, theirs.failed_at)
+            elif test in checks and state_of(theirs, digest) is State.PASSED:
+                self.adopt_pass(test, theirs.seconds)
+        if any(run.has_reached_queue for run in runs.values()):
+            for step in steps:
+                if step.gate is Gate.INCLUDES_THE_STEP:
+                    self.adopt_pass(step.name, 0)
+
+    def adopt_failure(self, check: str, failed_at: float) -> None:
+        ours = self.history.record_of(check)
+        has_passed_since = state_of(ours, self.digests[Scope.CODE]) is State.PASSED and ours.passed_at > failed_at
+        if not has_passed_since:
+            self.history.note_failure(check)
+
+    def adopt_pass(self, check: str, seconds: float) -> None:
+        """Replaces only what is known to be the result of another source."""
+        digest = self.digests[Scope.CODE]
+        ours = self.history.record_of(check)
+        runs_of_other_sources = {run.number for run in self.history.runs if run.source != digest}
+        has_failed_on_this_source = ours.is_failing() and ours.failed_in_run not in runs_of_other_sources
+        if not has_failed_on_this_source and state_of(ours, digest) is not State.PASSED:
+            self.history.note_pass(check, seconds)
 
     def run(self, selection: re.Pattern[str]) -> None:
+        os.environ["LUNA_RETRIED"] = str(self.log_of_retries())
         for wanted in ({State.FAILED, State.NOT_RUN}, {State.PASSED_EARLIER}):
             for part in self.parts:
                 states = self.states(part)
@@ -194,8 +227,19 @@ class Qualification:
             checks[MAX_LISTED_CHECKS:] = [f"and {len(checks) - MAX_LISTED_CHECKS} more"]
         return [f"{state.value.upper()}: {check}" for check in checks]
 
+    def log_of_retries(self) -> Path:
+        """tests/san/case.sh appends to it. A pass outlives the run, and so must the retries that it has needed."""
+        return self.history.path.absolute().with_suffix(f".{self.digests[Scope.CODE]}.retried")
+
+    def retries(self) -> list[str]:
+        if not self.log_of_retries().exists():
+            return []
+        heading = "== RETRIED on this source: check whether Luna has caused these failures of a guest kernel"
+        return [heading, *self.log_of_retries().read_text(errors="replace").splitlines()]
+
     def report(self) -> list[str]:
         return [
+            *self.retries(),
             *self.checks_in(State.PASSED_EARLIER),
             *self.checks_in(State.NOT_RUN),
             *self.checks_in(State.FAILED),
@@ -213,10 +257,10 @@ def make_hides_failures(flags: str) -> bool:
     return letters.isalpha() and bool(set(letters) & set("niqt"))
 
 
-def load_history(path: Path) -> History:
-    """A test that skips itself or tries another binary seems to pass, so such a run is not remembered."""
-    for variable in ("LUNA_ALLOW_SKIP", "LUNA_BIN", "LUNA_CSI_BIN"):
-        if os.environ.get(variable):
+def load_history(path: Path, environment: Mapping[str, str]) -> History:
+    """A changed test seems to pass, so such a run is not remembered. Make exports the variables of its command line."""
+    for variable, value in environment.items():
+        if value and VARIABLES_THAT_CHANGE_TESTS.fullmatch(variable):
             print(f"test-release: {variable} is set, so this run starts from the beginning, and cannot be continued")
             return History(Path(tempfile.mkdtemp(prefix="luna-test-release.")) / path.name)
     path.parent.mkdir(parents=True, exist_ok=True)
@@ -231,12 +275,12 @@ def main() -> None:
     options = parser.parse_args()
     if make_hides_failures(os.environ.get("MAKEFLAGS", "")):
         parser.error("make's options -n, -i, -q and -t would record steps as passed; use RELEASE=--report to see what is left")
-    qualification = Qualification(PARTS, load_history(options.history))
+    qualification = Qualification(PARTS, load_history(options.history, os.environ))
     qualification.history.begin_run(source.commit(), qualification.digests[Scope.CODE])
-    qualification.adopt_results(History.load(HISTORY_OF_CI))
     try:
         if succeeds(BUILD):
             qualification.list_tests()
+            qualification.adopt_results(History.load(HISTORY_OF_CI))
         if not options.report:
             print("test-release: a whole run takes about five hours on two cores; after an interruption, the same command continues it")
             qualification.run(options.only)

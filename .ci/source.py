@@ -9,8 +9,8 @@ import subprocess
 from enum import Enum, auto
 from pathlib import Path
 
-# The conformance suites are compiled with this page's list of deviations (tests/src/deviations.rs).
-COMPILED_PAGES = {"docs/internals/conformance.md"}
+# The conformance suites are compiled with the first page's list of deviations (tests/src/deviations.rs), and the recipes are scripts of tests.
+PAGES_THAT_ARE_CODE = ("docs/internals/conformance.md", "tests/recipes/")
 
 
 class Scope(Enum):
@@ -19,7 +19,7 @@ class Scope(Enum):
 
 
 def is_documentation(name: str) -> bool:
-    return name not in COMPILED_PAGES and (name.startswith("docs/") or name.endswith(".md"))
+    return not name.startswith(PAGES_THAT_ARE_CODE) and (name.startswith("docs/") or name.endswith(".md"))
 
 
 def digest(scope: Scope) -> str:

@@ -2,20 +2,24 @@
 
 import contextlib
 import io
+import os
 import re
 import subprocess
 import tempfile
 import unittest
 from pathlib import Path
+from unittest import mock
 
 import source
 from history import History
 from release import (
+    Gate,
     Qualification,
     SourceHasChanged,
     State,
     Step,
     Suite,
+    load_history,
     make_hides_failures,
 )
 from source import Scope
@@ -26,12 +30,14 @@ def step(name, command="true", scope=Scope.CODE):
 
 
 PARTS = [step("first"), step("fragile", "test ! -e target/broken"), step("manual", scope=Scope.CODE_AND_DOCS)]
+GATE = [step("other"), Step("quick", "true", gate=Gate.SAME_TESTS_OTHER_BUILD), Step("safety", "true", gate=Gate.INCLUDES_THE_STEP)]
 
 
 class ContinuedRuns(unittest.TestCase):
     def setUp(self):
         self.enterContext(contextlib.chdir(self.enterContext(tempfile.TemporaryDirectory())))
         self.enterContext(contextlib.redirect_stdout(io.StringIO()))
+        self.enterContext(mock.patch.dict(os.environ))
         script = "git init -q; mkdir target docs; echo target >.gitignore; touch code.rs docs/page.md; git add .; "
         subprocess.run(script + "git -c user.name=test -c user.email=test@localhost commit -qm start", shell=True, check=True)
 
@@ -105,6 +111,60 @@ class ContinuedRuns(unittest.TestCase):
             self.qualification.adopt_results(ci)
             self.assertEqual(self.qualification.all_states()["first"], expected)
             self.qualification.run(re.compile(""))
+
+    def ci_on_this_source(self):
+        ci = History(Path("target/ci.json"))
+        ci.begin_run("new", source.digest(Scope.CODE))
+        return ci
+
+    def states_after(self, ci):
+        self.begin(GATE)
+        self.qualification.adopt_results(ci)
+        return list(self.qualification.all_states().values())
+
+    def test_a_failure_in_the_gate_of_ci_fails_the_steps_with_its_tests(self):
+        self.begin(GATE)
+        self.qualification.run(re.compile(""))
+        ci = self.ci_on_this_source()
+        ci.runs[-1].has_reached_queue = True
+        ci.begin_run("new", source.digest(Scope.CODE))
+        ci.note_failure("luna-tests::all fencing::a_safety_test")
+        self.assertEqual(self.states_after(ci), [State.PASSED, State.FAILED, State.FAILED])
+        self.qualification.run(re.compile(""))
+        self.assertEqual(self.states_after(ci), [State.PASSED] * 3)
+
+    def test_a_passed_gate_replaces_only_the_failure_of_another_source(self):
+        self.begin(GATE)
+        self.qualification.history.note_failure("safety")
+        self.qualification.history.save()
+        ci = self.ci_on_this_source()
+        ci.runs[-1].has_reached_queue = True
+        self.assertEqual(self.states_after(ci), [State.NOT_RUN, State.NOT_RUN, State.FAILED])
+        Path("new.rs").touch()
+        ci = self.ci_on_this_source()
+        self.assertEqual(self.states_after(ci), [State.NOT_RUN, State.NOT_RUN, State.FAILED])
+        ci.runs[-1].has_reached_queue = True
+        self.assertEqual(self.states_after(ci), [State.NOT_RUN, State.NOT_RUN, State.PASSED])
+
+    def test_a_continued_run_still_reports_a_retried_guest(self):
+        parts = [step("guest", 'echo the guest hung >>"${LUNA_RETRIED:-target/retried}"')]
+        self.begin(parts)
+        self.qualification.run(re.compile(""))
+        self.begin(parts)
+        self.assertIn("the guest hung", self.qualification.report())
+
+    def test_a_run_of_changed_tests_is_not_remembered(self):
+        path = Path("target/history.json")
+        self.enterContext(mock.patch.object(tempfile, "tempdir", str(Path("target").absolute())))
+        self.assertEqual(load_history(path, {"HOME": "/root", "LUNA_BIN": ""}).path, path)
+        for variable in ("LUNA_BIN", "SAN_luna", "SAN_TIMES", "BENCH_SAN", "OLD_KERNEL"):
+            self.assertNotEqual(load_history(path, {variable: "5"}).path, path, variable)
+
+    def test_a_recipe_of_a_test_is_code(self):
+        self.steps_run()
+        Path("tests/recipes").mkdir(parents=True)
+        Path("tests/recipes/platform.md").touch()
+        self.assertEqual(self.steps_run(), ["first", "fragile", "manual"])
 
     def test_a_dry_run_of_make_is_recognized(self):
         for flags in ("n", "ik -- RELEASE=--report", "t"):

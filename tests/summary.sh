@@ -7,6 +7,8 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 [ "${LUNA_SUMMARY_OF:-}" != "$PWD" ] || exec "$@"
 export LUNA_SUMMARY_OF=$PWD
+# That file belongs to a run of `make test-release` in another tree.
+unset LUNA_RETRIED
 # tests/prerequisite and tests/san/case.sh append to these files.
 rm -f target/skipped target/retried
 status=0

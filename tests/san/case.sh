@@ -4,7 +4,8 @@
 #   tests/san/case.sh san|nvme [OPTION]... SCRIPT
 #
 # Invariant: no retry goes unreported, because Luna may have caused it. Each one is recorded with its kernel log in target/retried, which
-# tests/summary.sh prints. Standard output is that of the last attempt, and SAN_limit applies to all attempts together.
+# tests/summary.sh prints, or in the file LUNA_RETRIED of `make test-release`. Standard output is that of the last attempt, and SAN_limit
+# applies to all attempts together.
 set -euo pipefail
 tests=$(cd "$(dirname "$0")/.." && pwd)
 KERNEL_FAILED=125
@@ -26,7 +27,7 @@ for ((attempt = 1; attempt <= MAX_ATTEMPTS; attempt++)); do
     SAN_limit=$((limit > SECONDS ? limit - SECONDS : 1)) "$tests/$1/$1.sh" run "${@:2}" >"$output" 2>"$errors" || status=$?
     [ $status = $KERNEL_FAILED ] || break
     description=$(describe_failure "$@")
-    echo "$description" | tee -a "$tests/../target/retried" >&2
+    echo "$description" | tee -a "${LUNA_RETRIED:-$tests/../target/retried}" >&2
     # A check that has already failed gets no second chance.
     ! grep -q '^FAILED  ' "$output" || break
 done
