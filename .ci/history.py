@@ -11,6 +11,7 @@ Invariant: in CI, the history decides only the order of tests. Losing it fails n
 """
 
 import json
+import os
 import sys
 import time
 from dataclasses import asdict, dataclass, field
@@ -28,6 +29,7 @@ class Record:
     """The latest results of one test. Runs are numbered from 1, so a `passed_in_run` of 0 means never.
 
     Only a pass sets `seconds`. With the time of a hang, the test would never fit into the queue again.
+    `failures` has the time of the latest failure on each source, until the test passes on that same source.
     """
 
     seconds: float = 0
@@ -36,7 +38,7 @@ class Record:
     failed_in_run: int = 0
     passed_commit: str = ""
     passed_source: str = ""
-    failed_at: float = 0
+    failures: dict[str, float] = field(default_factory=dict)
 
     def is_failing(self) -> bool:
         """A pass clears `failed_in_run`."""
@@ -87,11 +89,13 @@ class History:
 
     def note_pass(self, test: str, seconds: float) -> None:
         run = self.runs[-1]
-        self.tests[test] = Record(round(seconds, 2), time.time(), run.number, passed_commit=run.commit, passed_source=run.source)
+        failures = self.record_of(test).failures
+        failures.pop(run.source, None)
+        self.tests[test] = Record(round(seconds, 2), time.time(), run.number, passed_commit=run.commit, passed_source=run.source, failures=failures)
 
     def note_failure(self, test: str) -> None:
         self.record_of(test).failed_in_run = self.runs[-1].number
-        self.record_of(test).failed_at = time.time()
+        self.record_of(test).failures[self.runs[-1].source] = time.time()
 
     def keep_only(self, tests: list[str]) -> None:
         """Forgets the tests that were renamed or removed, and adds new ones as never passed."""
@@ -146,7 +150,8 @@ def main() -> None:
     history = History.load(Path(sys.argv[1]))
     match sys.argv[2]:
         case "begin":
-            history.begin_run(source.commit(), source.digest(source.Scope.CODE))
+            are_tests_changed = source.variable_that_changes_tests(os.environ) is not None
+            history.begin_run(source.commit(), "" if are_tests_changed else source.digest(source.Scope.CODE))
         case "gate":
             for path in Path("target/nextest").glob("*/junit.xml"):
                 history.add_junit_report(path)

@@ -35,8 +35,6 @@ BUILD_WITH_PREVIOUS_RELEASE = f"{BUILD} packages && tests/earlier.sh"
 OLDER_RELEASES = " && ".join(f"tests/earlier.sh {name}" for name in ["oldest", "level-4", "level-7", "0.4", "0.5"])
 TESTS_OF_THE_MANUAL = "tests/nextest.sh run -E 'test(/^(docs|tidy)::/) or test(the_generated_pages_are_current)'"
 MAX_LISTED_CHECKS = 40
-# With these, tests skip themselves, try another binary or kernel, or take shorter faults.
-VARIABLES_THAT_CHANGE_TESTS = re.compile("LUNA_ALLOW_SKIP|LUNA_BIN|LUNA_CSI_BIN|OLD_KERNEL|BENCH_SAN|SAN_.*")
 
 
 class State(Enum):
@@ -134,17 +132,16 @@ class Qualification:
     def adopt_results(self, ci: History) -> None:
         """Takes what CI has found on this source. A failure there counts until the check has passed here afterwards."""
         digest = self.digests[Scope.CODE]
-        runs = {run.number: run for run in ci.runs if run.source == digest}
         steps = [part for part in self.parts if isinstance(part, Step)]
         steps_of_gate = [step.name for step in steps if step.gate is not Gate.UNRELATED]
         checks = self.all_states()
         for test, theirs in ci.tests.items():
-            if theirs.failed_in_run in runs:
+            if digest in theirs.failures:
                 for check in [test] if test in checks else steps_of_gate:
-                    self.adopt_failure(check, theirs.failed_at)
+                    self.adopt_failure(check, theirs.failures[digest])
             elif test in checks and state_of(theirs, digest) is State.PASSED:
                 self.adopt_pass(test, theirs.seconds)
-        if any(run.has_reached_queue for run in runs.values()):
+        if any(run.has_reached_queue and run.source == digest for run in ci.runs):
             for step in steps:
                 if step.gate is Gate.INCLUDES_THE_STEP:
                     self.adopt_pass(step.name, 0)
@@ -156,16 +153,14 @@ class Qualification:
             self.history.note_failure(check)
 
     def adopt_pass(self, check: str, seconds: float) -> None:
-        """Replaces only what is known to be the result of another source."""
+        """Replaces only the result of another source."""
         digest = self.digests[Scope.CODE]
         ours = self.history.record_of(check)
-        runs_of_other_sources = {run.number for run in self.history.runs if run.source != digest}
-        has_failed_on_this_source = ours.is_failing() and ours.failed_in_run not in runs_of_other_sources
-        if not has_failed_on_this_source and state_of(ours, digest) is not State.PASSED:
+        if digest not in ours.failures and state_of(ours, digest) is not State.PASSED:
             self.history.note_pass(check, seconds)
 
     def run(self, selection: re.Pattern[str]) -> None:
-        os.environ["LUNA_RETRIED"] = str(self.log_of_retries())
+        os.environ["LUNA_RETRIED"] = str(self.log_of_retries(self.digests[Scope.CODE]))
         for wanted in ({State.FAILED, State.NOT_RUN}, {State.PASSED_EARLIER}):
             for part in self.parts:
                 states = self.states(part)
@@ -227,15 +222,16 @@ class Qualification:
             checks[MAX_LISTED_CHECKS:] = [f"and {len(checks) - MAX_LISTED_CHECKS} more"]
         return [f"{state.value.upper()}: {check}" for check in checks]
 
-    def log_of_retries(self) -> Path:
+    def log_of_retries(self, digest: str) -> Path:
         """tests/san/case.sh appends to it. A pass outlives the run, and so must the retries that it has needed."""
-        return self.history.path.absolute().with_suffix(f".{self.digests[Scope.CODE]}.retried")
+        return self.history.path.absolute().with_suffix(f".{digest}.retried")
 
     def retries(self) -> list[str]:
-        if not self.log_of_retries().exists():
-            return []
-        heading = "== RETRIED on this source: check whether Luna has caused these failures of a guest kernel"
-        return [heading, *self.log_of_retries().read_text(errors="replace").splitlines()]
+        """Those of this run's source, and of every source whose passes are in the table."""
+        sources = {self.history.runs[-1].source, *(self.history.record_of(check).passed_source for check in self.all_states())}
+        logs = [self.log_of_retries(digest) for digest in sorted(sources)]
+        lines = [line for log in logs if log.exists() for line in log.read_text(errors="replace").splitlines()]
+        return ["== RETRIED: check whether Luna has caused these failures of a guest kernel", *lines] if lines else []
 
     def report(self) -> list[str]:
         return [
@@ -258,11 +254,9 @@ def make_hides_failures(flags: str) -> bool:
 
 
 def load_history(path: Path, environment: Mapping[str, str]) -> History:
-    """A changed test seems to pass, so such a run is not remembered. Make exports the variables of its command line."""
-    for variable, value in environment.items():
-        if value and VARIABLES_THAT_CHANGE_TESTS.fullmatch(variable):
-            print(f"test-release: {variable} is set, so this run starts from the beginning, and cannot be continued")
-            return History(Path(tempfile.mkdtemp(prefix="luna-test-release.")) / path.name)
+    if variable := source.variable_that_changes_tests(environment):
+        print(f"test-release: {variable} is set, so this run starts from the beginning, and cannot be continued")
+        return History(Path(tempfile.mkdtemp(prefix="luna-test-release.")) / path.name)
     path.parent.mkdir(parents=True, exist_ok=True)
     return History.load(path)
 
@@ -284,6 +278,9 @@ def main() -> None:
         if not options.report:
             print("test-release: a whole run takes about five hours on two cores; after an interruption, the same command continues it")
             qualification.run(options.only)
+            # CI may have finished a run in the meantime.
+            if qualification.suites:
+                qualification.adopt_results(History.load(HISTORY_OF_CI))
     except KeyboardInterrupt:
         print("test-release: interrupted; run the same command to continue", file=sys.stderr)
     except SourceHasChanged:

@@ -6,11 +6,15 @@ Invariant: the digest depends on the names, modes and contents of the files, but
 import hashlib
 import os
 import subprocess
+from collections.abc import Mapping
 from enum import Enum, auto
 from pathlib import Path
 
 # The conformance suites are compiled with the first page's list of deviations (tests/src/deviations.rs), and the recipes are scripts of tests.
 PAGES_THAT_ARE_CODE = ("docs/internals/conformance.md", "tests/recipes/")
+# With other variables of these families, tests skip themselves, try another binary or kernel, or take fewer seeds or shorter faults.
+TEST_VARIABLE_PREFIXES = ("LUNA_", "SAN_", "BENCH_SAN", "OLD_KERNEL")
+HARMLESS_VARIABLES = {"LUNA_SUMMARY_OF", "LUNA_RETRIED", "LUNA_PVE", "LUNA_VMFS"}
 
 
 class Scope(Enum):
@@ -36,6 +40,12 @@ def digest(scope: Scope) -> str:
             is_executable = bool(path.stat().st_mode & 0o100)
             total.update(b"%s\0%d\0%s" % (name, is_executable, hashlib.sha256(path.read_bytes()).digest()))
     return total.hexdigest()[:16]
+
+
+def variable_that_changes_tests(environment: Mapping[str, str]) -> str | None:
+    """A result with such a variable says nothing about the source. Make exports the variables of its command line."""
+    names = (name for name, value in environment.items() if value and name not in HARMLESS_VARIABLES)
+    return next((name for name in names if name.startswith(TEST_VARIABLE_PREFIXES)), None)
 
 
 def commit() -> str:

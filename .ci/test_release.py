@@ -5,6 +5,7 @@ import io
 import os
 import re
 import subprocess
+import sys
 import tempfile
 import unittest
 from pathlib import Path
@@ -146,19 +147,41 @@ class ContinuedRuns(unittest.TestCase):
         ci.runs[-1].has_reached_queue = True
         self.assertEqual(self.states_after(ci), [State.NOT_RUN, State.NOT_RUN, State.PASSED])
 
+    def test_a_failure_outlives_results_on_another_source(self):
+        ci = self.ci_on_this_source()
+        ci.runs[-1].has_reached_queue = True
+        ci.note_failure("other")
+        ci.begin_run("next", "another source")
+        ci.note_pass("other", 1)
+        self.begin(GATE)
+        self.qualification.history.note_failure("safety")
+        self.qualification.history.begin_run("next", "another source")
+        self.qualification.history.note_failure("safety")
+        self.qualification.history.save()
+        self.assertEqual(self.states_after(ci), [State.FAILED, State.NOT_RUN, State.FAILED])
+
     def test_a_continued_run_still_reports_a_retried_guest(self):
         parts = [step("guest", 'echo the guest hung >>"${LUNA_RETRIED:-target/retried}"')]
         self.begin(parts)
         self.qualification.run(re.compile(""))
         self.begin(parts)
         self.assertIn("the guest hung", self.qualification.report())
+        Path("new.rs").touch()
+        self.begin(parts)
+        self.assertIn("the guest hung", self.qualification.report())
 
     def test_a_run_of_changed_tests_is_not_remembered(self):
         path = Path("target/history.json")
         self.enterContext(mock.patch.object(tempfile, "tempdir", str(Path("target").absolute())))
-        self.assertEqual(load_history(path, {"HOME": "/root", "LUNA_BIN": ""}).path, path)
-        for variable in ("LUNA_BIN", "SAN_luna", "SAN_TIMES", "BENCH_SAN", "OLD_KERNEL"):
+        self.assertEqual(load_history(path, {"HOME": "/root", "LUNA_BIN": "", "LUNA_SUMMARY_OF": "/src"}).path, path)
+        for variable in ("LUNA_BIN", "LUNA_SEEDS", "SAN_luna", "SAN_TIMES", "BENCH_SAN", "OLD_KERNEL"):
             self.assertNotEqual(load_history(path, {variable: "5"}).path, path, variable)
+
+    def test_a_run_of_changed_tests_in_ci_belongs_to_no_source(self):
+        for variables, expected in (({}, source.digest(Scope.CODE)), ({"SAN_short": "1"}, "")):
+            command = [sys.executable, "-B", Path(source.__file__).with_name("history.py"), "target/ci.json", "begin"]
+            subprocess.run(command, env={"PATH": os.environ["PATH"], **variables}, check=True)
+            self.assertEqual(History.load(Path("target/ci.json")).runs[-1].source, expected)
 
     def test_a_recipe_of_a_test_is_code(self):
         self.steps_run()
