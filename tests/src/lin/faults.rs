@@ -19,6 +19,8 @@ use std::time::{Duration, Instant};
 
 /// Time limit for an eviction, and for the end of the programs of a failed host.
 const EVICTION: Duration = Duration::from_secs(60);
+/// A silent host that nobody waits for stays a member for the default of the setting `failover`.
+const FAILOVER: Duration = Duration::from_secs(75);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Fault {
@@ -62,7 +64,7 @@ impl Run<'_> {
         let host = self.rng.usize(..self.cluster.hosts.len());
         println!("{:>7.1} s  {fault:?} {}", self.begun.elapsed().as_secs_f64(), self.cluster.hosts[host].name);
         // Locks of a failed host are blocked until it is fenced and recovered.
-        self.calm_since = super::now_ns() + 2 * EVICTION.as_nanos() as u64;
+        self.calm_since = super::now_ns() + (FAILOVER + 2 * EVICTION).as_nanos() as u64;
         let short = self.random_ms(50, 4000);
         match fault {
             Fault::Kill => {
@@ -107,6 +109,21 @@ impl Run<'_> {
         Ok(())
     }
 
+    /// The other hosts may need no lock of `host`, as with an attached disk or at the end of a round. Only then may it take longer.
+    fn wait_for_eviction(&mut self, host: usize) -> Result {
+        let other = usize::from(host == 0);
+        let remaining_hosts = self.cluster.hosts.len() - 1;
+        let silent_since = super::now_ns();
+        let begun = Instant::now();
+        let limit = FAILOVER + EVICTION;
+        while self.cluster.members(other) != Some(remaining_hosts) {
+            ensure!(begun.elapsed() < limit, "the host is evicted: not within {} s", limit.as_secs());
+            self.poll_logs()?;
+            self.workers.read(EVICTION, silent_since).context("a program waits for a host that is not evicted")?;
+        }
+        Ok(())
+    }
+
     /// Stops or disconnects a host until it is evicted. Meanwhile it can neither write its heartbeat nor read about its eviction.
     fn evict(&mut self, fault: Fault, host: usize) -> Result {
         self.workers.mark_failing(host);
@@ -115,8 +132,7 @@ impl Run<'_> {
         } else {
             self.cables[host].cut()
         }
-        let (other, left) = (usize::from(host == 0), self.cluster.hosts.len() - 1);
-        let evicted = self.wait_for("the host is evicted", EVICTION, |s| s.cluster.members(other) == Some(left));
+        let evicted = self.wait_for_eviction(host);
         let more = self.random_ms(0, 3000);
         let passed = evicted.and_then(|()| self.run_for(more));
         if fault == Fault::StopLong {
