@@ -156,7 +156,10 @@ is "  nor a definition made from it" "$IN_USE" b start vm1
 is "  which does not hinder a migration" "\[0\]" a migrate --live vm1 "$B" tcp://127.0.0.1
 must b managedsave vm1
 must a start vm1
-is "  nor does a managed save count" "$IN_USE" b start vm1
+is "a managed save that is older than the disk is refused" "saved memory on h2 is older than $F.*\[1\]" b start vm1
+# With a later time, only the lock stands between that memory and the disk.
+must on b touch --no-create --date tomorrow /var/lib/libvirt/qemu/save/vm1.save
+is "  and a newer one does not count as a migration" "$IN_USE" b start vm1
 kill "$(</run/a.pid)"
 must soon test ! -e /run/a.pid
 libvirtd --pid-file /run/a.pid >>/out/libvirtd-a.log 2>&1 &
