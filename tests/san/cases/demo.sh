@@ -43,8 +43,11 @@ is "the machine has a device open" "\[0\]" soon machine_has_device
 kill -INT "$demo"
 ended "Ctrl-C ends the demo" "interrupted.*status 1"
 
-start; after 10
+# Steps 11 and 12 replace the daemon of this host, so at times it has none. The demo must not get to step 15, which ends the machine.
+start; after 12
+kill -STOP "$demo"
 is "the machine has a device open" "\[0\]" soon machine_has_device
-kill -KILL "$(pgrep -f "mount --daemon .*$DIR/host-c")"
-ended "the demo fails if the host of the machine is killed" "step 1[12] of.*status 1"
+is "its daemon is killed" "\[0\]" pkill -KILL -f "mount --daemon .*$DIR/host-c"
+kill -CONT "$demo"
+ended "the demo fails if the host of the machine is killed" "step 1[34] of.*status 1"
 exit "${failed:?}"
