@@ -64,7 +64,7 @@ impl Run<'_> {
         let host = self.rng.usize(..self.cluster.hosts.len());
         println!("{:>7.1} s  {fault:?} {}", self.begun.elapsed().as_secs_f64(), self.cluster.hosts[host].name);
         // Locks of a failed host are blocked until it is fenced and recovered.
-        self.calm_since = super::now_ns() + (FAILOVER + 2 * EVICTION).as_nanos() as u64;
+        self.calm_since = super::now_ns() + 2 * EVICTION.as_nanos() as u64;
         let short = self.random_ms(50, 4000);
         match fault {
             Fault::Kill => {
