@@ -8,7 +8,7 @@
 #   make test          proves each feature of the README once, on real mounts (tests/promises)
 #   make test-unit     all tests without a real mount: unit tests, models and simulations
 #   make test-all      both, and the other real mounts, the SAN guests, the CSI calls, the previous release, packages, linters and the manual
-#   make test-release  everything: also the slow tests, test-kubernetes, test-xen, test-first-day, test-dist, test-old-kernel, model-large and san. Takes about five hours on two cores, and can be continued
+#   make test-release  everything: also the slow tests, test-kubernetes, test-xen, test-first-day, test-dist, test-old-kernel, model-large and san. Takes most of a working day on two cores, and can be continued
 #   make bench         measures Luna, and for comparison the bare LUN and ext4 on it
 #   make book          builds the searchable manual in target/book, and checks its links
 #   make manual        rewrites the pages of the manual that are generated from the source code

@@ -151,7 +151,8 @@ def main() -> None:
     match sys.argv[2]:
         case "begin":
             are_tests_changed = source.variable_that_changes_tests(os.environ) is not None
-            history.begin_run(source.commit(), "" if are_tests_changed else source.digest(source.Scope.CODE))
+            digest = source.digest(source.Scope.CODE)
+            history.begin_run(source.commit(), source.with_changed_tests(digest) if are_tests_changed else digest)
         case "gate":
             for path in Path("target/nextest").glob("*/junit.xml"):
                 history.add_junit_report(path)

@@ -136,15 +136,17 @@ class Qualification:
         steps_of_gate = [step.name for step in steps if step.gate is not Gate.UNRELATED]
         checks = self.all_states()
         for test, theirs in ci.tests.items():
-            if digest in theirs.failures:
+            failed_at = max(theirs.failures.get(name, 0) for name in (digest, source.with_changed_tests(digest)))
+            if failed_at:
                 for check in [test] if test in checks else steps_of_gate:
-                    self.adopt_failure(check, theirs.failures[digest])
+                    self.adopt_failure(check, failed_at)
             elif test in checks and state_of(theirs, digest) is State.PASSED:
                 self.adopt_pass(test, theirs.seconds)
         if any(run.has_reached_queue and run.source == digest for run in ci.runs):
             for step in steps:
                 if step.gate is Gate.INCLUDES_THE_STEP:
                     self.adopt_pass(step.name, 0)
+        self.history.save()
 
     def adopt_failure(self, check: str, failed_at: float) -> None:
         ours = self.history.record_of(check)
@@ -261,6 +263,11 @@ def load_history(path: Path, environment: Mapping[str, str]) -> History:
     return History.load(path)
 
 
+def load_history_of_ci(path: Path, environment: Mapping[str, str]) -> History:
+    """A run of changed tests cannot use the results of the unchanged ones."""
+    return History(path) if source.variable_that_changes_tests(environment) else History.load(path)
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(prog="make test-release RELEASE='...'", description="Runs the checks that have not passed on this source.")
     parser.add_argument("--only", type=re.compile, default=re.compile(""), metavar="REGEX", help="run only the steps and tests that match")
@@ -274,13 +281,13 @@ def main() -> None:
     try:
         if succeeds(BUILD):
             qualification.list_tests()
-            qualification.adopt_results(History.load(HISTORY_OF_CI))
+            qualification.adopt_results(load_history_of_ci(HISTORY_OF_CI, os.environ))
         if not options.report:
-            print("test-release: a whole run takes about five hours on two cores; after an interruption, the same command continues it")
+            print("test-release: a whole run takes most of a working day on two cores; after an interruption, the same command continues it")
             qualification.run(options.only)
             # CI may have finished a run in the meantime.
             if qualification.suites:
-                qualification.adopt_results(History.load(HISTORY_OF_CI))
+                qualification.adopt_results(load_history_of_ci(HISTORY_OF_CI, os.environ))
     except KeyboardInterrupt:
         print("test-release: interrupted; run the same command to continue", file=sys.stderr)
     except SourceHasChanged:

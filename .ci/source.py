@@ -43,9 +43,14 @@ def digest(scope: Scope) -> str:
 
 
 def variable_that_changes_tests(environment: Mapping[str, str]) -> str | None:
-    """A result with such a variable says nothing about the source. Make exports the variables of its command line."""
+    """A pass with such a variable says nothing about the source. Make exports the variables of its command line."""
     names = (name for name, value in environment.items() if value and name not in HARMLESS_VARIABLES)
     return next((name for name in names if name.startswith(TEST_VARIABLE_PREFIXES)), None)
+
+
+def with_changed_tests(unchanged_digest: str) -> str:
+    """Takes the place of the digest in a run with such a variable."""
+    return f"{unchanged_digest}-changed"
 
 
 def commit() -> str:

@@ -21,6 +21,7 @@ from release import (
     Step,
     Suite,
     load_history,
+    load_history_of_ci,
     make_hides_failures,
 )
 from source import Scope
@@ -177,11 +178,30 @@ class ContinuedRuns(unittest.TestCase):
         for variable in ("LUNA_BIN", "LUNA_SEEDS", "SAN_luna", "SAN_TIMES", "BENCH_SAN", "OLD_KERNEL"):
             self.assertNotEqual(load_history(path, {variable: "5"}).path, path, variable)
 
-    def test_a_run_of_changed_tests_in_ci_belongs_to_no_source(self):
-        for variables, expected in (({}, source.digest(Scope.CODE)), ({"SAN_short": "1"}, "")):
-            command = [sys.executable, "-B", Path(source.__file__).with_name("history.py"), "target/ci.json", "begin"]
+    def test_a_run_of_changed_tests_adopts_nothing(self):
+        ci = self.ci_on_this_source()
+        ci.note_pass("other", 1)
+        ci.save()
+        self.assertIs(self.states_after(load_history_of_ci(ci.path, {"LUNA_SEEDS": "5000"}))[0], State.NOT_RUN)
+        self.assertIs(self.states_after(load_history_of_ci(ci.path, {}))[0], State.PASSED)
+
+    def test_of_changed_tests_in_ci_only_the_failures_count(self):
+        command = [sys.executable, "-B", Path(source.__file__).with_name("history.py"), "target/ci.json", "begin"]
+        for variables, expected in (({"SAN_short": "1"}, State.NOT_RUN), ({}, State.PASSED)):
             subprocess.run(command, env={"PATH": os.environ["PATH"], **variables}, check=True)
-            self.assertEqual(History.load(Path("target/ci.json")).runs[-1].source, expected)
+            ci = History.load(Path("target/ci.json"))
+            ci.note_pass("first", 1)
+            ci.note_failure("fragile")
+            self.begin()
+            self.qualification.adopt_results(ci)
+            self.assertEqual(self.qualification.all_states(), {"first": expected, "fragile": State.FAILED, "manual": State.NOT_RUN})
+
+    def test_an_adopted_failure_outlives_a_later_pass_in_ci(self):
+        ci = self.ci_on_this_source()
+        ci.note_failure("other")
+        self.states_after(ci)
+        ci.note_pass("other", 1)
+        self.assertIs(self.states_after(ci)[0], State.FAILED)
 
     def test_a_recipe_of_a_test_is_code(self):
         self.steps_run()
