@@ -19,8 +19,8 @@ use std::time::{Duration, Instant};
 
 /// Time limit for an eviction, and for the end of the programs of a failed host.
 const EVICTION: Duration = Duration::from_secs(60);
-/// A silent host that nobody waits for stays a member for the default of the setting `failover`.
-const FAILOVER: Duration = Duration::from_secs(75);
+/// The file that a host has locked when it falls silent.
+const CONTESTED_FILE: &str = "contested";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Fault {
@@ -109,30 +109,24 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// The other hosts may need no lock of `host`, as with an attached disk or at the end of a round. Only then may it take longer.
-    fn wait_for_eviction(&mut self, host: usize) -> Result {
+    /// Stops or disconnects a host until it is evicted. Meanwhile it can neither write its heartbeat nor read about its eviction.
+    ///
+    /// A host is evicted quickly only if another one waits for its locks. The workers may need none, as with an attached disk or at the
+    /// end of a round, so a thread reads a file that the host has just written.
+    fn evict(&mut self, fault: Fault, host: usize) -> Result {
         let other = usize::from(host == 0);
         let remaining_hosts = self.cluster.hosts.len() - 1;
-        let silent_since = super::now_ns();
-        let begun = Instant::now();
-        let limit = FAILOVER + EVICTION;
-        while self.cluster.members(other) != Some(remaining_hosts) {
-            ensure!(begun.elapsed() < limit, "the host is evicted: not within {} s", limit.as_secs());
-            self.poll_logs()?;
-            self.workers.read(EVICTION, silent_since).context("a program waits for a host that is not evicted")?;
-        }
-        Ok(())
-    }
-
-    /// Stops or disconnects a host until it is evicted. Meanwhile it can neither write its heartbeat nor read about its eviction.
-    fn evict(&mut self, fault: Fault, host: usize) -> Result {
+        let path_on_host = self.cluster.path(host, CONTESTED_FILE);
+        let path_on_other = self.cluster.path(other, CONTESTED_FILE);
+        self.mounts.during("writing the contested file", UNMOUNT, || Ok(std::fs::write(path_on_host, "locked")?))?;
         self.workers.mark_failing(host);
         if fault == Fault::StopLong {
             self.cluster.signal(host, Signal::STOP)?
         } else {
             self.cables[host].cut()
         }
-        let evicted = self.wait_for_eviction(host);
+        let reader = std::thread::spawn(move || std::fs::read(path_on_other));
+        let evicted = self.wait_for("the host is evicted", EVICTION, |s| s.cluster.members(other) == Some(remaining_hosts));
         let more = self.random_ms(0, 3000);
         let passed = evicted.and_then(|()| self.run_for(more));
         if fault == Fault::StopLong {
@@ -141,6 +135,8 @@ impl Run<'_> {
             self.cables[host].heal()
         }
         passed?;
+        // The file was not durable, so it may be gone.
+        self.wait_for("the reader of the contested file goes on", EVICTION, |_| reader.is_finished())?;
         self.wait_for("the host knows that it was evicted", EVICTION, |s| s.cluster.is_in(host, "withdrawn"))?;
         self.workers.kill(host);
         self.wait_for("the programs of the evicted host end", EVICTION, |s| s.workers.ended(Some(host)).unwrap_or(true))?;
