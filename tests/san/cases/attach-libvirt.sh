@@ -166,6 +166,7 @@ libvirtd --pid-file /run/a.pid >>/out/libvirtd-a.log 2>&1 &
 must soon a version
 is "the VM survives a restart of libvirt" "running" a domstate vm1
 is "  and so does its lock" "$IN_USE" b start vm1
+is "  the refusals have kept the saved memory" "\[0\]" on b test -s /var/lib/libvirt/qemu/save/vm1.save
 must a destroy vm1
 is "the saved VM starts once the image is free" "\[0\]" b start vm1
 must b destroy vm1

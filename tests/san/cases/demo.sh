@@ -43,7 +43,7 @@ is "the machine has a device open" "\[0\]" soon machine_has_device
 kill -INT "$demo"
 ended "Ctrl-C ends the demo" "interrupted.*status 1"
 
-# Steps 11 and 12 replace the daemon of this host, so at times it has none. The demo must not get to step 15, which ends the machine.
+# Step 11 replaces the daemon of this host, and this kernel skips step 12. The demo must not get to step 14, which ends the machine.
 start; after 12
 kill -STOP "$demo"
 is "the machine has a device open" "\[0\]" soon machine_has_device
