@@ -72,6 +72,10 @@ fn the_failback_runbook_never_runs_the_vm_at_both_sites() -> Result {
         ensure!(site.sh(A, &format!("sleep 5; {IS_OFF}; sha256sum /srv/vms/web.raw"))? == site.sh(B, "cat sum")?);
         site.sh(A, "! grep 'starting web' /run/luna/ha.log; virsh start web")?;
         site.await_running(A, "web")?;
+        let newest_point = "luna replica list /srv/vms/replica/web --json | grep time_ms | sort | tail -n 1";
+        let handed_over = site.sh(B, newest_point)?;
+        ensure!(follow(site, A, "Planned failover", "--now")? == 0);
+        ensure!(site.sh(B, newest_point)? != handed_over, "site A has sent nothing since {handed_over}");
         site.fails(B, "luna ha /srv/vms web --start", "it has failed over to the other site")
     })
 }
