@@ -34,7 +34,7 @@ body:
     id: state
     attributes:
       label: State of the cluster
-      description: The output of `luna status; luna doctor; luna events`, as root on a host that still works
+      description: The output of `luna status; luna doctor; luna events /srv/vms` (your mount point), as root on a host that still works
       render: text
   - type: textarea
     id: log

@@ -16,12 +16,12 @@ backing file, so keep the files of a chain together and never write to them. Hol
 FILE appears only when it is complete and durable. An existing file is never overwritten.
 
 Examples:
-  luna export /srv/vms/web.raw@monday /backup/monday.qcow2
-  luna export /srv/vms/web.raw@tuesday /backup/tuesday.qcow2 \\
-      --since /srv/vms/web.raw@monday --backing /backup/monday.qcow2
+  luna export /srv/vms/web.raw@monday /mnt/backup/monday.qcow2
+  luna export /srv/vms/web.raw@tuesday /mnt/backup/tuesday.qcow2 \\
+      --since /srv/vms/web.raw@monday --backing /mnt/backup/monday.qcow2
 
 To restore, with or without Luna:
-  qemu-img convert -f qcow2 -O raw /backup/tuesday.qcow2 web.raw"
+  qemu-img convert -f qcow2 -O raw /mnt/backup/tuesday.qcow2 web.raw"
 )]
 pub struct ExportArgs {
     /// The snapshot to back up

@@ -28,8 +28,8 @@ Keep using virsh to define, start, stop and migrate VMs.
 Examples:
   luna ha /srv/vms --enable
   luna ha /srv/vms db1 --priority high --apart db
-  luna ha /srv/vms --drain kvm1
-  luna ha /srv/vms --undrain kvm1 --return";
+  luna ha /srv/vms --drain hosta
+  luna ha /srv/vms --undrain hosta --return";
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
 enum PriorityArg {

@@ -19,7 +19,7 @@ What this host had is kept. The disks stay as they are, and no VM is started.
 
 Examples:
   luna vm register /srv/vms web db
-  luna vm register /srv/vms --from kvm1 --dry-run")]
+  luna vm register /srv/vms --from hosta --dry-run")]
 pub struct RegisterArgs {
     /// Mount point of the volume, or a directory on it
     dir: PathBuf,
