@@ -7,6 +7,7 @@ use luna_tests::{Result, recipe};
 const A: usize = 0;
 const B: usize = 1;
 const IS_OFF: &str = "test ! -e /run/libvirt/qemu/web.pid";
+const STATUS: &str = "{ luna status /srv/vms || true; }";
 const WAITS: &str = "luna ha /srv/vms | grep 'all hosts were down, so it may have failed over'";
 
 /// Runs the commands for libvirt of one step, and returns how many have failed.
@@ -72,10 +73,9 @@ fn the_failback_runbook_never_runs_the_vm_at_both_sites() -> Result {
         ensure!(site.sh(A, &format!("sleep 5; {IS_OFF}; sha256sum /srv/vms/web.raw"))? == site.sh(B, "cat sum")?);
         site.sh(A, "! grep 'starting web' /run/luna/ha.log; virsh start web")?;
         site.await_running(A, "web")?;
-        let newest_point = "luna replica list /srv/vms/replica/web --json | grep time_ms | sort | tail -n 1";
-        let handed_over = site.sh(B, newest_point)?;
+        site.until(B, &format!("{STATUS} | grep 'another site has taken over'"))?;
         ensure!(follow(site, A, "Planned failover", "--now")? == 0);
-        ensure!(site.sh(B, newest_point)? != handed_over, "site A has sent nothing since {handed_over}");
+        site.until(B, &format!("{STATUS} | grep 'web: replica, ' && ! {STATUS} | grep 'another site has taken over'"))?;
         site.fails(B, "luna ha /srv/vms web --start", "it has failed over to the other site")
     })
 }
