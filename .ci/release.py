@@ -112,6 +112,8 @@ class SourceHasChanged(Exception):
 class Qualification:
     parts: list[Step | Suite]
     history: History
+    # A report may be printed beside a run, whose results it must not overwrite.
+    is_report_only: bool = False
     digests: dict[Scope, str] = field(default_factory=lambda: {scope: source.digest(scope) for scope in Scope})
     suites: dict[Suite, tuple[list[Test], Capacity]] = field(default_factory=dict)
 
@@ -146,7 +148,8 @@ class Qualification:
             for step in steps:
                 if step.gate is Gate.INCLUDES_THE_STEP:
                     self.adopt_pass(step.name, 0)
-        self.history.save()
+        if not self.is_report_only:
+            self.history.save()
 
     def adopt_failure(self, check: str, failed_at: float) -> None:
         ours = self.history.record_of(check)
@@ -276,7 +279,7 @@ def main() -> None:
     options = parser.parse_args()
     if make_hides_failures(os.environ.get("MAKEFLAGS", "")):
         parser.error("make's options -n, -i, -q and -t would record steps as passed; use RELEASE=--report to see what is left")
-    qualification = Qualification(PARTS, load_history(options.history, os.environ))
+    qualification = Qualification(PARTS, load_history(options.history, os.environ), is_report_only=options.report)
     qualification.history.begin_run(source.commit(), qualification.digests[Scope.CODE])
     try:
         if succeeds(BUILD):

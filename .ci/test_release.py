@@ -203,6 +203,12 @@ class ContinuedRuns(unittest.TestCase):
         ci.note_pass("other", 1)
         self.assertIs(self.states_after(ci)[0], State.FAILED)
 
+    def test_a_report_writes_no_history(self):
+        self.begin()
+        self.qualification.is_report_only = True
+        self.qualification.adopt_results(self.ci_on_this_source())
+        self.assertFalse(self.qualification.history.path.exists())
+
     def test_a_recipe_of_a_test_is_code(self):
         self.steps_run()
         Path("tests/recipes").mkdir(parents=True)
