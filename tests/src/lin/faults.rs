@@ -15,6 +15,7 @@ use super::{Run, UNMOUNT};
 use crate::Result;
 use anyhow::{Context, ensure};
 use rustix::process::Signal;
+use std::io::ErrorKind;
 use std::time::{Duration, Instant};
 
 /// Time limit for an eviction, and for the end of the programs of a failed host.
@@ -135,8 +136,12 @@ impl Run<'_> {
             self.cables[host].heal()
         }
         passed?;
-        // The file was not durable, so it may be gone.
         self.wait_for("the reader of the contested file goes on", EVICTION, |_| reader.is_finished())?;
+        let read = reader.join().ok().context("the reader of the contested file has panicked")?;
+        // The file was not durable, so it may be gone.
+        if let Some(error) = read.err().filter(|error| error.kind() != ErrorKind::NotFound) {
+            return Err(error).context("a healthy host cannot read the contested file");
+        }
         self.wait_for("the host knows that it was evicted", EVICTION, |s| s.cluster.is_in(host, "withdrawn"))?;
         self.workers.kill(host);
         self.wait_for("the programs of the evicted host end", EVICTION, |s| s.workers.ended(Some(host)).unwrap_or(true))?;
