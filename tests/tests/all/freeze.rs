@@ -8,6 +8,7 @@ use rustix::fs::FallocateFlags;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use std::{
+    ffi::OsString,
     fs::{self, File},
     io::{BufRead, BufReader, Read, Write},
     os::unix::fs::{FileExt, MetadataExt},
@@ -35,16 +36,21 @@ fn freeze(cluster: &Cluster, host: usize, arguments: &[&str]) -> Result<Output> 
     cluster.luna(&[&["freeze", &cluster.hosts[host].dir.display().to_string()], arguments].concat())
 }
 
-/// A `luna freeze` with the longest time limit, whose command runs until the test ends it.
+/// A `luna freeze` whose command runs until the test ends it.
 struct Frozen {
     process: Child,
     output: BufReader<ChildStdout>,
 }
 
 impl Frozen {
+    /// Freezes with the longest time limit.
     fn begin(cluster: &Cluster, host: usize) -> Result<Self> {
+        Self::with_limit(cluster, host, "60s")
+    }
+
+    fn with_limit(cluster: &Cluster, host: usize, limit: &str) -> Result<Self> {
         let mut command = Command::new(luna_bin());
-        command.arg("freeze").arg(&cluster.hosts[host].dir).args(["--timeout", "60s", "--json", "--", "sh", "-c", "echo frozen; exec cat"]);
+        command.arg("freeze").arg(&cluster.hosts[host].dir).args(["--timeout", limit, "--json", "--", "sh", "-c", "echo frozen; exec cat"]);
         let mut process = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
         let mut output = BufReader::new(process.stdout.take().context("a pipe")?);
         let mut line = String::new();
@@ -269,6 +275,29 @@ fn the_exit_status_tells_whether_the_snapshot_can_be_trusted() -> Result {
     frozen.signal(Signal::KILL)?;
     (0..2).try_for_each(|host| expect_early_thaw(&cluster, host))?;
     frozen.end()?;
+    cluster.finish()
+}
+
+/// The IDs of the threads that perform the steps of a freeze on `host`. While the volume is frozen, only the one that thaws is left.
+fn freeze_threads(cluster: &Cluster, host: usize) -> Result<Vec<OsString>> {
+    let tasks = fs::read_dir(format!("/proc/{}/task", cluster.daemon_pid(host)?))?;
+    let is_of_freeze = |task: &fs::DirEntry| fs::read_to_string(task.path().join("comm")).is_ok_and(|name| name == "luna-freeze\n");
+    Ok(tasks.flatten().filter(is_of_freeze).map(|task| task.file_name()).collect())
+}
+
+/// A command that writes to the volume ends right after the thaw, and may ask for the verdict before the thread that has thawed runs again.
+#[test]
+fn the_verdict_names_the_time_limit_although_the_thaw_is_slow() -> Result {
+    let cluster = cluster("freeze-slow-thaw", 1)?;
+    let frozen = Frozen::with_limit(&cluster, 0, "15s")?;
+    wait_until("the end of the steps", TIMEOUT, || freeze_threads(&cluster, 0).is_ok_and(|threads| threads.len() <= 1))?;
+    let thread = freeze_threads(&cluster, 0)?.pop().context("the volume is already thawed")?;
+    // The thread pauses whenever it has woken another one. strace exits with it.
+    let delay = ["-qq", "-o", "/dev/null", "-e", "trace=futex", "-e", "inject=futex:delay_exit=1s", "-p"];
+    let mut strace = Command::new("strace").args(delay).arg(thread).spawn()?;
+    wait_until("the next freeze", TIMEOUT, || freeze(&cluster, 0, &["--", "true"]).is_ok_and(|next| next.code == 0))?;
+    frozen.expect_broken(NOT_HELD, "the time limit of 15 s expired")?;
+    ensure!(strace.wait()?.success(), "strace has failed");
     cluster.finish()
 }
 

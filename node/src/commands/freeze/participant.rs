@@ -219,16 +219,24 @@ impl Supervisor {
         drop(progress);
         drop(barrier);
         drop(writes);
-        *self.mount.freezes.current.lock() = None;
+        let failure = result.as_ref().err().map(FreezeError::to_string);
+        self.end_participation(result);
         self.mount.disks.wake_watcher();
         if let Some(ms) = frozen_at.map(|at| at.elapsed().as_millis() as u64) {
             let by = &self.part.initiator_name;
-            match &result {
-                Ok(()) => tracing::info!(ms, by, "thawed the volume"),
-                Err(reason) => tracing::warn!(ms, by, reason = reason.to_string(), "thawed the volume before the freeze was over"),
+            match failure {
+                None => tracing::info!(ms, by, "thawed the volume"),
+                Some(reason) => tracing::warn!(ms, by, reason, "thawed the volume before the freeze was over"),
             }
         }
+    }
+
+    /// Replies and forgets the freeze under one lock. If it were forgotten first, a request to thaw could get its "has thawed early" ahead of
+    /// the real reason. If the reply came first, the initiator's next freeze could be refused. Sending does not block.
+    fn end_participation(&self, result: Result<(), FreezeError>) {
+        let mut current = self.mount.freezes.current.lock();
         message::reply(&self.mount, self.initiator, self.part.id, Step::Thaw, result);
+        *current = None;
     }
 
     fn wait_for_end(&self) -> Result<(), FreezeError> {
