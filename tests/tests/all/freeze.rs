@@ -3,7 +3,7 @@
 use crate::upgrade::level_4_release;
 use anyhow::{Context, ensure};
 use luna_format::{BLOCK_BYTES, Block, superblock};
-use luna_tests::{Cluster, Kind, Output, Result, Server, Setup, io, luna_bin, tool, wait_until};
+use luna_tests::{Cluster, Kind, Output, Result, Server, Setup, have, io, luna_bin, tool, wait_until};
 use rustix::fs::FallocateFlags;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
@@ -256,8 +256,9 @@ fn the_exit_status_tells_whether_the_snapshot_can_be_trusted() -> Result {
     ensure!(freeze(&cluster, 0, &["--timeout", "60s", "--", "sh", "-c", "exit 7"])?.code == 7);
 
     let file = cluster.path(1, "written").display().to_string();
-    let late = freeze(&cluster, 0, &["--timeout", "2s", "--", "touch", &file])?;
-    ensure!(late.code == NOT_HELD && late.err.contains("the time limit of 2 s expired") && Path::new(&file).exists(), "{late:?}");
+    // The limit must also cover the flush of both hosts, or the command would not be run.
+    let late = freeze(&cluster, 0, &["--timeout", "10s", "--", "touch", &file])?;
+    ensure!(late.code == NOT_HELD && late.err.contains("the time limit of 10 s expired") && Path::new(&file).exists(), "{late:?}");
 
     let frozen = Frozen::begin(&cluster, 1)?;
     for host in 0..2 {
@@ -288,6 +289,10 @@ fn freeze_threads(cluster: &Cluster, host: usize) -> Result<Vec<OsString>> {
 /// A command that writes to the volume ends right after the thaw, and may ask for the verdict before the thread that has thawed runs again.
 #[test]
 fn the_verdict_names_the_time_limit_although_the_thaw_is_slow() -> Result {
+    if !have("strace") {
+        luna_prerequisite::missing("strace", luna_prerequisite::RUN_SETUP);
+        return Ok(());
+    }
     let cluster = cluster("freeze-slow-thaw", 1)?;
     let frozen = Frozen::with_limit(&cluster, 0, "15s")?;
     wait_until("the end of the steps", TIMEOUT, || freeze_threads(&cluster, 0).is_ok_and(|threads| threads.len() <= 1))?;

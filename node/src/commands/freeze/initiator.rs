@@ -53,10 +53,19 @@ pub(crate) fn freeze(mount: &Arc<MountState>, limit: Duration, client: &UnixStre
     let held = sealed.as_ref().map_or(Ok(()), |record| initiator.hold(record));
     let frozen_ms = begun.elapsed().as_millis() as u64;
     let thawed = initiator.thaw();
-    let reason = sealed.as_ref().and(held.as_ref()).and(thawed.as_ref()).err().map(FreezeError::to_string);
+    let reason = sealed.as_ref().and(verdict(held, thawed).as_ref()).err().map(FreezeError::to_string);
     record_event(mount, frozen_ms, reason.as_deref());
     sealed.map_err(refusal)?;
     Ok(VolumeThawed { held: reason.is_none(), frozen_ms, reason })
+}
+
+/// Combines what the initiator has seen with the replies to the thaw. A change of the log is only a symptom if a host has thawed too soon or
+/// has failed, and the initiator may notice it before it hears of the cause.
+fn verdict(held: Result<(), FreezeError>, thawed: Result<(), FreezeError>) -> Result<(), FreezeError> {
+    match held {
+        Err(FreezeError::EventRecorded | FreezeError::MembershipChanged) => thawed.and(held),
+        _ => held.and(thawed),
+    }
 }
 
 fn has_several_luns(mount: &MountState) -> bool {
@@ -241,5 +250,28 @@ impl<'a> Initiator<'a> {
             return FreezeError::NoReply { name };
         }
         FreezeError::NoReplyFromOtherRelease { name }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_verdict_names_the_cause_rather_than_a_change_of_the_log() {
+        let unconfirmed = || Err(FreezeError::Unconfirmed { host: "hostc".into() });
+        for symptom in [FreezeError::EventRecorded, FreezeError::MembershipChanged] {
+            assert!(matches!(verdict(Err(symptom), unconfirmed()), Err(FreezeError::Unconfirmed { .. })));
+        }
+        assert!(matches!(verdict(Err(FreezeError::Interrupted), unconfirmed()), Err(FreezeError::Interrupted)));
+    }
+
+    #[test]
+    fn any_failure_breaks_the_freeze() {
+        for failure in [FreezeError::EventRecorded, FreezeError::MembershipChanged, FreezeError::Interrupted] {
+            assert!(verdict(Err(failure), Ok(())).is_err());
+        }
+        assert!(verdict(Ok(()), Err(FreezeError::Unconfirmed { host: "hostc".into() })).is_err());
+        assert!(verdict(Ok(()), Ok(())).is_ok());
     }
 }
