@@ -10,7 +10,7 @@
 #   tests/earlier.sh COMMIT    any commit or tag, as target/earlier/HASH/luna
 #
 # The tests find the first six through tests/tests/all/upgrade.rs. A binary is kept until its commit changes.
-# Build the current tree first: the earlier version reuses its compiled dependencies.
+# Build the current tree first: an earlier version reuses its compiled dependencies, and those of the other earlier versions.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -91,8 +91,11 @@ mkdir -p "$work/src"
 git archive "$commit" | tar -x -C "$work/src"
 # The earlier tree needs a target directory of its own, because Cargo confuses workspace crates that have the same name and version.
 tests/copy-dependencies.sh target "$work/target"
+shared=target/earlier/dependencies
+flock $shared.lock tests/copy-dependencies.sh $shared "$work/target"
 use_current_profiles
 compile
+flock $shared.lock tests/copy-dependencies.sh "$work/target" $shared
 mv "$work/target/debug/luna" "$destination/luna"
 rm -rf "$work"
 echo "$commit" >"$destination/commit"
