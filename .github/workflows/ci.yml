@@ -35,11 +35,10 @@ jobs:
           # The upgrade test builds the previous release, and the interface test reads the history.
           fetch-depth: 0
           persist-credentials: false
+      # It provides Node.js for the linters, and the old C library for make test-dist.
+      - uses: mamba-org/setup-micromamba@v2
       - if: github.event_name != 'schedule'
         run: .ci/run
-      # It provides the old C library for make test-dist.
-      - if: github.event_name == 'schedule'
-        uses: mamba-org/setup-micromamba@v2
       - if: github.event_name == 'schedule'
         run: make test-release
 

@@ -3,10 +3,12 @@
 set -euo pipefail
 cd "$(dirname "$0")/../../.."
 
+# tests/setup.sh puts Node.js there unless a suitable one is on PATH.
+PATH=$PWD/target/node/bin:$PATH
 tools=$PWD/target/web-lint
 if [ ! "$tools/installed" -nt tools/monitoring/web/lint.sh ]; then
     npm install --prefix "$tools" --loglevel error --no-audit --no-fund --ignore-scripts \
-        eslint@9.9.1 @eslint/js@9.9.1 globals@15.9.0 typescript@5.9.3 stylelint@16.8.0 stylelint-config-recommended@14.0.1
+        eslint@10.17.0 @eslint/js@10.0.1 globals@17.16.0 typescript@7.1.2 stylelint@18.3.0 stylelint-config-recommended@19.1.0
     touch "$tools/installed"
 fi
 export PATH=$tools/node_modules/.bin:$PATH NODE_PATH=$tools/node_modules
