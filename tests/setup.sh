@@ -65,7 +65,6 @@ case $what in
 lint | test-all)
     want shellcheck shellcheck
     want perlcritic libperl-critic-perl
-    want npm npm
     want pip3 python3-pip
     ;;
 esac
@@ -252,7 +251,7 @@ if ! has_suitable_rust; then
     if have rustup; then
         say "run 'rustup update stable && rustup override set stable' in $PWD"
     else
-        say "install it from https://rustup.rs, or on Debian with 'apt install rustc-web cargo-web'"
+        say "install it from https://rustup.rs"
     fi
     exit 1
 fi
@@ -271,6 +270,17 @@ if [ "$what" = book ] && ! has_suitable_mdbook; then
     if ! have micromamba || ! micromamba create -q -y -p "$PWD/target/mdbook" -c conda-forge "mdbook=$mdbook_version" >&2; then
         cargo install mdbook --version "$mdbook_version" --locked --debug --no-default-features --features search --root target/mdbook -q
     fi
+fi
+# The linters of the dashboard need a newer Node.js than Debian has.
+min_node=26
+has_suitable_node() { [[ $(PATH="$PWD/target/node/bin:$PATH" node --version 2>/dev/null) =~ ^v([0-9]+) ]] && [ "${BASH_REMATCH[1]}" -ge $min_node ]; }
+if [ "$what" = lint ] && ! has_suitable_node; then
+    rm -rf target/node
+    if have micromamba; then
+        say "unpacking Node.js $min_node into target/node (not installed)"
+        micromamba create -q -y -p "$PWD/target/node" -c conda-forge "nodejs=$min_node" >&2 || true
+    fi
+    has_suitable_node || { say "the linters need Node.js $min_node or later; install it from https://nodejs.org"; exit 1; }
 fi
 # Zig compiles and links against the symbols of an old glibc. Debian has no package of it.
 if [ "$what" = dist ] && [ ! -x target/zigbuild/bin/cargo-zigbuild ]; then

@@ -6,6 +6,7 @@ use libc::{SIGALRM, SIGHUP, SIGINT, SIGIO, SIGPROF, SIGPWR, SIGQUIT, SIGSTKFLT, 
 use luna_sys::procfs;
 use signal_hook::iterator::Signals;
 use std::io;
+use std::sync::atomic::AtomicBool;
 
 /// The signals that ask a daemon for an orderly exit.
 pub const STOP: [i32; 3] = [SIGTERM, SIGINT, SIGQUIT];
@@ -15,7 +16,8 @@ pub const STRAY: [i32; 10] = [SIGUSR1, SIGUSR2, SIGALRM, SIGVTALRM, SIGPROF, SIG
 
 /// From now on, these signals have no effect.
 pub fn disarm(signals: impl IntoIterator<Item = i32>) -> io::Result<()> {
-    signals.into_iter().try_for_each(|signal| signal_hook::flag::register(signal, Default::default()).map(drop))
+    static ARRIVED: AtomicBool = AtomicBool::new(false);
+    signals.into_iter().try_for_each(|signal| signal_hook::flag::register(signal, &ARRIVED).map(drop))
 }
 
 /// Calls `action` in a thread of its own for each of these signals that arrives.

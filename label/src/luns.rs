@@ -330,7 +330,7 @@ pub fn write_map(disk: &dyn Disk, volume: VolumeId, sb: &Superblock, map: &Map) 
 fn read(disk: &dyn Disk, start: BlockNo, count: u64) -> Result<Vec<Block>, LunError> {
     let mut bytes = vec![0; (count * BLOCK_U64) as usize];
     disk.read_at(&mut bytes, start * BLOCK_U64)?;
-    Ok(bytes.chunks_exact(BLOCK_U64 as usize).filter_map(Block::from_slice).collect())
+    Ok(bytes.as_chunks().0.iter().copied().map(Block).collect())
 }
 
 fn newest_record(disk: &dyn Disk, volume: VolumeId, sb: &Superblock) -> Result<Option<Record>, LunsError> {

@@ -44,7 +44,7 @@ pub fn find(disk: &dyn Disk, start: BlockNo, count: u64) -> Result<Vec<BlockNo>>
 pub fn read_around_errors(read_at: impl Fn(&mut [u8], u64) -> Result<()>, start: BlockNo, count: u64) -> Result<Vec<Block>> {
     let mut bytes = vec![0; (count * BLOCK_BYTES) as usize];
     Bisection { read_at, bad_blocks: 0 }.fill(&mut bytes, start)?;
-    Ok(bytes.chunks_exact(BLOCK_BYTES as usize).filter_map(Block::from_slice).collect())
+    Ok(bytes.as_chunks().0.iter().copied().map(Block).collect())
 }
 
 /// The error for a bad block that the caller cannot do without.

@@ -195,7 +195,7 @@ pub fn join(tx: &mut Tx<'_>, ino: Ino, (quota, dir): (BlockNo, Ino)) -> Step<Opt
         return Ok(None);
     }
     let o = inode::get(tx, i.origin)?;
-    Ok(Some(i.origin).filter(|_| o.nlink == 0 && o.quota == i.quota))
+    Ok((o.nlink == 0 && o.quota == i.quota).then_some(i.origin))
 }
 
 /// Gives a directory a quota of its own, or changes its limits. Its existing files must still be charged with [`join`].

@@ -592,7 +592,7 @@ pub(crate) fn hand_over(tx: &mut Tx<'_>, ino: Ino) -> Step<()> {
         i.successor = 0;
     })?;
     let owned = i.blocks as i64 - i.inherited - i64::from(i.xattr_block != 0);
-    let inherited = Some(heir.inherited - owned).filter(|_| i.has_known_inherited() && heir.has_known_inherited());
+    let inherited = (i.has_known_inherited() && heir.has_known_inherited()).then_some(heir.inherited - owned);
     set_inherited(tx, child, inherited)?;
     // What the deleted version had dropped is still inherited, unless it had a sweep of its own to do. That list can be as long as all that
     // a linked clone has ever overwritten. Only its first block is read, so that it can be merged with the one before it.

@@ -37,7 +37,7 @@ impl Volume {
 /// Applies a message from another host.
 pub fn apply_news(vol: &Volume, message: &[u8]) {
     let mut meta = vol.meta.lock();
-    for bytes in message.chunks_exact(size_of::<Counts>()) {
+    for bytes in message.as_chunks::<{ size_of::<Counts>() }>().0 {
         let sane = |c: &Counts| u64::from(c.free) <= vol.sb().ag_blocks && c.free_meta.max(c.data_room) <= c.free;
         if let Some(counts) = Counts::read_from_bytes(bytes).ok().filter(sane) {
             meta.hints.update_counts(counts, false);

@@ -73,7 +73,7 @@ pub fn keys(disk: &Path) -> io::Result<KeyList> {
     })?;
     let kind = scsi_list(&reserve_in(&disk, READ_RESERVATION)?).get(13).map(|kind| kind & 0xf);
     Ok(KeyList {
-        keys: scsi_list(&keys).chunks_exact(8).map(big_endian).collect(),
+        keys: scsi_list(&keys).as_chunks().0.iter().copied().map(u64::from_be_bytes).collect(),
         is_reserved: kind == Some(SCSI_WRITE_EXCLUSIVE_ALL_REGISTRANTS),
         has_other_reservation: kind.is_some_and(|kind| kind != SCSI_WRITE_EXCLUSIVE_ALL_REGISTRANTS),
         generation: big_endian(&keys[..4]) as u32,
@@ -200,7 +200,7 @@ fn nvme_keys(report: &[u8], is_extended: bool) -> KeyList {
 fn count_mapped(reply: &[u8], mut at: u64, end: u64) -> (u64, u64) {
     let len = (big_endian(&reply[..4]) as usize).saturating_add(4).clamp(8, reply.len());
     let mut mapped = 0;
-    for range in reply[8..len].chunks_exact(16) {
+    for range in reply[8..len].as_chunks::<16>().0 {
         let first = big_endian(&range[..8]);
         let last = first.saturating_add(big_endian(&range[8..12])).min(end);
         if first > at || last <= at {

@@ -33,7 +33,7 @@ struct Seat<'a> {
     side: Option<MutexGuard<'a, Receiving>>,
 }
 
-struct Seats<'a>(SmallVec<[Seat<'a>; 4]>);
+struct Seats<'a>(SmallVec<Seat<'a>, 4>);
 
 /// [`crate::DataQueue::poll_completions`] for several queues.
 pub(crate) fn poll<'a>(queues: impl IntoIterator<Item = &'a Inner>, more: &dyn Fn() -> bool) {
@@ -184,13 +184,13 @@ impl<'a> Seats<'a> {
             }
             return;
         }
-        let streams: SmallVec<[(Arc<Stream>, bool); 4]> = (self.0.iter())
+        let streams: SmallVec<(Arc<Stream>, bool), 4> = (self.0.iter())
             .filter_map(|Seat { server, conn, side }| {
                 let side = side.as_ref().filter(|side| side.redial.is_none())?;
                 Some((Arc::clone(&side.stream), conn.unsent.load(Ordering::SeqCst) > 0 && server.target.may_send()))
             })
             .collect();
-        let watch: SmallVec<[(&Stream, bool, bool); 4]> = streams.iter().map(|(stream, output)| (&**stream, true, *output)).collect();
+        let watch: SmallVec<(&Stream, bool, bool), 4> = streams.iter().map(|(stream, output)| (&**stream, true, *output)).collect();
         let ready = match wake {
             Some(wake) => Stream::wait_with(&watch, wake, NAP),
             None => Stream::wait(&watch, NAP),

@@ -183,7 +183,7 @@ fn a_server_that_shuts_down_comes_back() {
     let count = Arc::clone(&left);
     let mock = Mock::start(move |sent| {
         if matches!(sent, Sent::Option(opt::ABORT) | Sent::Request(cmd::DISC, _))
-            || count.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |n| n.checked_sub(1)).is_err()
+            || count.try_update(Ordering::SeqCst, Ordering::SeqCst, |n| n.checked_sub(1)).is_err()
         {
             return 0;
         }

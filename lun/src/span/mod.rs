@@ -105,7 +105,7 @@ impl Chunk {
 }
 
 /// Nearly all requests have one part.
-fn chunks(map: &Map, offset: u64, len: u64) -> Result<SmallVec<[Chunk; 1]>> {
+fn chunks(map: &Map, offset: u64, len: u64) -> Result<SmallVec<Chunk, 1>> {
     let outside = || LunError::Usage(format!("{len} bytes at byte {offset} lie outside the volume"));
     let mut all = SmallVec::new();
     let mut at = offset;

@@ -282,7 +282,7 @@ impl Fencer {
             FenceOutcome::MayStillRun(why) => return Err(FenceFailure::MayStillRun(why)),
             FenceOutcome::CannotFence(why) if is_proof || self.target.excludes_lease() => {
                 tracing::warn!(slot, incarnation, error = why, "the target did not fence the host; trying the next method");
-                lost = Some(why).filter(|_| self.target.excludes_lease());
+                lost = self.target.excludes_lease().then_some(why);
             }
             FenceOutcome::Fenced | FenceOutcome::CannotFence(_) => {}
         }

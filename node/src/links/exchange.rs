@@ -37,7 +37,7 @@ impl Exchange {
 
     /// Encodes a message of this exchange as a packet.
     pub(crate) fn encode(self, message: &impl Serialize) -> Vec<u8> {
-        let bytes = postcard::to_stdvec(message).unwrap_or_default();
+        let bytes = postcard::to_vec(message).unwrap_or_default();
         encode_packet(&Packet::Activity([&self.prefix()[..], &bytes].concat()))
     }
 

@@ -259,7 +259,7 @@ fn read_answer(mine: WireVersions, a: &[u8; ANSWER]) -> Result<(), Refused> {
 }
 
 fn pack(h: &Hello) -> Result<Vec<u8>, Refused> {
-    postcard::to_stdvec(h).map_err(|e| Refused::new(Reason::Malformed, e.to_string()))
+    postcard::to_vec(h).map_err(|e| Refused::new(Reason::Malformed, e.to_string()))
 }
 
 fn unpack(keys: &Keys, bytes: &[u8]) -> Result<Hello, Refused> {

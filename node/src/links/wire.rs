@@ -110,7 +110,7 @@ pub enum FrameRef<'a> {
 
 /// Encodes a packet.
 pub fn encode_packet(p: &Packet) -> Vec<u8> {
-    postcard::to_stdvec(p).unwrap_or_default()
+    postcard::to_vec(p).unwrap_or_default()
 }
 
 /// Decodes a packet; `None` if the bytes are invalid.
@@ -130,7 +130,7 @@ pub fn frame_into(f: &FrameRef<'_>, out: &mut Vec<u8>) {
     let at = out.len();
     out.extend_from_slice(&[0; 4]);
     // writing to a vector cannot fail
-    let _ = postcard::to_io(f, &mut *out);
+    let _ = postcard::to_extend(f, out);
     let len = (out.len() - at - 4) as u32;
     out[at..at + 4].copy_from_slice(&len.to_le_bytes());
 }
@@ -204,17 +204,14 @@ mod tests {
         ];
         for (sent, whole) in frames {
             let bytes = encode_frame(&sent);
-            assert_eq!(bytes[4..], postcard::to_stdvec(&whole).unwrap()[..]);
+            assert_eq!(bytes[4..], postcard::to_vec(&whole).unwrap()[..]);
             assert_eq!(format!("{:?}", read_frame(&mut &bytes[..]).unwrap()), format!("{whole:?}"));
             for cut in 0..bytes.len() {
                 assert!(read_frame(&mut &bytes[..cut]).is_err());
             }
         }
         // the encoding of `bytes` equals that of a vector of numbers
-        assert_eq!(
-            postcard::to_stdvec(&vec![5u8; 200]).unwrap(),
-            encode_frame(&FrameRef::Data { seq: 1, ack: 1, payload: &[5; 200] })[7..]
-        );
+        assert_eq!(postcard::to_vec(&vec![5u8; 200]).unwrap(), encode_frame(&FrameRef::Data { seq: 1, ack: 1, payload: &[5; 200] })[7..]);
         assert!(read_frame(&mut &u32::MAX.to_le_bytes()[..]).is_err());
     }
     /// However a stream is cut into chunks, the same frames are found.

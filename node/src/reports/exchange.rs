@@ -132,7 +132,7 @@ fn connected(mount: &MountState) -> Vec<(Slot, Incarnation)> {
 }
 
 fn send(mount: &MountState, news: &(&Report, &str, &Shortage, &str, &Devices, &[DeletedDisk], &str), others: &[(Slot, Incarnation)]) {
-    let Ok(bytes) = postcard::to_stdvec(news) else { return };
+    let Ok(bytes) = postcard::to_vec(news) else { return };
     let packet = encode_packet(&Packet::Activity(bytes));
     others.iter().for_each(|(slot, _)| mount.peers.send(*slot, packet.clone()));
 }

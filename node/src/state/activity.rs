@@ -176,7 +176,7 @@ fn printable(text: String) -> String {
 pub(crate) fn within_budget(mut disks: Vec<DeletedDisk>) -> Vec<DeletedDisk> {
     let mut remaining_bytes = MAX_DELETED_BYTES;
     disks.retain(|disk| {
-        let bytes = postcard::to_stdvec(disk).map_or(usize::MAX, |encoded| encoded.len());
+        let bytes = postcard::to_vec(disk).map_or(usize::MAX, |encoded| encoded.len());
         remaining_bytes.checked_sub(bytes).map(|rest| remaining_bytes = rest).is_some()
     });
     disks
@@ -408,14 +408,14 @@ mod tests {
             (activity.version(3, 1), activity.full_luns().collect::<Vec<_>>(), activity.data_waits(3, 1, false))
         };
         let shortage = Shortage { full_luns: vec![0, 2], has_data: true };
-        let newest = postcard::to_stdvec(&(&report, "1.2", &shortage, "0123abc")).expect("bytes");
+        let newest = postcard::to_vec(&(&report, "1.2", &shortage, "0123abc")).expect("bytes");
         assert_eq!(known(&newest), (Some("1.2".into()), vec![0, 2], Some(true)));
         assert_eq!(activity.commit(3, 1).as_deref(), Some("0123abc"));
-        let without_commit = postcard::to_stdvec(&(&report, "1.2", &shortage)).expect("bytes");
+        let without_commit = postcard::to_vec(&(&report, "1.2", &shortage)).expect("bytes");
         assert_eq!(known(&without_commit), (Some("1.2".into()), vec![0, 2], Some(true)));
         assert_eq!(activity.commit(3, 1), None);
-        assert_eq!(known(&postcard::to_stdvec(&(&report, "1.1")).expect("bytes")), (Some("1.1".into()), vec![], None));
-        assert_eq!(known(&postcard::to_stdvec(&report).expect("bytes")), (None, vec![], None));
+        assert_eq!(known(&postcard::to_vec(&(&report, "1.1")).expect("bytes")), (Some("1.1".into()), vec![], None));
+        assert_eq!(known(&postcard::to_vec(&report).expect("bytes")), (None, vec![], None));
         // what such a version reads
         let (_, rest) = postcard::take_from_bytes::<Report>(&newest).expect("a report");
         assert_eq!(postcard::from_bytes::<String>(rest).as_deref(), Ok("1.2"));
@@ -456,11 +456,11 @@ mod tests {
     #[test]
     fn reports_of_other_versions_are_read() {
         let (activity, report) = (Activity::default(), Report { at_ms: 5, files: vec![FileReport { ino: 7, ..FileReport::default() }] });
-        let (old, new) = (postcard::to_stdvec(&report).expect("bytes"), postcard::to_stdvec(&(&report, "1.2.3")).expect("bytes"));
+        let (old, new) = (postcard::to_vec(&report).expect("bytes"), postcard::to_vec(&(&report, "1.2.3")).expect("bytes"));
         assert!(new.starts_with(&old) && postcard::from_bytes::<Report>(&new).is_ok_and(|r| r.files.len() == 1));
         activity.receive((1, 4), &old);
         activity.receive((2, 9), &new);
-        activity.receive((3, 9), &postcard::to_stdvec(&(&report, "a\nb")).expect("bytes"));
+        activity.receive((3, 9), &postcard::to_vec(&(&report, "a\nb")).expect("bytes"));
         let versions = [(1, 4), (2, 9), (2, 10), (3, 9)].map(|(slot, incarnation)| activity.version(slot, incarnation));
         assert_eq!(versions, [None, Some("1.2.3".into()), None, None]);
         assert_eq!(activity.disks().len(), 3);

@@ -13,7 +13,6 @@ use luna_node::Descriptors;
 use luna_node::MountedHost;
 use luna_node::mount::restart::{RestartRequest, Restarter, SavedMount};
 use rustix::fs::{MemfdFlags, memfd_create};
-use std::convert::Infallible;
 use std::ffi::OsString;
 use std::fs::File;
 use std::io::{self, Write};
@@ -96,7 +95,7 @@ impl Restartable {
         }
     }
 
-    fn restart(&self, request: &RestartRequest) -> Result<Infallible> {
+    fn restart(&self, request: &RestartRequest) -> Result<!> {
         let program = self.open_program(&request.program)?;
         let question = check::Question::new(self.restarter.requirements()?, &self.process.arguments_for(request));
         check::ask(&program, &question).with_context(|| format!("{} cannot take over", escaped(&request.program)))?;
@@ -156,13 +155,7 @@ impl Process {
         self.arguments.iter().cloned().chain(added).collect()
     }
 
-    fn exit(
-        &self,
-        request: &RestartRequest,
-        saved: &SavedMount,
-        mut descriptors: Descriptors,
-        log: Option<&File>,
-    ) -> io::Result<Infallible> {
+    fn exit(&self, request: &RestartRequest, saved: &SavedMount, mut descriptors: Descriptors, log: Option<&File>) -> io::Result<!> {
         let mut state = File::from(memfd_create(STATE_FILE, MemfdFlags::CLOEXEC)?);
         state.write_all(&saved.encode()?)?;
         descriptors.put(STATE, state);
@@ -184,7 +177,7 @@ impl Process {
         self.become_supervisor(theirs, log)
     }
 
-    pub(super) fn become_supervisor(&self, channel: Channel, log: Option<&File>) -> io::Result<Infallible> {
+    pub(super) fn become_supervisor(&self, channel: Channel, log: Option<&File>) -> io::Result<!> {
         let mut command = succession::command(OWN_PROGRAM, &self.dir, self.guard_pid, channel);
         command.args(self.metrics_pid.map(|pid| format!("--metrics-server={pid}")));
         if !self.is_in_foreground {

@@ -9,7 +9,6 @@ use luna_client::daemon::SUPERVISOR_COMMAND;
 use luna_node::Descriptors;
 use nix::sys::signal::{SigSet, SigmaskHow};
 use rustix::process::Pid;
-use std::convert::Infallible;
 use std::fs::File;
 use std::io::{self, Write};
 use std::os::unix::fs::MetadataExt;
@@ -89,7 +88,7 @@ pub(super) fn command(executable: &str, dir: &Path, guard_pid: Option<u32>, chan
 }
 
 /// Call it from the main thread, because the children take the end of that thread for the death of their parent.
-pub(super) fn exec(mut command: Command) -> io::Result<Infallible> {
+pub(super) fn exec(mut command: Command) -> io::Result<!> {
     // exec resets the handlers, so signals must wait until the supervisor has its own.
     let mask = SigSet::all().thread_swap_mask(SigmaskHow::SIG_BLOCK)?;
     // The supervisor and the successor keep the daemon's priority, because they must start within the lease on a busy host.

@@ -24,7 +24,7 @@ const AIO_RING_MAGIC: u32 = 0xa10a_10a1;
 pub const MAX_BATCH: usize = 16;
 
 /// At most [`MAX_BATCH`] items, without an allocation.
-pub type Batch<T> = SmallVec<[T; MAX_BATCH]>;
+pub type Batch<T> = SmallVec<T, MAX_BATCH>;
 
 /// `struct io_event`.
 #[repr(C)]

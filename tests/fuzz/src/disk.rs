@@ -105,7 +105,7 @@ impl Disk for GuardDisk {
         let span = self.span("a read", offset, buf.len() as u64);
         Self::count(&self.read, self.may_read, &span, "read");
         let over = self.over.lock();
-        for (to, at) in buf.chunks_exact_mut(BLOCK_BYTES).zip(span) {
+        for (to, at) in buf.as_chunks_mut::<BLOCK_BYTES>().0.iter_mut().zip(span) {
             match over.get(&at).map_or_else(|| self.base.get(&at), |b| b.as_deref()) {
                 Some(b) => to.copy_from_slice(&b.0),
                 None => to.fill(0),
@@ -117,7 +117,7 @@ impl Disk for GuardDisk {
     fn write_at(&self, buf: &[u8], offset: u64, _durability: Durability) -> Result<()> {
         let span = self.writing(offset, buf.len() as u64);
         let mut over = self.over.lock();
-        for (from, at) in buf.chunks_exact(BLOCK_BYTES).zip(span) {
+        for (from, at) in buf.as_chunks::<BLOCK_BYTES>().0.iter().zip(span) {
             over.insert(at, Block::from_slice(from).map(Box::new));
         }
         Ok(())

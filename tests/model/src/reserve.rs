@@ -256,7 +256,7 @@ impl Model for Reserve {
             }
             Action::Register => {
                 let by = if let Process::Checked(by) = s.process { by } else { 0 };
-                self.register(&mut s, Some(by).filter(|_| !self.is_member));
+                self.register(&mut s, (!self.is_member).then_some(by));
                 s.process = if self.mutant == Mutant::LookFirst { Process::Writes } else { Process::Registered(by) };
             }
             Action::Kill => s.process = Process::Gone,

@@ -50,8 +50,8 @@ fn status_for_people_and_programs() -> Result {
     ensure!(status["space"]["total_bytes"].as_u64().is_some_and(|b| b > 8 << 30), "space: {status}");
     for target in [c.hosts[1].dir.display().to_string(), c.lun()] {
         let text = c.luna(&["status", &target])?.ok("status")?.out;
-        for n in 0..3 {
-            ensure!(text.contains(&c.hosts[n].name), "{} is not in the status of {target}: {text}", c.hosts[n].name);
+        for host in &c.hosts[..3] {
+            ensure!(text.contains(&host.name), "{} is not in the status of {target}: {text}", host.name);
         }
     }
     // an agent with its own user can know nothing, and must not report a failure

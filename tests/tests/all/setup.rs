@@ -128,9 +128,10 @@ fn an_old_rust_is_replaced_or_refused_with_advice() -> Result {
     let installs = "#!/bin/bash\nmkdir -p ~/.cargo/bin && mv ~/new-rustc ~/.cargo/bin/rustc\n";
     let fails = "#!/bin/bash\nexit 1\n";
     for (version, has, installer, is_successful, expected) in [
-        ("1.100", &[][..], fails, true, ""),
+        ("1.1000", &[][..], fails, true, ""),
+        ("1.99", &[][..], fails, false, "needs Rust"),
         ("1.85", &[][..], installs, true, "installing Rust"),
-        ("1.85", &[][..], fails, false, "rustc-web"),
+        ("1.85", &[][..], fails, false, "https://rustup.rs"),
         ("1.85", &["rustup"][..], installs, false, "rustup update"),
     ] {
         let dir = simulated_host("rust", has)?;

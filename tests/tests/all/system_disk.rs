@@ -36,7 +36,10 @@ fn unlocked_code(pid: &str) -> Result<Vec<String>> {
         } else if let Some(flags) = line.strip_prefix("VmFlags:").filter(|_| !mapping.is_empty()) {
             // `lf` means that a page is locked only once it has been used.
             let is_locked = flags.contains(" lo") && !flags.contains(" lf") && !flags.contains(" ??");
-            unlocked.extend(Some(std::mem::take(&mut mapping)).filter(|_| !is_locked));
+            let finished = std::mem::take(&mut mapping);
+            if !is_locked {
+                unlocked.push(finished);
+            }
         }
     }
     Ok(unlocked)

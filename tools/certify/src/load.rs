@@ -103,7 +103,7 @@ fn repeat(lun: &Lun, control: &Control, range: &Range<u64>, request: Request, is
     while control.gate.wait_until_open().is_ok() {
         let at = range.start + random.u64(..(range.end - range.start) / len as u64) * len as u64;
         // Make every block unique, so that the array cannot deduplicate it.
-        data.chunks_exact_mut(BLOCK).for_each(|block| random.fill(&mut block[..8]));
+        data.as_chunks_mut::<BLOCK>().0.iter_mut().for_each(|block| random.fill(&mut block[..8]));
         let sender = sender.clone();
         let begun = failed_since.take().unwrap_or_else(Instant::now);
         let done = move |result: luna_lun::Result<()>| drop(sender.send((result, begun.elapsed())));

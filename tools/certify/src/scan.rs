@@ -49,9 +49,10 @@ fn hide_own(data: &mut [u8], at: u64, is_marked: bool) {
         if is_marked {
             data[..BLOCK].fill(0);
         }
-        data.chunks_exact_mut(BLOCK)
-            .nth(VERDICT_OFFSET as usize / BLOCK)
-            .filter(|block| is_sealed(block))
+        data.as_chunks_mut::<BLOCK>()
+            .0
+            .get_mut(VERDICT_OFFSET as usize / BLOCK)
+            .filter(|block| is_sealed(&block[..]))
             .into_iter()
             .for_each(|block| block.fill(0));
     } else if (RENDEZVOUS_OFFSET..TEST_AREA_OFFSET).contains(&at) {

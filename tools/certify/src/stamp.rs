@@ -21,19 +21,19 @@ impl Stamp {
     /// Generates this version of the pattern for an offset on the LUN.
     pub(crate) fn data(self, at: u64, len: usize, version: u64) -> Vec<u8> {
         let mut data = vec![0; len];
-        data.chunks_exact_mut(SECTOR).zip((at..).step_by(SECTOR)).for_each(|(sector, at)| self.fill(sector, at, version));
+        data.as_chunks_mut::<SECTOR>().0.iter_mut().zip((at..).step_by(SECTOR)).for_each(|(sector, at)| self.fill(sector, at, version));
         data
     }
 
     /// The version of each sector in `data`, which was read at offset `at`.
     pub(crate) fn versions(self, data: &[u8], at: u64) -> Vec<Option<u64>> {
-        let version = |(sector, at): (&[u8], u64)| {
+        let version = |(sector, at): (&[u8; SECTOR], u64)| {
             let version = u64::from_le_bytes(*sector.first_chunk()?);
             let mut right = [0; SECTOR];
             self.fill(&mut right, at, version);
-            (sector == right).then_some(version)
+            (*sector == right).then_some(version)
         };
-        data.chunks_exact(SECTOR).zip((at..).step_by(SECTOR)).map(version).collect()
+        data.as_chunks().0.iter().zip((at..).step_by(SECTOR)).map(version).collect()
     }
 }
 

@@ -15,7 +15,6 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use luna_client::escape::escaped;
 use prost::Message;
-use std::convert::Infallible;
 use std::os::unix::fs::{FileTypeExt, PermissionsExt};
 use std::path::Path;
 use std::sync::Arc;
@@ -85,7 +84,7 @@ impl Call {
         grpc().unary(Handler(handle), self.request).await
     }
 
-    async fn route(self) -> Result<Response, Infallible> {
+    async fn route(self) -> Result<Response, !> {
         let driver = Arc::clone(&self.driver);
         let config = &driver.config;
         let path = self.request.uri().path().to_owned();

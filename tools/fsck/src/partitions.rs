@@ -103,14 +103,14 @@ fn mbr_ranges(start: &[u8], sector_bytes: u64) -> Vec<Range<u64>> {
     if field(start, MBR_TABLE.end) != Some(MBR_SIGNATURE) {
         return Vec::new();
     }
-    let range = |entry: &[u8]| {
+    let range = |entry: &[u8; MBR_ENTRY_BYTES]| {
         // The boot sector of a file system has the same signature, but code in place of the table.
         let is_used = matches!(entry[0], 0 | 0x80) && !matches!(entry[4], 0 | MBR_TYPE_PROTECTIVE);
         let first_sector = u64::from(field::<u32>(entry, 8)?);
         let sectors = u64::from(field::<u32>(entry, 12)?);
         is_used.then(|| first_sector * sector_bytes..(first_sector + sectors) * sector_bytes)
     };
-    start[MBR_TABLE].chunks_exact(MBR_ENTRY_BYTES).filter_map(range).collect()
+    start[MBR_TABLE].as_chunks().0.iter().filter_map(range).collect()
 }
 
 #[cfg(test)]

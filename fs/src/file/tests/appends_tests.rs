@@ -169,7 +169,7 @@ fn a_program_that_never_pauses_does_not_block_others() {
     let has_buffered = || fs.counters.buffered.load(Ordering::Relaxed) > 0;
     while cuts < 20 || !has_buffered() {
         let got = fs.io.read_wait(&f, 0, 1 << 20).expect("read");
-        let numbers: Vec<u64> = got.chunks_exact(8).filter_map(|n| Some(u64::from_le_bytes(n.try_into().ok()?))).collect();
+        let numbers: Vec<u64> = got.as_chunks().0.iter().copied().map(u64::from_le_bytes).collect();
         assert!(
             (got.len().is_multiple_of(5000) || got.len() == 1 << 20) && numbers.is_sorted() && numbers.iter().all(|n| *n > last),
             "{} bytes after record {last}",

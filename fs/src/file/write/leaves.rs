@@ -41,7 +41,7 @@ impl FileIo {
     /// The leaf that `write` should request together with its data. Never blocks.
     pub(super) fn leaf_to_request(&self, inode: &OpenInode, write: &AllocatingWrite) -> Option<Fetch> {
         let lookups_left = &inode.allocating_writes.leaf_lookups_left;
-        lookups_left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1)).ok()?;
+        lookups_left.try_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1)).ok()?;
         let block = write.request.offset / BLOCK_U64;
         let lookup = |tx: &mut Tx<'_>| Ok(extent::missing_leaves(tx, inode.ino, std::iter::once(block)).pop());
         let (leaf, _) = self.transact(inode, write.access(), Wait::Never, lookup).ok()??;

@@ -27,7 +27,6 @@ use luna_lun::span::{Span, WriteBarrier};
 use luna_lun::{DataQueue, Disk, LunSpec, bad_blocks};
 use rustix::fs::{MemfdFlags, memfd_create};
 use std::collections::BTreeSet;
-use std::convert::Infallible;
 use std::io;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
@@ -41,7 +40,7 @@ const RETRY_TIME: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// Ends this process, or returns why it cannot. It must not use the mount.
-type Exit<'a> = &'a dyn Fn(&SavedMount, Descriptors) -> io::Result<Infallible>;
+type Exit<'a> = &'a dyn Fn(&SavedMount, Descriptors) -> io::Result<!>;
 
 /// Hands a mount over while another thread waits for its end.
 pub struct Restarter {
@@ -128,7 +127,7 @@ impl Restarter {
     }
 
     /// Calls `exit` once the mount is at rest. Returns only if the restart is refused; the mount then continues.
-    pub fn hand_over(&self, exit: Exit<'_>) -> Result<Infallible, RestartError> {
+    pub fn hand_over(&self, exit: Exit<'_>) -> Result<!, RestartError> {
         let limits = self.limits()?;
         let log = self.rehearse_rollback(limits)?;
         retry_while_busy(|| self.attempt(limits, &log, exit))
@@ -176,7 +175,7 @@ impl Restarter {
     }
 
     /// Does as much as possible while applications still run.
-    fn attempt(&self, limits: Limits, log: &[Block], exit: Exit<'_>) -> Result<Infallible, RestartError> {
+    fn attempt(&self, limits: Limits, log: &[Block], exit: Exit<'_>) -> Result<!, RestartError> {
         let mount = &self.mount;
         let fs = mount.fs().ok_or(RestartError::Unmounted)?;
         let fuse = self.fuse.upgrade().ok_or(RestartError::Unmounted)?;
@@ -231,7 +230,7 @@ impl Restarter {
         Ok(descriptors)
     }
 
-    fn pause_and_exit(&self, fs: &Arc<Fs>, fuse: &FuseMount, prepared: Prepared, exit: Exit<'_>) -> Result<Infallible, RestartError> {
+    fn pause_and_exit(&self, fs: &Arc<Fs>, fuse: &FuseMount, prepared: Prepared, exit: Exit<'_>) -> Result<!, RestartError> {
         let mount = &self.mount;
         let Prepared { disks, mut descriptors, limits } = prepared;
         let paused_at_ms = now_ms();
@@ -267,7 +266,7 @@ impl Restarter {
                 saved.router = inheritance;
                 drop_needless_locks(&mut saved);
                 saved::feed_watchdog(&descriptors)?;
-                Ok(exit(&saved, std::mem::take(&mut descriptors))?)
+                exit(&saved, std::mem::take(&mut descriptors)).map_err(Into::into)
             })
         })?
     }

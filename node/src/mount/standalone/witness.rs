@@ -79,9 +79,9 @@ impl Witness {
     }
 
     fn beats_in(&self, blocks: &[u8]) -> Vec<Option<Beat>> {
-        let beats = blocks.chunks_exact(BLOCK_BYTES).skip((self.beat_start - self.start) as usize);
-        let parse = |(slot, bytes): (Slot, &[u8])| {
-            read_beat(&Block::from_slice(bytes)?, self.volume, self.beat_start + u64::from(slot), slot).ok().flatten()
+        let beats = blocks.as_chunks().0.iter().skip((self.beat_start - self.start) as usize);
+        let parse = |(slot, bytes): (Slot, &[u8; BLOCK_BYTES])| {
+            read_beat(&Block(*bytes), self.volume, self.beat_start + u64::from(slot), slot).ok().flatten()
         };
         (0..).zip(beats).map(parse).collect()
     }

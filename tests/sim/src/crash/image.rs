@@ -176,7 +176,7 @@ impl ImageDisk {
 
 /// Splits a write into blocks.
 pub(super) fn cells(buf: &[u8], offset: u64) -> impl Iterator<Item = (BlockNo, Cell)> + '_ {
-    buf.chunks_exact(BLOCK_BYTES).enumerate().map(move |(n, part)| {
+    buf.as_chunks::<BLOCK_BYTES>().0.iter().enumerate().map(move |(n, part)| {
         let block = offset / BLOCK_U64 + n as u64;
         let mut b = Block::zeroed();
         b.0.copy_from_slice(part);

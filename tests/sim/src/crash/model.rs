@@ -368,8 +368,7 @@ impl Story {
     fn versions(&self, id: Id, set: &BTreeSet<usize>, ahead: &BTreeSet<usize>) -> Vec<(usize, Vec<u8>)> {
         let mut m = self.base.clone();
         let mut all: Vec<(usize, Vec<u8>)> = m.file(id).map(|f| (0, f.clone())).into_iter().collect();
-        for i in 0..self.done.len() {
-            let d = &self.done[i];
+        for (i, d) in self.done.iter().enumerate() {
             if set.contains(&i) {
                 m.perform(d.op, d.tag, 1000 + i);
             } else if ahead.contains(&i) {

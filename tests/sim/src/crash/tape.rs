@@ -141,7 +141,7 @@ impl TapeDisk {
 
     /// For a disabled rule: writes the home blocks of a journal record before the record.
     fn write_home_first(&self, buf: &[u8], offset: u64) -> Result<()> {
-        for part in buf.chunks_exact(BLOCK_BYTES).filter(|_| self.ring.contains(&(offset / BLOCK_U64))) {
+        for part in buf.as_chunks::<BLOCK_BYTES>().0.iter().filter(|_| self.ring.contains(&(offset / BLOCK_U64))) {
             let mut b = Block::zeroed();
             b.0.copy_from_slice(part);
             let home = b.header().block;

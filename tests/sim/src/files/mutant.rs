@@ -179,7 +179,7 @@ impl Disk for FaultyReplayDisk {
         if self.broken == Broken::LeavesTornBlocks && !self.is_header(offset) {
             let mut bytes = buf.to_vec();
             let mut there = Block::zeroed();
-            for (at, block) in (offset / BLOCK_U64..).zip(bytes.chunks_exact_mut(BLOCK_BYTES)) {
+            for (at, block) in (offset / BLOCK_U64..).zip(bytes.as_chunks_mut::<BLOCK_BYTES>().0) {
                 self.disk.read_at(&mut there.0, at * BLOCK_U64)?;
                 if there.0.iter().any(|b| *b != 0) && peek(&there, &VOLUME, at).is_err() {
                     block.copy_from_slice(&there.0);

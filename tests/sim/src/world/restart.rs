@@ -94,7 +94,7 @@ impl World {
         for lock in &saved.inheritance.locks.locks {
             self.locks_granted(host, lock.name, lock.mode)?;
         }
-        self.hosts[host].saved = Some(saved).filter(|_| self.setup.broken == Some(Broken::RollsBackAfterCommit));
+        self.hosts[host].saved = (self.setup.broken == Some(Broken::RollsBackAfterCommit)).then_some(saved);
         self.hosts[host].process.iter_mut().for_each(|process| process.serving = true);
         self.later(1, host, HostEvent::RequestLock);
         self.input(host, RouterInput::Serving)?;

@@ -67,7 +67,7 @@ impl Writers {
         let mut data = random_data(range.len);
         let mut has_written = false;
         while !self.is_over() {
-            data.bytes_mut().chunks_exact_mut(BLOCK).for_each(|block| fastrand::fill(&mut block[..8]));
+            data.bytes_mut().as_chunks_mut::<BLOCK>().0.iter_mut().for_each(|block| fastrand::fill(&mut block[..8]));
             let begun = Instant::now();
             if disk.write_at(data.bytes(), range.at, Durability::Plain).is_err() {
                 self.note_rejection(begun.elapsed());

@@ -319,8 +319,8 @@ impl SpaceRebuild {
             }
         }
         let mut done = Vec::new();
-        for n in 0..self.groups.len() {
-            write_group(io, &self.groups[n], n as u64, losses, &mut done)?;
+        for (n, group) in self.groups.iter().enumerate() {
+            write_group(io, group, n as u64, losses, &mut done)?;
         }
         Ok(done)
     }
@@ -439,7 +439,7 @@ fn write_group(io: &mut BlockIo<'_>, g: &Group, n: u64, losses: &mut Losses, don
         for m in 1..g.reserved {
             let mut b = Block::zeroed();
             let mut changed = was_uninit || g.used.is_none();
-            for (i, w) in b.0[HEADER_BYTES..].chunks_exact_mut(8).enumerate() {
+            for (i, w) in b.0[HEADER_BYTES..].as_chunks_mut::<8>().0.iter_mut().enumerate() {
                 let at = (m - 1) * BITS_PER_BITMAP + i as u64 * 64;
                 let word = bitmap_word(g, at);
                 let old = g.used.as_ref().map(|used| used.word(at));

@@ -21,7 +21,7 @@ pub(super) fn now_ms() -> u64 {
 pub(super) fn newest_record(disk: &dyn Disk, volume: VolumeId, sb: &Superblock) -> Result<Option<Record>, ResignatureError> {
     let mut bytes = vec![0; sb.log_blocks as usize * BLOCK_BYTES];
     disk.read_at(&mut bytes, sb.log_start * BLOCK_U64)?;
-    let log: Vec<Block> = bytes.chunks_exact(BLOCK_BYTES).filter_map(Block::from_slice).collect();
+    let log: Vec<Block> = bytes.as_chunks().0.iter().copied().map(Block).collect();
     Ok(cluster::newest_record(&log, volume, sb)?)
 }
 

@@ -55,7 +55,7 @@ impl Restamp<'_> {
         let mut bytes = vec![0; count as usize * BLOCK_BYTES];
         self.disk.read_at(&mut bytes, start * BLOCK_U64)?;
         let mut changed: Vec<(BlockNo, Block)> = Vec::new();
-        for (address, mut block) in (start..).zip(bytes.chunks_exact(BLOCK_BYTES).filter_map(Block::from_slice)) {
+        for (address, mut block) in (start..).zip(bytes.as_chunks().0.iter().copied().map(Block)) {
             let header = block.header();
             if header.magic == MAGIC && header.volume == self.old_volume {
                 luna_format::block::restamp(&mut block, self.new_volume);

@@ -9,7 +9,6 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
-use std::convert::Infallible;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -38,7 +37,7 @@ pub fn reply(status: StatusCode, content_type: &'static str, body: String) -> Re
 }
 
 /// Answers each request with `render`, which may block. The body of a request is never read. Returns only if the server cannot start.
-pub fn serve(listener: std::net::TcpListener, render: impl FnMut(&Parts) -> Response<String> + Send + 'static) -> io::Result<Infallible> {
+pub fn serve(listener: std::net::TcpListener, render: impl FnMut(&Parts) -> Response<String> + Send + 'static) -> io::Result<!> {
     listener.set_nonblocking(true)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let render = Arc::new(Mutex::new(render));

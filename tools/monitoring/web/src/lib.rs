@@ -23,7 +23,6 @@ use access::Access;
 use anyhow::{Context, Result};
 use observations::Observations;
 use parking_lot::Mutex;
-use std::convert::Infallible;
 use std::net::TcpListener;
 use std::path::Path;
 use std::sync::Arc;
@@ -31,7 +30,7 @@ use std::time::Duration;
 
 /// Serves the dashboard of whatever volume is mounted on `dir`. Returns only if it cannot start. Without `scan_pause`, the pause
 /// between scans follows their cost.
-pub fn serve(dir: &Path, listener: TcpListener, access: Access, scan_pause: Option<Duration>) -> Result<Infallible> {
+pub fn serve(dir: &Path, listener: TcpListener, access: Access, scan_pause: Option<Duration>) -> Result<!> {
     let observations = Arc::new(Mutex::new(Observations::new(dir)));
     collect::start(&observations, scan_pause).context("cannot start the collector")?;
     http::serve(listener, move |request| routes::answer(request, &access, &observations)).context("cannot start the web server")

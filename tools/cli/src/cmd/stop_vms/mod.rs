@@ -73,7 +73,7 @@ fn run(args: &StopVms) -> Result<()> {
     let abort = open_abort_file(mount_device);
     let table = mounts::table()?;
     let is_reused = lost.is_none() && table.iter().any(|mount| parse_number(&mount.device) == Some(mount_device));
-    let devices = Devices::of_mount(Some(mount_device).filter(|_| !is_reused), device_owner, &table);
+    let devices = Devices::of_mount((!is_reused).then_some(mount_device), device_owner, &table);
     let mut guests = guests::find(&devices, &table)?;
     if guests.is_empty() {
         say(&format!("no VM or container uses {shown}"));

@@ -3,7 +3,7 @@
 use super::figures::{self, or_none};
 use crate::history::{Chart, Load, Point, Rate};
 use luna_client::duration::approximate;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 struct Measure {
     title: &'static str,
@@ -35,7 +35,7 @@ fn decimal_ceiling(peak: f32) -> f32 {
     [1.0, 2.0, 3.0, 4.0, 6.0, 8.0].into_iter().map(|factor| factor * magnitude).find(|top| *top >= peak).unwrap_or(10.0 * magnitude)
 }
 
-pub(super) fn all(chart: &Chart, now: Option<Load>) -> Markup {
+pub(super) fn all(chart: &Chart, now: Option<Load>) -> Html {
     html! { #charts .thirds { @for measure in &MEASURES { (measure.card(chart, now)) } } }
 }
 
@@ -44,7 +44,7 @@ impl Measure {
         or_none(rate.and_then(self.value).map(self.format))
     }
 
-    fn card(&self, chart: &Chart, now: Option<Load>) -> Markup {
+    fn card(&self, chart: &Chart, now: Option<Load>) -> Html {
         let peak = chart.points.iter().flat_map(|point| [point.load.read, point.load.write]).filter_map(self.value).fold(0.0, f32::max);
         let top = (self.ceiling)(peak);
         let span = approximate(chart.span_seconds.into());
@@ -75,7 +75,7 @@ impl Measure {
         }
     }
 
-    fn curve(&self, chart: &Chart, top: f32, direction: fn(Load) -> Rate) -> Markup {
+    fn curve(&self, chart: &Chart, top: f32, direction: fn(Load) -> Rate) -> Html {
         let plot = |point: &Point| Some((point.age_seconds, 100.0 - 100.0 * (self.value)(direction(point.load))? / top));
         let points: Vec<(u32, f32)> = chart.points.iter().filter_map(plot).collect();
         let mut line = String::new();

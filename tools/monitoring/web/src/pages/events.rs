@@ -8,13 +8,13 @@ use crate::model::query::Query;
 use crate::model::summary::Summary;
 use luna_client::duration::approximate;
 use luna_client::local_time::{is_in_future, zone_name};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 impl View for Events<'_> {
     const PATH: &'static str = "events";
     const TAB: &'static str = "Events";
 
-    fn content(&self, summary: &Summary<'_>, query: &Query) -> Markup {
+    fn content(&self, summary: &Summary<'_>, query: &Query) -> Html {
         let date = |entry: &Entry<'_>| LocalTime::of(entry.time_ms).date;
         html! {
             (layout::alert(summary))
@@ -32,7 +32,7 @@ impl View for Events<'_> {
     }
 }
 
-fn entry(entry: &Entry<'_>, now_ms: i64) -> Markup {
+fn entry(entry: &Entry<'_>, now_ms: i64) -> Html {
     let time = LocalTime::of(entry.time_ms);
     html! {
         li.trouble[entry.is_trouble] {
@@ -55,11 +55,11 @@ fn entry(entry: &Entry<'_>, now_ms: i64) -> Markup {
 }
 
 /// The list on the overview.
-pub(super) fn brief(entries: &[Entry<'_>], now_ms: i64) -> Markup {
+pub(super) fn brief(entries: &[Entry<'_>], now_ms: i64) -> Html {
     html! { ol.timeline.brief { @for entry in entries { li.trouble[entry.is_trouble] { (icon(entry)) div { p { (entry.text) } small { (age(entry, now_ms)) } } } } } }
 }
 
-fn icon(entry: &Entry<'_>) -> Markup {
+fn icon(entry: &Entry<'_>) -> Html {
     if entry.is_trouble { Tone::Warning } else { Tone::Neutral }.icon()
 }
 

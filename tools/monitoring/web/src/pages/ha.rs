@@ -4,9 +4,9 @@ use super::widgets::{Tone, age_note, table};
 use crate::model::overview::HighAvailability;
 use luna_client::escape::escaped;
 use luna_ha::report::Vm;
-use maud::{Markup, html};
+use maud::{Html, html};
 
-pub(super) fn card(ha: &HighAvailability<'_>) -> Markup {
+pub(super) fn card(ha: &HighAvailability<'_>) -> Html {
     let tone = |is_good| match is_good {
         _ if ha.freshness.stale => Tone::Neutral,
         true => Tone::Good,

@@ -11,13 +11,13 @@ use crate::model::query::{Column, Query};
 use crate::model::summary::Summary;
 use luna_client::local_time::from_unix_ms;
 use luna_client::size::human;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 impl View for ImageDetails<'_> {
     const PATH: &'static str = "image";
     const TAB: &'static str = "Images";
 
-    fn content(&self, summary: &Summary<'_>, query: &Query) -> Markup {
+    fn content(&self, summary: &Summary<'_>, query: &Query) -> Html {
         let facts =
             COLUMNS.iter().filter(|(column, ..)| !matches!(column, Column::Name | Column::Iops | Column::Throughput | Column::Latency));
         html! {
@@ -45,7 +45,7 @@ impl View for ImageDetails<'_> {
     }
 }
 
-fn tree(family: &Family<'_>, current: u64) -> Markup {
+fn tree(family: &Family<'_>, current: u64) -> Html {
     if matches!(&family.line[..], [only] if only.branches.is_empty()) {
         return html! { p.empty { "No snapshot or clone is known to share blocks with this image." } };
     }
@@ -62,7 +62,7 @@ fn tree(family: &Family<'_>, current: u64) -> Markup {
     }
 }
 
-fn version(version: &Version<'_>, current: u64) -> Markup {
+fn version(version: &Version<'_>, current: u64) -> Html {
     html! {
         p {
             @match (version.file, version.taken_ms) {

@@ -9,7 +9,7 @@ use crate::model::summary::Summary;
 use luna_client::disks::human_or_unknown;
 use luna_client::qos::{self, Limit};
 use luna_client::size::human;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 /// Each column with its title and an explanation.
 pub(super) const COLUMNS: [(Column, &str, &str); 11] = [
@@ -30,7 +30,7 @@ impl View for Images<'_> {
     const PATH: &'static str = "images";
     const TAB: &'static str = "Images";
 
-    fn content(&self, summary: &Summary<'_>, query: &Query) -> Markup {
+    fn content(&self, summary: &Summary<'_>, query: &Query) -> Html {
         html! {
             (layout::alert(summary))
             section #images .card {
@@ -47,7 +47,7 @@ impl View for Images<'_> {
     }
 }
 
-fn table_row(row: &Row<'_>, sorted_by: Column) -> Markup {
+fn table_row(row: &Row<'_>, sorted_by: Column) -> Html {
     html! {
         tr #{ "image-" (row.image.inode) } {
             @for (column, ..) in COLUMNS {
@@ -67,7 +67,7 @@ fn is_figure(column: Column) -> bool {
     !matches!(column, Column::Name | Column::Host)
 }
 
-fn headings(query: &Query) -> Markup {
+fn headings(query: &Query) -> Html {
     let (direction, reversed) = if query.is_ascending() { ("ascending", Order::Descending) } else { ("descending", Order::Ascending) };
     html! {
         @for (column, title, explanation) in COLUMNS {
@@ -78,7 +78,7 @@ fn headings(query: &Query) -> Markup {
     }
 }
 
-pub(super) fn tags(row: &Row<'_>) -> Markup {
+pub(super) fn tags(row: &Row<'_>) -> Html {
     html! {
         @if let Some(claim) = &row.image.claim { " " (Tone::Neutral.badge(&format!("Claim {claim}"))) }
         @if row.image.deleted { " " (Tone::Warning.badge("Deleted, still open")) }
@@ -86,7 +86,7 @@ pub(super) fn tags(row: &Row<'_>) -> Markup {
     }
 }
 
-pub(super) fn cell(row: &Row<'_>, column: Column) -> Markup {
+pub(super) fn cell(row: &Row<'_>, column: Column) -> Html {
     let image = &row.image;
     let limit = Limit { iops: image.limit_iops.unwrap_or(0), mibs: image.limit_mibs.unwrap_or(0) };
     let text = or_none(match column {

@@ -7,7 +7,7 @@ use crate::model::summary::Summary;
 use luna_client::escape::escaped;
 use luna_client::local_time::zone_name;
 use luna_health::verdict::{Health, Kind, Problem};
-use maud::{DOCTYPE, Markup, html};
+use maud::{DOCTYPE, Html, html};
 
 const TABS: [(&str, &str); 4] = [("Overview", "./"), ("Images", "images"), ("Events", "events"), ("Protection", "protection")];
 
@@ -18,10 +18,10 @@ pub(crate) trait View {
     /// The tab to which it belongs.
     const TAB: &'static str;
 
-    fn content(&self, summary: &Summary<'_>, query: &Query) -> Markup;
+    fn content(&self, summary: &Summary<'_>, query: &Query) -> Html;
 }
 
-pub(crate) fn document<V: View>(view: &V, summary: &Summary<'_>, query: &Query) -> Markup {
+pub(crate) fn document<V: View>(view: &V, summary: &Summary<'_>, query: &Query) -> Html {
     let now = LocalTime::of(Some(summary.time_ms.cast_unsigned()));
     html! {
         (DOCTYPE)
@@ -52,7 +52,7 @@ pub(crate) fn document<V: View>(view: &V, summary: &Summary<'_>, query: &Query) 
     }
 }
 
-fn top_bar(summary: &Summary<'_>, current_tab: &str) -> Markup {
+fn top_bar(summary: &Summary<'_>, current_tab: &str) -> Html {
     html! {
         header.top {
             a.brand href="./" { img src="icon.svg" alt="" width="24" height="24"; b { "Luna" } span { (summary.volume) } }
@@ -100,7 +100,7 @@ fn tone(summary: &Summary<'_>) -> Tone {
 }
 
 /// The verdict, and each problem with its advice. `facts` stand beside the verdict.
-pub(super) fn verdict(summary: &Summary<'_>, facts: Markup) -> Markup {
+pub(super) fn verdict(summary: &Summary<'_>, facts: Html) -> Html {
     let host = summary.host.as_deref().unwrap_or("this host");
     let headline = match summary.health {
         Some(Health::Ok) => {
@@ -121,7 +121,7 @@ pub(super) fn verdict(summary: &Summary<'_>, facts: Markup) -> Markup {
     }
 }
 
-fn problem(problem: &Problem) -> Markup {
+fn problem(problem: &Problem) -> Html {
     html! {
         dl.problem {
             dt { @if problem.health == Health::Ok { "Note" } @else { "Problem" } }
@@ -137,7 +137,7 @@ fn problem(problem: &Problem) -> Markup {
 }
 
 /// The worst problem in one line, for the other views.
-pub(super) fn alert(summary: &Summary<'_>) -> Markup {
+pub(super) fn alert(summary: &Summary<'_>) -> Html {
     let worst = summary.unknown.as_ref().or(summary.problems.first().map(|problem| &problem.why));
     html! {
         @if let Some(why) = worst.filter(|_| summary.health != Some(Health::Ok)) {

@@ -10,13 +10,13 @@ use crate::model::query::Query;
 use crate::model::summary::Summary;
 use luna_client::disks::human_or_unknown;
 use luna_client::size::human;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 impl View for Overview<'_> {
     const PATH: &'static str = "overview";
     const TAB: &'static str = "Overview";
 
-    fn content(&self, summary: &Summary<'_>, _: &Query) -> Markup {
+    fn content(&self, summary: &Summary<'_>, _: &Query) -> Html {
         let facts = html! {
             (topology::badges(&self.topology))
             @if !self.protection.freshness.stale && !self.protection.states.is_empty() { a.badges href="protection" { (protection::badges(&self.protection)) } }
@@ -46,7 +46,7 @@ impl View for Overview<'_> {
     }
 }
 
-fn capacity(capacity: &Capacity) -> Markup {
+fn capacity(capacity: &Capacity) -> Html {
     let Capacity { total_bytes, used_bytes, snapshot_bytes, free_bytes, retained_bytes, provisioned_bytes, other_bytes } = *capacity;
     let fullness = percent(total_bytes.saturating_sub(free_bytes), total_bytes);
     let provisioned = provisioned_bytes.map(|bytes| format!("{} ({:.0}%)", human(bytes), percent(bytes, total_bytes)));
@@ -66,7 +66,7 @@ fn capacity(capacity: &Capacity) -> Markup {
     }
 }
 
-fn busiest(overview: &Overview<'_>) -> Markup {
+fn busiest(overview: &Overview<'_>) -> Html {
     let most = overview.busiest.first().and_then(Row::rate).unwrap_or_default().iops;
     html! {
         section #busiest .card {
@@ -88,7 +88,7 @@ fn busiest(overview: &Overview<'_>) -> Markup {
     }
 }
 
-fn largest(overview: &Overview<'_>) -> Markup {
+fn largest(overview: &Overview<'_>) -> Html {
     let most = overview.largest.first().map_or(0, |row| row.image.total_bytes());
     html! {
         section #largest .card {

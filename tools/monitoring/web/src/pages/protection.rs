@@ -13,13 +13,13 @@ use luna_client::paste;
 use luna_health::replication::rows;
 use luna_health::replication::sets::Set;
 use luna_protect::report::{JobReport, State, VmReport};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 impl View for Protection<'_> {
     const PATH: &'static str = "protection";
     const TAB: &'static str = "Protection";
 
-    fn content(&self, summary: &Summary<'_>, query: &Query) -> Markup {
+    fn content(&self, summary: &Summary<'_>, query: &Query) -> Html {
         let freshness = &self.tally.freshness;
         let reading_age = freshness.age_seconds.unwrap_or(0);
         let headings = |titles: &[&str]| html! { @for title in titles { th { (title) } } };
@@ -59,7 +59,7 @@ impl View for Protection<'_> {
     }
 }
 
-fn service(protection: &Protection<'_>, dir: &str) -> Markup {
+fn service(protection: &Protection<'_>, dir: &str) -> Html {
     html! {
         @if !protection.has_policy {
             "There is no policy yet. To set one, run: " code { "luna protect " (paste::word(dir)) " --snapshots hourly=24,daily=7" }
@@ -71,7 +71,7 @@ fn service(protection: &Protection<'_>, dir: &str) -> Markup {
     }
 }
 
-pub(super) fn badges(tally: &Tally) -> Markup {
+pub(super) fn badges(tally: &Tally) -> Html {
     let phrase = |state: State| if state == State::Unmanaged { "without a protection policy" } else { state.name() };
     html! { @for (state, count) in &tally.states { (tone(*state).badge(&format!("{} {}", plural(*count, "VM"), phrase(*state)))) } }
 }
@@ -90,12 +90,12 @@ fn name(relative: &str) -> String {
     escaped(luna_client::vms::selection::listed_source(relative))
 }
 
-fn last_copy(job: &JobReport, reading_age: u64) -> Markup {
+fn last_copy(job: &JobReport, reading_age: u64) -> Html {
     let text = job.age_seconds.map_or_else(|| "none yet".into(), |age| format!("{} ago", approximate(age + reading_age)));
     html! { @if job.problems.is_empty() { (text) } @else { (Tone::Warning.badge(&text)) } }
 }
 
-fn vm(vm: &VmReport, reading_age: u64) -> Markup {
+fn vm(vm: &VmReport, reading_age: u64) -> Html {
     html! {
         tr {
             td { span.name { (name(&vm.vm)) } }
@@ -112,11 +112,11 @@ fn vm(vm: &VmReport, reading_age: u64) -> Markup {
     }
 }
 
-fn attention(is_needed: bool) -> Markup {
+fn attention(is_needed: bool) -> Html {
     if is_needed { Tone::Bad.badge("needs attention") } else { Tone::Good.badge("OK") }
 }
 
-fn job(report: &JobReport, reading_age: u64) -> Markup {
+fn job(report: &JobReport, reading_age: u64) -> Html {
     html! {
         tr {
             td { span.name { (name(&report.job.source)) } }
@@ -128,7 +128,7 @@ fn job(report: &JobReport, reading_age: u64) -> Markup {
     }
 }
 
-fn set(set: &Set) -> Markup {
+fn set(set: &Set) -> Html {
     html! {
         tr {
             td { span.name { (set.name) } }

@@ -5,12 +5,12 @@ use super::widgets::{Tone, age_note};
 use crate::model::topology::{Availability, Host, Lun, Presence, Topology};
 use luna_client::escape::escaped;
 use luna_client::size::human;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 /// If a host has more paths, only the failed ones are drawn one by one.
 const MAX_DRAWN_PATHS: usize = 4;
 
-pub(super) fn card(topology: &Topology<'_>) -> Markup {
+pub(super) fn card(topology: &Topology<'_>) -> Html {
     html! {
         section #topology .card {
             header { h2 { "Hosts, paths and LUNs" } @if let Some(method) = topology.fencing { small { "Fencing: " (method) } } }
@@ -24,7 +24,7 @@ pub(super) fn card(topology: &Topology<'_>) -> Markup {
 }
 
 /// What the diagram amounts to.
-pub(super) fn badges(topology: &Topology<'_>) -> Markup {
+pub(super) fn badges(topology: &Topology<'_>) -> Html {
     let hosts = &topology.hosts;
     let online = hosts.iter().filter(|host| matches!(host.state, Presence::Online | Presence::NoNetwork)).count();
     let tone = if online == hosts.len() { Tone::Good } else { Tone::Warning };
@@ -39,7 +39,7 @@ pub(super) fn badges(topology: &Topology<'_>) -> Markup {
     }
 }
 
-fn host(host: &Host<'_>, has_several_luns: bool) -> Markup {
+fn host(host: &Host<'_>, has_several_luns: bool) -> Html {
     let (tone, state, connection) = match host.state {
         Presence::Online => (Tone::Good, "Online", path(Tone::Good, "connected")),
         Presence::NoNetwork => (Tone::Warning, "No network", path(Tone::Good, "connected")),
@@ -75,11 +75,11 @@ fn host(host: &Host<'_>, has_several_luns: bool) -> Markup {
     }
 }
 
-fn path(tone: Tone, label: &str) -> Markup {
+fn path(tone: Tone, label: &str) -> Html {
     html! { li.(tone.class()) { (tone.icon()) (escaped(label)) } }
 }
 
-fn lun(lun: &Lun) -> Markup {
+fn lun(lun: &Lun) -> Html {
     let state = match lun.state {
         Availability::Online => Tone::Good.badge("Online"),
         Availability::Unreachable => Tone::Bad.badge("Unreachable"),

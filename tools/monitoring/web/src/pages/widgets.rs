@@ -5,7 +5,7 @@ use crate::model::query::{Paged, Query};
 use crate::observations::Freshness;
 use luna_client::duration::approximate;
 use luna_client::escape::escaped;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 /// Data that is older than this shows its age, even if it is not stale.
 const MAX_UNMARKED_AGE_SECONDS: u64 = 45;
@@ -33,7 +33,7 @@ impl Tone {
         }
     }
 
-    pub(super) fn icon(self) -> Markup {
+    pub(super) fn icon(self) -> Html {
         let shape = match self {
             Self::Good => "M3 8.5l3.5 3.5 6.5-7.5",
             Self::Busy => "M13.5 8a5.5 5.5 0 1 1-1.8-4.1M12.5 1.5v3h-3",
@@ -44,13 +44,13 @@ impl Tone {
         html! { svg.icon.(self.class()) viewBox="0 0 16 16" aria-hidden="true" { path d=(shape) {} } }
     }
 
-    pub(super) fn badge(self, text: &str) -> Markup {
+    pub(super) fn badge(self, text: &str) -> Html {
         html! { span.badge.(self.class()) { (self.icon()) (text) } }
     }
 }
 
 /// Says how old data is and why, unless it is current.
-pub(super) fn age_note(freshness: &Freshness) -> Markup {
+pub(super) fn age_note(freshness: &Freshness) -> Html {
     let reason = freshness.reason.as_ref().map(escaped);
     html! {
         @match (freshness.age_seconds, reason) {
@@ -66,7 +66,7 @@ pub(super) fn age_note(freshness: &Freshness) -> Markup {
 }
 
 /// Stands for an empty list. One that has never been read is not known to be empty.
-pub(super) fn empty(freshness: &Freshness, query: &Query, text: &str) -> Markup {
+pub(super) fn empty(freshness: &Freshness, query: &Query, text: &str) -> Html {
     html! {
         @if freshness.age_seconds.is_some() {
             p.empty { @if query.search.trim().is_empty() { (text) } @else { "Nothing matches this search." } }
@@ -75,7 +75,7 @@ pub(super) fn empty(freshness: &Freshness, query: &Query, text: &str) -> Markup 
 }
 
 /// A bar with two parts. The figures always stand beside it.
-pub(super) fn bar(first: u64, second: u64, whole: u64) -> Markup {
+pub(super) fn bar(first: u64, second: u64, whole: u64) -> Html {
     let width = |part| format!("{:.2}%", percent(part, whole));
     html! {
         svg.bar aria-hidden="true" {
@@ -85,11 +85,11 @@ pub(super) fn bar(first: u64, second: u64, whole: u64) -> Markup {
     }
 }
 
-pub(super) fn image_link(inode: u64, file: &str) -> Markup {
+pub(super) fn image_link(inode: u64, file: &str) -> Html {
     html! { a.name href={ "image?inode=" (inode) } { (file) } }
 }
 
-pub(super) fn search_heading(title: &str, hint: &str, query: &Query) -> Markup {
+pub(super) fn search_heading(title: &str, hint: &str, query: &Query) -> Html {
     html! {
         header {
             h1 { (title) }
@@ -98,7 +98,7 @@ pub(super) fn search_heading(title: &str, hint: &str, query: &Query) -> Markup {
     }
 }
 
-pub(super) fn pager<T>(list: &Paged<T>, noun: &str, query: &Query) -> Markup {
+pub(super) fn pager<T>(list: &Paged<T>, noun: &str, query: &Query) -> Html {
     let link = |page| Query { page: Some(page), ..query.clone() }.link();
     html! {
         @if list.total > 0 {
@@ -112,7 +112,7 @@ pub(super) fn pager<T>(list: &Paged<T>, noun: &str, query: &Query) -> Markup {
 }
 
 /// A table that scrolls sideways on a narrow screen, by keyboard too.
-pub(super) fn table(label: &str, headings: Markup, rows: impl Iterator<Item = Markup>) -> Markup {
+pub(super) fn table(label: &str, headings: Html, rows: impl Iterator<Item = Html>) -> Html {
     html! {
         .scroller role="region" aria-label=(label) tabindex="0" {
             table { thead { tr { (headings) } } tbody { @for row in rows { (row) } } }

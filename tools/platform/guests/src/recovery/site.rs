@@ -180,7 +180,7 @@ impl Site {
                 owner: description.owner,
                 ..planner::Guest::default()
             };
-            add_reports(&mut facts, &hosts, &key, Some(own_host.as_str()).filter(|_| is_complete));
+            add_reports(&mut facts, &hosts, &key, is_complete.then_some(own_host.as_str()));
             let is_unreported = if matches!(id, GuestId::Proxmox(_)) { !knows_proxmox } else { hosts.of(&key).is_none() };
             let saved = volume.root.join(description.path());
             if is_unreported && saved.exists() {

@@ -97,7 +97,7 @@ fn kind_of(suffix: &str) -> &'static str {
 
 /// The share of the distinct chunks of `old` that are nowhere in `new`, up to [`MAX_LOSS_PERCENT`].
 fn lost_percent(old: &[u8], new: &[u8]) -> u8 {
-    let mut lost: HashSet<&[u8]> = old.chunks_exact(CHUNK_BYTES).collect();
+    let mut lost: HashSet<&[u8]> = old.as_chunks::<CHUNK_BYTES>().0.iter().map(|chunk| &chunk[..]).collect();
     let total = lost.len().max(1);
     let mut previous: &[u8] = &[];
     for window in new.windows(CHUNK_BYTES) {

@@ -16,7 +16,7 @@ fn act_as_user(world: &mut World, rng: &mut Rng, host: usize, vm: usize) {
     match rng.u8(..14) {
         0 | 1 if is_idle && world.domain(host, vm).definition.is_some() => _ = world.prepare(host, vm, Phase::Prepared),
         2 if has_settled => {
-            world.domain(host, vm).saved_memory = Some(world.vms[vm].disk).filter(|_| rng.bool());
+            world.domain(host, vm).saved_memory = rng.bool().then_some(world.vms[vm].disk);
             world.enter(host, vm, Phase::Ended(Ending::Deliberate));
             world.vms[vm].must_run = false;
             if rng.bool() {

@@ -337,7 +337,7 @@ impl World {
         let definition = domain.definition.filter(|_| duties.saves_definition && !*is_store_full);
         // The store keeps what a restore has put there, unless the VM has run since.
         let is_restored = run == Run::Absent && *stored_firmware == *restored_firmware && domain.firmware < *restored_firmware;
-        let firmware = Some(domain.firmware).filter(|_| duties.saves_firmware && local.profile.is_some() && !is_restored);
+        let firmware = (duties.saves_firmware && local.profile.is_some() && !is_restored).then_some(domain.firmware);
         for (stored, saved) in [(stored_definition, definition), (stored_firmware, firmware)] {
             let Some(saved) = saved.filter(|saved| saved != stored) else { continue };
             assert!(saved > *stored, "host {host} replaces the state of VM {vm} with an older one");

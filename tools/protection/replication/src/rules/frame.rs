@@ -140,7 +140,7 @@ mod tests {
                 frames.push(reader.read()?);
             }
         };
-        let Err::<std::convert::Infallible, Error>(error) = read();
+        let Err::<!, Error>(error) = read();
         (frames, error)
     }
 

@@ -14,7 +14,7 @@ pub(crate) type File = (Ino, u64);
 pub(crate) fn encode(id: u64, ino: Ino, cell: usize) -> [u8; CELL] {
     let mut out = [0; CELL];
     let words = [id, ino, cell as u64, id ^ ino.rotate_left(20) ^ (cell as u64).rotate_left(40) ^ 0x5a5a_a5a5];
-    for (n, w) in out.chunks_exact_mut(8).enumerate() {
+    for (n, w) in out.as_chunks_mut::<8>().0.iter_mut().enumerate() {
         w.copy_from_slice(&words[n % 4].to_le_bytes());
     }
     out
