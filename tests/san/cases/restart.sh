@@ -51,8 +51,11 @@ is "  which frees its lock" "\[0\]" luna attach --lock exclusive /mnt/h2/reads.r
 is "  detach" "\[0\]" luna detach /mnt/h2/reads.raw
 pkill -KILL -f 'mount --daemon /dev/san/h1 '
 is "a crash stops the inherited device" "\[0\]" soon no_device
-is "the other host takes over" "\[0\]" put /mnt/h2/writes.raw new
+# An overwrite would prove nothing, because any number of hosts may do that at the same time. The lock ends only after the fence.
+is "the other host takes over" "\[0\]" soon luna attach --lock exclusive /mnt/h2/writes.raw
 is "  by reservation" "h1 was fenced \(the LUN rejects its writes" luna events /mnt/h2
+is "  and writes" "\[0\]" put /mnt/h2/writes.raw new
+is "  detach" "\[0\]" luna detach /mnt/h2/writes.raw
 umount -l /mnt/h1
 is "the host mounts again" "\[0\]" timeout 60 luna mount /dev/san/h1 /mnt/h1 --name h1
 finish
