@@ -141,10 +141,13 @@ fn each_of_the_named_threads_handles_the_request_that_it_has_read() {
     assert!(names.contains(&served.calls.recv_timeout(LIMIT).expect("a call").thread_name));
 }
 
-/// After ENOSYS, the kernel sends no more interrupts.
+/// After ENOSYS, the kernel sends no more interrupts. `fuser` replies only if the interrupted request is still unanswered.
 #[test]
 fn an_interrupt_is_refused_without_a_handler() {
     let served = serve();
+    let _closed_gate = served.gate.write();
+    served.connection.send_write();
+    served.calls.recv_timeout(LIMIT).expect("a call");
     served.connection.send(FUSE_INTERRUPT, &2_u64.to_ne_bytes());
     assert_eq!(served.connection.receive(), libc::ENOSYS);
 }

@@ -5,7 +5,7 @@
 use super::killable::{Killable, Reply};
 use crate::error::FsError;
 use crate::op::{Attr, When};
-use fuser::{Errno, FileAttr, FileType, Generation, INodeNo, ReplyEmpty, ReplyXattr, TimeOrNow};
+use fuser::{Errno, FileAttr, FileType, Generation, INodeNo, Mode, ReplyEmpty, ReplyXattr, TimeOrNow};
 use luna_format::Ino;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -71,6 +71,24 @@ pub(super) fn file_type(mode: u32) -> FileType {
         0o06 => FileType::BlockDevice,
         _ => FileType::RegularFile,
     }
+}
+
+/// The inverse of [`file_type`].
+pub(super) fn type_bits(kind: FileType) -> u32 {
+    match kind {
+        FileType::Directory => libc::S_IFDIR,
+        FileType::Symlink => libc::S_IFLNK,
+        FileType::NamedPipe => libc::S_IFIFO,
+        FileType::Socket => libc::S_IFSOCK,
+        FileType::CharDevice => libc::S_IFCHR,
+        FileType::BlockDevice => libc::S_IFBLK,
+        FileType::RegularFile => libc::S_IFREG,
+    }
+}
+
+/// Permissions or a umask as a number.
+pub(super) fn mode_bits(mode: Mode) -> u32 {
+    mode.bits().into()
 }
 
 fn time(ns: i64) -> SystemTime {

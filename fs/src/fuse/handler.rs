@@ -6,9 +6,9 @@
 
 use super::attr_ttl::{NO_TTL, may_cache, read_needs};
 use super::caller::{self, cred};
-use super::convert::{self, attr, errno, new_time, reply_empty, reply_setxattr, reply_with, reply_xattr, to_fuse, to_ino};
+use super::convert::{self, attr, errno, mode_bits, new_time, reply_empty, reply_setxattr, reply_with, reply_xattr, to_fuse, to_ino};
 use super::creating::Creation;
-use super::locks::{self, LockRequest};
+use super::locks::{self, END_OF_FILE, LockRequest, OnConflict, WantedLock};
 use super::opening::{fopen_flags, open_checked};
 use super::request::{FuseHandler, RunOn};
 use super::resend::{FAILED_HANDLE, is_resent};
@@ -27,12 +27,12 @@ use crate::mount::snapshots::{MAKE, TOKEN, is_report};
 use crate::op::{self, Attr, SetAttr};
 use crate::volume::{Needs, Wait};
 use fuser::{
-    AccessFlags, BsdFileFlags, CopyFileRangeFlags, Errno, FileHandle, Filesystem, FopenFlags, INodeNo, InitFlags, IoctlFlags, KernelConfig,
-    LockOwner, OpenFlags, Owner, PollEvents, PollFlags, PollNotifier, RenameFlags, ReplyAttr, ReplyBmap, ReplyCreate, ReplyData,
-    ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyLock, ReplyLseek, ReplyOpen, ReplyPoll, ReplyStatfs,
-    ReplyStatx, ReplyWrite, ReplyXattr, Request, StatxMask, TimeOrNow, WriteFlags,
+    AccessFlags, CopyFileRangeFlags, Errno, FallocateFlags, FileHandle, FileType, Filesystem, FopenFlags, INodeNo, InitFlags, IoctlFlags,
+    KernelConfig, LockOwner, LockType, Mode, OpenFlags, Owner, PollEvents, PollNotifier, RenameFlags, ReplyAttr, ReplyBmap,
+    ReplyCopyFileRange, ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyLock,
+    ReplyLseek, ReplyOpen, ReplyPoll, ReplyStatfs, ReplyStatx, ReplyWrite, ReplyXattr, Request, RequestId, SecurityContext, StatxMask,
+    Whence, WriteFlags, XattrFlags,
 };
-use luna_format::BLOCK_U64;
 use luna_format::acl::is_acl_name;
 use luna_lun::Durability;
 use std::cell::Cell;
@@ -41,7 +41,6 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::SystemTime;
 
 /// Directory entries read per transaction.
 const DIR_PAGE: usize = 256;
@@ -73,6 +72,8 @@ impl Filesystem for FuseHandler {
                 self.kernel.lacks_killpriv |= flag == InitFlags::FUSE_HANDLE_KILLPRIV_V2;
             }
         }
+        // This changes the layout of SETXATTR, so an earlier release could not take over the mount in a restart.
+        config.remove_capabilities(InitFlags::FUSE_SETXATTR_EXT);
         let _ = config.set_max_write(1 << 20);
         if let Err(max_bytes) = config.set_max_readahead(1 << 20) {
             let _ = config.set_max_readahead(max_bytes);
@@ -81,6 +82,11 @@ impl Filesystem for FuseHandler {
         let _ = config.set_max_background(u16::MAX);
         let _ = config.set_congestion_threshold(u16::MAX / 4 * 3);
         Ok(())
+    }
+
+    /// Makes the kernel send no more interrupts (`signals.rs`). This alone has no `FuseRequest`, because `fuser` may call it on any thread.
+    fn interrupt(&self, _req: &Request, _id: RequestId) -> Result<(), Errno> {
+        Err(Errno::ENOSYS)
     }
 
     fn lookup(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
@@ -129,25 +135,7 @@ impl Filesystem for FuseHandler {
         self.ttls.forget(to_ino(ino, self.root));
     }
 
-    fn setattr(
-        &self,
-        req: &Request,
-        ino: INodeNo,
-        mode: Option<u32>,
-        uid: Option<u32>,
-        gid: Option<u32>,
-        size: Option<u64>,
-        atime: Option<TimeOrNow>,
-        mtime: Option<TimeOrNow>,
-        ctime: Option<SystemTime>,
-        fh: Option<FileHandle>,
-        _crtime: Option<SystemTime>,
-        _chgtime: Option<SystemTime>,
-        _bkuptime: Option<SystemTime>,
-        _flags: Option<BsdFileFlags>,
-        kill_suid_gid: bool,
-        reply: ReplyAttr,
-    ) {
+    fn setattr(&self, req: &Request, ino: INodeNo, changes: fuser::SetAttr, fh: Option<FileHandle>, kill_suid_gid: bool, reply: ReplyAttr) {
         let Some((request, reply)) = self.begin_use(req, reply) else { return };
         // Only a handle that was resumed proves that no other host has used the file since the first attempt.
         if fh.map_or(is_resent(req), |fh| request.used_file(fh).is_none()) {
@@ -156,8 +144,14 @@ impl Filesystem for FuseHandler {
         let ino = to_ino(ino, self.root);
         let root = self.root;
         let cred = cred(req, 0);
-        let ctime = ctime.map(|t| op::When::Set(convert::nanos(t)));
-        let set = SetAttr { mode, uid, gid, atime: atime.map(new_time), mtime: mtime.map(new_time), ctime };
+        let set = SetAttr {
+            mode: changes.mode.map(mode_bits),
+            uid: changes.uid,
+            gid: changes.gid,
+            atime: changes.atime.map(new_time),
+            mtime: changes.mtime.map(new_time),
+            ctime: changes.ctime.map(|t| op::When::Set(convert::nanos(t))),
+        };
         let known = Arc::clone(&self.known);
         let told = Arc::clone(&self.known);
         let done = move |got: Result<Attr, FsError>| {
@@ -167,7 +161,7 @@ impl Filesystem for FuseHandler {
             });
         };
         let fs = Arc::clone(&self.fs);
-        if let Some(size) = size {
+        if let Some(size) = changes.size {
             // After an asynchronous write past the end of a file has failed, the kernel truncates the file to the size that it knows. If that write
             // was abandoned while it waited for another host, this would remove what that host has appended.
             if self.watcher.has_abandoned() && is_killed(req.pid()) {
@@ -205,19 +199,43 @@ impl Filesystem for FuseHandler {
         });
     }
 
-    fn mknod(&self, req: &Request, parent: INodeNo, name: &OsStr, mode: u32, umask: u32, rdev: u32, _owner: Owner, reply: ReplyEntry) {
+    fn mknod(
+        &self,
+        req: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        kind: FileType,
+        mode: Mode,
+        umask: Mode,
+        rdev: u32,
+        _owner: Owner,
+        _labels: &[SecurityContext<'_>],
+        reply: ReplyEntry,
+    ) {
         let Some((request, reply)) = self.begin_once(req, reply) else { return };
         let parent = to_ino(parent, self.root);
         let name = name.as_bytes().to_vec();
-        let cred = self.kernel.creator(req, mode, umask);
+        let mode = convert::type_bits(kind) | mode_bits(mode);
+        let cred = self.kernel.creator(req, mode, mode_bits(umask));
         request.run_new_entry(request.checked([parent], move |tx| op::create(tx, parent, &name, mode, rdev, &cred)), reply);
     }
 
-    fn mkdir(&self, req: &Request, parent: INodeNo, name: &OsStr, mode: u32, umask: u32, _owner: Owner, reply: ReplyEntry) {
+    fn mkdir(
+        &self,
+        req: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        mode: Mode,
+        umask: Mode,
+        _owner: Owner,
+        _labels: &[SecurityContext<'_>],
+        reply: ReplyEntry,
+    ) {
         let Some((request, reply)) = self.begin_once(req, reply) else { return };
         let parent = to_ino(parent, self.root);
         let name = name.as_bytes().to_vec();
-        let cred = cred(req, umask);
+        let mode = mode_bits(mode);
+        let cred = cred(req, mode_bits(umask));
         let numbers_to_avoid = self.kernel.ignores_generations.then(|| Arc::clone(&self.known));
         let body = move |tx: &mut Tx<'_>| match &numbers_to_avoid {
             Some(known) => known.mkdir_with_new_number(tx, parent, &name, mode, &cred),
@@ -240,7 +258,16 @@ impl Filesystem for FuseHandler {
         request.run_change(request.checked([parent], move |tx| op::rmdir(tx, parent, &name)), move |_, got| reply_empty(got, reply));
     }
 
-    fn symlink(&self, req: &Request, parent: INodeNo, link_name: &OsStr, target: &Path, _owner: Owner, reply: ReplyEntry) {
+    fn symlink(
+        &self,
+        req: &Request,
+        parent: INodeNo,
+        link_name: &OsStr,
+        target: &Path,
+        _owner: Owner,
+        _labels: &[SecurityContext<'_>],
+        reply: ReplyEntry,
+    ) {
         let Some((request, reply)) = self.begin_once(req, reply) else { return };
         let parent = to_ino(parent, self.root);
         let name = link_name.as_bytes().to_vec();
@@ -315,36 +342,41 @@ impl Filesystem for FuseHandler {
         req: &Request,
         parent: INodeNo,
         name: &OsStr,
-        mode: u32,
-        umask: u32,
-        flags: i32,
+        mode: Mode,
+        umask: Mode,
+        flags: OpenFlags,
         kill_suid_gid: bool,
         _owner: Owner,
+        _labels: &[SecurityContext<'_>],
         reply: ReplyCreate,
     ) {
         let Some((request, reply)) = self.begin_once(req, reply) else { return };
         let parent = to_ino(parent, self.root);
         let name = Hint { parent, name: name.as_bytes().to_vec() };
         let kill_priv = kill_suid_gid || self.kernel.must_clear_set_id(req);
-        request.create_and_open(Creation { name, mode, flags, kill_priv, cred: self.kernel.creator(req, mode, umask) }, reply);
+        let mode = mode_bits(mode);
+        let cred = self.kernel.creator(req, mode, mode_bits(umask));
+        request.create_and_open(Creation { name, mode, flags: flags.0, kill_priv, cred }, reply);
     }
 
     fn tmpfile(
         &self,
         req: &Request,
         parent: INodeNo,
-        mode: u32,
-        umask: u32,
-        flags: i32,
+        mode: Mode,
+        umask: Mode,
+        flags: OpenFlags,
         _kill_suid_gid: bool,
         _owner: Owner,
+        _labels: &[SecurityContext<'_>],
         reply: ReplyCreate,
     ) {
         let Some((request, reply)) = self.begin_once(req, reply) else { return };
         let parent = to_ino(parent, self.root);
-        let cred = cred(req, umask);
+        let mode = mode_bits(mode);
+        let cred = cred(req, mode_bits(umask));
         let known = Arc::clone(&self.known);
-        let open = move |fs: &Arc<Fs>| fs.open_unnamed(known.file(fs, parent)?, mode, OpenMode::from_flags(flags), &cred);
+        let open = move |fs: &Arc<Fs>| fs.open_unnamed(known.file(fs, parent)?, mode, OpenMode::from_flags(flags.0), &cred);
         request.run_pinned(open, request.created_reply(None, reply));
     }
 
@@ -460,7 +492,7 @@ impl Filesystem for FuseHandler {
         reply.error(Errno::ENOSYS);
     }
 
-    fn statx(&self, _req: &Request, _ino: INodeNo, _fh: Option<FileHandle>, _flags: u32, _mask: StatxMask, reply: ReplyStatx) {
+    fn statx(&self, _req: &Request, _ino: INodeNo, _fh: Option<FileHandle>, _mask: StatxMask, reply: ReplyStatx) {
         let _request = self.begin();
         reply.error(Errno::ENOSYS);
     }
@@ -470,16 +502,7 @@ impl Filesystem for FuseHandler {
         reply.error(Errno::ENOSYS);
     }
 
-    fn poll(
-        &self,
-        _req: &Request,
-        _ino: INodeNo,
-        _fh: FileHandle,
-        _ph: PollNotifier,
-        _events: PollEvents,
-        _flags: PollFlags,
-        reply: ReplyPoll,
-    ) {
+    fn poll(&self, _req: &Request, _ino: INodeNo, _fh: FileHandle, _events: PollEvents, _notifier: Option<PollNotifier>, reply: ReplyPoll) {
         let _request = self.begin();
         reply.error(Errno::ENOSYS);
     }
@@ -547,7 +570,17 @@ impl Filesystem for FuseHandler {
         );
     }
 
-    fn setxattr(&self, req: &Request, ino: INodeNo, name: &OsStr, value: &[u8], flags: i32, _position: u32, reply: ReplyEmpty) {
+    fn setxattr(
+        &self,
+        req: &Request,
+        ino: INodeNo,
+        name: &OsStr,
+        value: &[u8],
+        flags: XattrFlags,
+        _position: u32,
+        _kill_sgid: bool,
+        reply: ReplyEmpty,
+    ) {
         let Some((request, reply)) = self.begin_once(req, reply) else { return };
         let ino = to_ino(ino, self.root);
         let name = name.as_bytes().to_vec();
@@ -570,7 +603,7 @@ impl Filesystem for FuseHandler {
             };
             return request.run_long(ino, change, self.fs.io.after_journal(move |got| reply_setxattr(got, reply)));
         }
-        request.run_empty(request.checked([ino], move |tx| xattr::set(tx, ino, &name, &value, flags as u32)), reply);
+        request.run_empty(request.checked([ino], move |tx| xattr::set(tx, ino, &name, &value, flags.bits() as u32)), reply);
     }
 
     fn getxattr(&self, req: &Request, ino: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {
@@ -647,14 +680,14 @@ impl Filesystem for FuseHandler {
         lock_owner: LockOwner,
         start: u64,
         end: u64,
-        typ: i32,
-        pid: u32,
+        typ: LockType,
         reply: ReplyLock,
     ) {
         let Some((request, reply)) = self.begin_use(req, reply) else { return };
         self.readers.lanes.wait_for_precedents();
         let Some(file) = request.file(fh) else { return reply.error(FAILED_HANDLE) };
-        let lock = LockRequest { inode: Arc::clone(&file.inode), handle: fh.0, owner: lock_owner.0, start, end, typ, pid, tid: req.pid() };
+        let lock =
+            LockRequest { inode: Arc::clone(&file.inode), handle: fh.0, owner: lock_owner.0, start, end, typ, pid: 0, tid: req.pid() };
         locks::get_lock(&self.fs, &lock, reply);
     }
 
@@ -666,28 +699,34 @@ impl Filesystem for FuseHandler {
         lock_owner: LockOwner,
         start: u64,
         end: u64,
-        typ: i32,
+        typ: LockType,
         pid: u32,
         sleep: bool,
         reply: ReplyEmpty,
     ) {
-        let request = self.begin_for(req);
-        let Some(file) = request.file(fh) else { return reply.error(FAILED_HANDLE) };
-        let lock = LockRequest { inode: Arc::clone(&file.inode), handle: fh.0, owner: lock_owner.0, start, end, typ, pid, tid: req.pid() };
-        if typ != libc::F_UNLCK {
-            if self.failed_processes.has_thread(req.pid()) {
-                return reply.error(FAILED_HANDLE);
-            }
-            self.readers.lanes.wait_for_precedents();
-            self.owners.add(file.ino(), fh.0, lock_owner.0);
-            crate::mount::open_disks::note_lock(&file, start, end, pid);
-        }
-        locks::set_lock(&self.fs, &self.waiters, &lock, sleep, self.watcher.count(reply));
+        let wanted = WantedLock { owner: lock_owner.0, start, end, typ, pid };
+        self.begin_for(req).set_lock(req, fh, wanted, OnConflict { waits: sleep, loses_old_lock: false }, reply);
     }
 
-    fn fallocate(&self, req: &Request, _ino: INodeNo, fh: FileHandle, offset: u64, length: u64, mode: i32, reply: ReplyEmpty) {
+    fn flock(
+        &self,
+        req: &Request,
+        _ino: INodeNo,
+        fh: FileHandle,
+        lock_owner: LockOwner,
+        typ: LockType,
+        pid: u32,
+        sleep: bool,
+        reply: ReplyEmpty,
+    ) {
+        let wanted = WantedLock { owner: lock_owner.0, start: 0, end: END_OF_FILE, typ, pid };
+        self.begin_for(req).set_lock(req, fh, wanted, OnConflict { waits: sleep, loses_old_lock: true }, reply);
+    }
+
+    fn fallocate(&self, req: &Request, _ino: INodeNo, fh: FileHandle, offset: u64, length: u64, mode: FallocateFlags, reply: ReplyEmpty) {
         let Some((request, reply)) = self.begin_use(req, reply) else { return };
         let Some(file) = request.used_file(fh) else { return reply.error(FAILED_HANDLE) };
+        let mode = mode.bits();
         let change = if mode & !libc::FALLOC_FL_KEEP_SIZE == 0 { ContentChange::Allocate } else { ContentChange::Overwrite };
         let cred = cred(req, 0);
         let tid = req.pid();
@@ -704,14 +743,10 @@ impl Filesystem for FuseHandler {
         );
     }
 
-    fn lseek(&self, req: &Request, _ino: INodeNo, fh: FileHandle, offset: i64, whence: i32, reply: ReplyLseek) {
+    fn lseek(&self, req: &Request, _ino: INodeNo, fh: FileHandle, offset: u64, whence: Whence, reply: ReplyLseek) {
         let (request, reply) = self.begin_killable(req, reply);
         let Some(file) = request.file(fh) else { return reply.error(FAILED_HANDLE) };
-        let Ok(offset) = u64::try_from(offset) else { return reply.error(Errno::ENXIO) };
-        if !matches!(whence, libc::SEEK_DATA | libc::SEEK_HOLE) {
-            return reply.error(Errno::EINVAL);
-        }
-        let search = Search { offset, data: whence == libc::SEEK_DATA };
+        let search = Search { offset, data: whence == Whence::Data };
         let caller = req.pid();
         request.run_work(
             RunOn::FuseThreadIfQuick(Durability::Plain),
@@ -721,7 +756,7 @@ impl Filesystem for FuseHandler {
                 let should_continue = || !steps.replace(steps.get() + 1).is_multiple_of(STEPS_PER_KILL_CHECK) || !is_killed(caller);
                 fs.io.seek(&file.inode, search, wait, &should_continue)
             },
-            move |_, got| reply_with(got, reply, |at, reply| reply.offset(at as i64)),
+            move |_, got| reply_with(got, reply, |at, reply| reply.offset(at)),
         );
     }
 
@@ -736,13 +771,14 @@ impl Filesystem for FuseHandler {
         offset_out: u64,
         len: u64,
         _flags: CopyFileRangeFlags,
-        reply: ReplyWrite,
+        reply: ReplyCopyFileRange,
     ) {
         let Some((request, reply)) = self.begin_use(req, reply) else { return };
         let Some(from) = request.file(fh_in) else { return reply.error(FAILED_HANDLE) };
         let Some(to) = request.used_file(fh_out) else { return reply.error(FAILED_HANDLE) };
-        // The count in the reply has 32 bits. Its limit is rounded down to whole blocks, so that the next call stays aligned.
-        let max_bytes = u64::from(u32::MAX) / BLOCK_U64 * BLOCK_U64;
+        // Older kernels count the result in 32 bits. For them, `fuser` caps the length at this many whole pages.
+        let page_bytes = rustix::param::page_size() as u64;
+        let max_bytes = u64::from(u32::MAX) / page_bytes * page_bytes;
         let cred = cred(req, 0);
         let tid = req.pid();
         let ticket = request.ticket.clone();
@@ -755,11 +791,11 @@ impl Filesystem for FuseHandler {
                 fs.io.sync_if_synchronous()?;
                 fs.io.empty_ring().map(|()| Some(copied))
             },
-            move |_, got| reply_with(got, reply, |n, reply| reply.written(n as u32)),
+            move |_, got| reply_with(got, reply, |n, reply| reply.copied(n)),
         );
     }
 
-    fn destroy(&mut self) {
+    fn destroy(&self) {
         self.fs.stopping.store(true, Ordering::Release);
     }
 }

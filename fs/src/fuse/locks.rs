@@ -3,10 +3,8 @@
 //! A waiting request blocks no thread: the lock client keeps its reply. One watcher thread checks every 200 ms whether a waiting process
 //! has a pending signal or has exited (`signals`), and cancels its request.
 //!
-//! **flock(2).** `fuser` does not say whether a whole-file lock came from flock(2) or fcntl(2). So both use one space of ranges, as in NFS.
-//! But they differ when an upgrade is refused or waits: flock(2) loses the old lock, fcntl(2) keeps it. So a request for the whole file is
-//! first tried without waiting. If that fails, `/proc/TID/syscall` tells which system call the thread is in. If the kernel does not tell,
-//! the old lock stays: losing a lock that an application relies on is worse than keeping one too long.
+//! **flock(2).** Its locks share one space of ranges with those of fcntl(2), as in NFS and on hosts of earlier releases. But the two differ
+//! when an upgrade is refused or waits: flock(2) loses the old lock, fcntl(2) keeps it. So flock(2) is first tried without waiting.
 //!
 //! **Close.** The kernel does not say whose locks end with a handle. FLUSH names the closing process, but not an open file that owns locks
 //! of F_OFD_SETLK. RELEASE names an owner only after flock(2). So [`LockOwners`] records the owners that locked through each handle. FLUSH
@@ -16,11 +14,13 @@
 //! that handle.
 
 use super::killable::{Killable, Unsent};
+use super::request::FuseRequest;
+use super::resend::FAILED_HANDLE;
 use super::signals::has_signal;
 use crate::error::FsError;
 use crate::file::open::open_inode::OpenInode;
 use crate::mount::Fs;
-use fuser::{Errno, ReplyEmpty, ReplyLock};
+use fuser::{Errno, FileHandle, LockType, ReplyEmpty, ReplyLock, Request};
 use luna_dlm::Urgency;
 use luna_dlm::posix::{Op, PosixError, PosixLock, PosixResult, Space, Token};
 use luna_format::Ino;
@@ -30,6 +30,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+/// The offset with which FUSE says "to the end".
+pub(super) const END_OF_FILE: u64 = i64::MAX as u64;
 /// Interval at which waiting processes are checked for signals.
 const SIGNAL_POLL: Duration = Duration::from_millis(200);
 /// A pending signal is checked again after this delay (`signals`).
@@ -43,10 +45,28 @@ pub(super) struct LockRequest {
     pub(super) owner: u64,
     pub(super) start: u64,
     pub(super) end: u64,
-    pub(super) typ: i32,
+    pub(super) typ: LockType,
     pub(super) pid: u32,
     /// The requesting thread.
     pub(super) tid: u32,
+}
+
+/// The arguments of F_SETLK, F_SETLKW or flock(2).
+#[derive(Clone, Copy)]
+pub(super) struct WantedLock {
+    pub(super) owner: u64,
+    pub(super) start: u64,
+    pub(super) end: u64,
+    pub(super) typ: LockType,
+    pub(super) pid: u32,
+}
+
+/// What a request for a lock does if it meets a conflict.
+#[derive(Clone, Copy)]
+pub(super) struct OnConflict {
+    pub(super) waits: bool,
+    /// True for flock(2).
+    pub(super) loses_old_lock: bool,
 }
 
 impl LockRequest {
@@ -55,10 +75,9 @@ impl LockRequest {
     }
 
     fn lock(&self, fs: &Fs) -> PosixLock {
-        // FUSE sends the greatest offset for "to the end".
-        let end = if self.end >= i64::MAX as u64 { u64::MAX } else { self.end };
+        let end = if self.end >= END_OF_FILE { u64::MAX } else { self.end };
         let owner = fs.posix.owner(self.owner);
-        PosixLock { space: Space::Range, owner, start: self.start, end, write: self.typ == libc::F_WRLCK, pid: self.pid }
+        PosixLock { space: Space::Range, owner, start: self.start, end, write: self.typ == LockType::Write, pid: self.pid }
     }
 }
 
@@ -138,10 +157,10 @@ pub(super) fn get_lock(fs: &Arc<Fs>, request: &LockRequest, reply: Killable<Repl
         let Some(reply) = reply.take() else { return };
         match got {
             Ok(Some(l)) => {
-                let end = if l.end == u64::MAX { i64::MAX as u64 } else { l.end };
-                reply.send(|reply| reply.locked(l.start, end, if l.write { libc::F_WRLCK } else { libc::F_RDLCK }, l.pid));
+                let end = if l.end == u64::MAX { END_OF_FILE } else { l.end };
+                reply.send(|reply| reply.locked(l.start, end, if l.write { LockType::Write } else { LockType::Read }, l.pid));
             }
-            Ok(None) => reply.send(|reply| reply.locked(0, 0, libc::F_UNLCK, 0)),
+            Ok(None) => reply.send(|reply| reply.locked(0, 0, LockType::Unlock, 0)),
             Err(e) => reply.send(|reply| reply.error(errno(e))),
         }
     };
@@ -155,25 +174,41 @@ fn send_reply(reply: Unsent<ReplyEmpty>, got: PosixResult) {
     }
 }
 
-/// F_SETLK, F_SETLKW and flock(2).
-pub(super) fn set_lock(fs: &Arc<Fs>, waiters: &Arc<LockWaiters>, request: &LockRequest, sleep: bool, reply: Unsent<ReplyEmpty>) {
+impl FuseRequest<'_> {
+    /// F_SETLK, F_SETLKW and flock(2).
+    pub(super) fn set_lock(&self, req: &Request, fh: FileHandle, wanted: WantedLock, on_conflict: OnConflict, reply: ReplyEmpty) {
+        let Some(file) = self.file(fh) else { return reply.error(FAILED_HANDLE) };
+        let WantedLock { owner, start, end, typ, pid } = wanted;
+        let lock = LockRequest { inode: Arc::clone(&file.inode), handle: fh.0, owner, start, end, typ, pid, tid: req.pid() };
+        if typ != LockType::Unlock {
+            if self.failed_processes.has_thread(req.pid()) {
+                return reply.error(FAILED_HANDLE);
+            }
+            self.readers.lanes.wait_for_precedents();
+            self.owners.add(file.ino(), fh.0, owner);
+            crate::mount::open_disks::note_lock(&file, start, end, pid);
+        }
+        change_lock(&self.fs, &self.waiters, &lock, on_conflict, self.watcher.count(reply));
+    }
+}
+
+fn change_lock(fs: &Arc<Fs>, waiters: &Arc<LockWaiters>, request: &LockRequest, on_conflict: OnConflict, reply: Unsent<ReplyEmpty>) {
     let lock = request.lock(fs);
-    if request.typ == libc::F_UNLCK {
+    if request.typ == LockType::Unlock {
         let op = Op::Unset { space: lock.space, owner: lock.owner, start: lock.start, end: lock.end };
         request.start(fs, op, move |got| send_reply(reply, got));
         return;
     }
-    let whole = lock.start == 0 && lock.end == u64::MAX;
-    if sleep && !whole {
+    if on_conflict.waits && !on_conflict.loses_old_lock {
         return wait_for_lock(fs, waiters, request, reply);
     }
     let theirs = Arc::clone(fs);
     let waiters = Arc::clone(waiters);
     let refused = request.clone();
     let done = move |got: PosixResult| {
-        if whole && got == Err(PosixError::WouldBlock) {
+        if on_conflict.loses_old_lock && got == Err(PosixError::WouldBlock) {
             let fs = Arc::clone(&theirs);
-            theirs.pool.spawn(move || retry_refused(&fs, &waiters, &refused, sleep, reply));
+            theirs.pool.spawn(move || retry_refused(&fs, &waiters, &refused, on_conflict.waits, reply));
         } else {
             send_reply(reply, got);
         }
@@ -181,16 +216,13 @@ pub(super) fn set_lock(fs: &Arc<Fs>, waiters: &Arc<LockWaiters>, request: &LockR
     request.start(fs, Op::Set { lock, wait: false }, done);
 }
 
-/// A request for the whole file was refused. For flock(2), releases the old lock of the owner. Then waits, if the request is a blocking
-/// one.
+/// Releases the old lock of an owner whose flock(2) was refused. Then waits, if the request is a blocking one.
 fn retry_refused(fs: &Arc<Fs>, waiters: &Arc<LockWaiters>, request: &LockRequest, sleep: bool, reply: Unsent<ReplyEmpty>) {
-    if is_in_flock(request.tid) {
-        let op = Op::release_owner(Space::Range, fs.posix.owner(request.owner));
-        let (sender, released) = std::sync::mpsc::channel();
-        request.start(fs, op, move |result| _ = sender.send(result));
-        if let Ok(Err(e)) = released.recv() {
-            return reply.error(errno(e));
-        }
+    let op = Op::release_owner(Space::Range, fs.posix.owner(request.owner));
+    let (sender, released) = std::sync::mpsc::channel();
+    request.start(fs, op, move |result| _ = sender.send(result));
+    if let Ok(Err(e)) = released.recv() {
+        return reply.error(errno(e));
     }
     if sleep { wait_for_lock(fs, waiters, request, reply) } else { reply.error(errno(PosixError::WouldBlock)) }
 }
@@ -253,25 +285,6 @@ fn start_watcher(fs: &Fs, waiters: &Arc<LockWaiters>) {
         waiters.has_watcher.store(false, Ordering::Release);
         tracing::warn!("cannot start the thread that checks for signals; processes waiting for a file lock cannot be interrupted");
     }
-}
-
-/// Number of flock(2) for 32-bit applications (x86 and Arm) on a 64-bit kernel. The 64-bit system call with this number takes no lock.
-const SYS_FLOCK_32: i64 = 143;
-/// Attempts to read the system call of a thread. It may not sleep yet, as it has only just sent its request.
-const MAX_READS: u32 = 100;
-
-/// Whether a thread that waits for a reply is in flock(2). `false` if the kernel does not tell.
-fn is_in_flock(tid: u32) -> bool {
-    for _ in 0..MAX_READS {
-        let Ok(call) = std::fs::read_to_string(format!("/proc/{tid}/syscall")) else { return false };
-        let number = call.split(' ').next().and_then(|n| n.trim().parse().ok());
-        if let Some(number) = number {
-            return [libc::SYS_flock, SYS_FLOCK_32].contains(&number);
-        }
-        // The thread still runs.
-        std::thread::sleep(Duration::from_millis(1));
-    }
-    false
 }
 
 #[cfg(test)]

@@ -43,12 +43,12 @@ pub fn kernel_release() -> String {
 
 /// Whether an earlier daemon has read this request.
 pub(super) fn is_resent(request: &Request) -> bool {
-    request.unique().0 & FUSE_UNIQUE_RESEND != 0
+    request.request_id().0 & FUSE_UNIQUE_RESEND != 0
 }
 
 /// The ID with which the request was first sent.
 pub(super) fn first_id(request: &Request) -> u64 {
-    request.unique().0 & !FUSE_UNIQUE_RESEND
+    request.request_id().0 & !FUSE_UNIQUE_RESEND
 }
 
 /// Whether a test has lifted the limits on how often a mount resumes. Never true in a release.

@@ -1,6 +1,6 @@
 //! Determines whether a thread that is waiting for a reply must be interrupted, because it has a pending signal.
 //!
-//! `fuser` does not pass on FUSE interrupts, so this asks `/proc`. It shows which signals are pending for a thread and for its process. A
+//! Luna turns FUSE interrupts off, and asks `/proc`. That shows which signals are pending for a thread and for its process. A
 //! signal for the process is taken by only one thread. The kernel chooses it when the signal is sent, and does not tell which one. If
 //! another thread got EINTR, its system call would return 512, an error number that applications must never see. So this repeats the choice
 //! of the kernel:
