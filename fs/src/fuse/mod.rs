@@ -33,7 +33,7 @@ mod transfers;
 use crate::mount::Fs;
 use fuser::{BackgroundSession, INodeNo, Session};
 use handshake::Handshake;
-use parking_lot::{Mutex, RecursiveRwLock};
+use parking_lot::{Mutex, RwLock};
 use readers::Readers;
 use request::{FuseHandler, SessionState};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -100,7 +100,7 @@ pub struct FuseMount {
     handshake: Option<Handshake>,
     state: Weak<SessionState>,
     /// Locked for reading while a thread tells the kernel to invalidate its caches.
-    invalidations: Arc<RecursiveRwLock<()>>,
+    invalidations: Arc<RwLock<()>>,
 }
 
 impl std::fmt::Debug for FuseMount {
@@ -147,15 +147,15 @@ fn serve(fs: &Fs, session: Session<FuseHandler>, state: &SessionState) -> io::Re
 }
 
 /// Lets the file system invalidate the kernel's caches. Returns [`FuseMount::invalidations`].
-fn connect(fs: &Fs, session: &Session<FuseHandler>, state: &SessionState) -> Arc<RecursiveRwLock<()>> {
+fn connect(fs: &Fs, session: &Session<FuseHandler>, state: &SessionState) -> Arc<RwLock<()>> {
     luna_dlm::on_wait(luna_sys::lane::waits_for_host);
     let notifier = session.notifier();
     let root = fs.volume.sb().root_ino;
     let ttls = Arc::clone(&state.ttls);
-    let invalidations = Arc::<RecursiveRwLock<()>>::default();
+    let invalidations = Arc::<RwLock<()>>::default();
     let running = Arc::clone(&invalidations);
     let invalidate = move |ino, offset, len| {
-        let _running = running.read();
+        let _running = running.read_recursive();
         ttls.lock_released(ino);
         notifier.inval_inode(INodeNo(convert::to_fuse(ino, root)), offset as i64, len as i64)
     };

@@ -14,7 +14,7 @@ use fuser::Session;
 use luna_dlm::Name;
 use luna_dlm::posix::{Op, PosixLock};
 use luna_format::Ino;
-use parking_lot::{Mutex, RecursiveRwLock, RecursiveRwLockWriteGuard};
+use parking_lot::{Mutex, RwLock, RwLockWriteGuard};
 use rustix::fs::{AtFlags, CWD, StatxFlags};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeSet, HashMap};
@@ -41,7 +41,7 @@ pub struct PausedSession<'a> {
     mount: &'a FuseMount,
     fs: &'a Fs,
     state: Arc<SessionState>,
-    no_invalidations: Option<RecursiveRwLockWriteGuard<'a, ()>>,
+    no_invalidations: Option<RwLockWriteGuard<'a, ()>>,
 }
 
 /// The session of a successor, before it reads requests. Dropping it leaves the mount as it is.
@@ -51,7 +51,7 @@ pub struct ResumedSession {
     connection: OwnedFd,
     session: Session<FuseHandler>,
     state: Arc<SessionState>,
-    invalidations: Arc<RecursiveRwLock<()>>,
+    invalidations: Arc<RwLock<()>>,
 }
 
 impl FuseMount {
