@@ -776,7 +776,7 @@ impl Filesystem for FuseHandler {
         let Some((request, reply)) = self.begin_use(req, reply) else { return };
         let Some(from) = request.file(fh_in) else { return reply.error(FAILED_HANDLE) };
         let Some(to) = request.used_file(fh_out) else { return reply.error(FAILED_HANDLE) };
-        // Older kernels count the result in 32 bits. For them, `fuser` caps the length at this many whole pages.
+        // Without COPY_FILE_RANGE_64, the length is cut to this limit, so a request that reaches it may be part of a longer copy.
         let page_bytes = rustix::param::page_size() as u64;
         let max_bytes = u64::from(u32::MAX) / page_bytes * page_bytes;
         let cred = cred(req, 0);

@@ -1,7 +1,8 @@
 //! One request on the thread that has read it. Its operation runs there if it need not wait, otherwise on a worker thread.
 //!
-//! Invariant: every handler begins with [`FuseHandler::begin`], even one that only refuses. The FUSE thread also receives the completions
-//! of the LUN, and may have left requests in flight when it read this one. Without the end of a [`FuseRequest`], they could hang forever.
+//! Invariant: every handler but `interrupt` begins with [`FuseHandler::begin`], even one that only refuses. The FUSE thread also receives the
+//! completions of the LUN, and may have left requests in flight when it read this one. Without the end of a [`FuseRequest`], they could hang
+//! forever.
 
 use super::attr_ttl::{AttributeTtls, NO_TTL, may_cache, read_needs};
 use super::caller;

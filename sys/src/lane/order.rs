@@ -28,15 +28,23 @@ impl Whereabouts {
     }
 }
 
+/// Whether a thread sleeps without a request. One that has read a request may sleep too, on the mutex under which `fuser` records it.
 /// Also true if the thread has exited, or if `/proc` is not mounted.
-fn is_asleep(task: &Path) -> bool {
-    !std::fs::read_to_string(task.join("stat")).is_ok_and(|stat| !stat.contains(") S "))
+fn is_idle(task: &Path) -> bool {
+    let is_awake = std::fs::read_to_string(task.join("stat")).is_ok_and(|stat| !stat.contains(") S "));
+    let is_outside_read = |call: String| call.split(' ').next().and_then(|number| number.parse().ok()) != Some(libc::SYS_read);
+    !is_awake && !std::fs::read_to_string(task.join("syscall")).is_ok_and(is_outside_read)
 }
 
-/// The directories of the threads of `fuser`.
+/// The helper threads of `fuser` have a word in place of the number.
+fn is_name_of_reader(name: &[u8]) -> bool {
+    name.strip_prefix(b"fuser-").and_then(<[u8]>::first).is_some_and(u8::is_ascii_digit)
+}
+
+/// The directories of the threads of `fuser` that read requests.
 fn fuser_tasks() -> impl Iterator<Item = PathBuf> {
     let tasks = std::fs::canonicalize("/proc/self/task").and_then(std::fs::read_dir).into_iter().flatten().flatten();
-    tasks.map(|task| task.path()).filter(|task| std::fs::read(task.join("comm")).is_ok_and(|name| name.starts_with(b"fuser-")))
+    tasks.map(|task| task.path()).filter(|task| std::fs::read(task.join("comm")).is_ok_and(|name| is_name_of_reader(&name)))
 }
 
 #[derive(Default)]
@@ -79,12 +87,49 @@ impl Order {
         let threads = self.threads.lock().clone();
         if threads.len() < thread_count {
             // A thread becomes known only with its first request.
-            fuser_tasks().for_each(|task| wait_until(&|| self.threads.lock().iter().any(|known| known.task == task) || is_asleep(&task)));
+            fuser_tasks().for_each(|task| wait_until(&|| self.threads.lock().iter().any(|known| known.task == task) || is_idle(&task)));
         }
         for thread in threads {
             let phase = thread.phase.load(SeqCst);
-            wait_until(&|| phase.is_multiple_of(2) || thread.phase.load(SeqCst) != phase || is_asleep(&thread.task));
+            wait_until(&|| phase.is_multiple_of(2) || thread.phase.load(SeqCst) != phase || is_idle(&thread.task));
         }
         wait_until(&|| self.unfinished.load(SeqCst) == 0);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::io::Read;
+
+    /// Whether a thread counts as idle once it is blocked in this system call.
+    fn is_idle_in(call: libc::c_long, block: impl FnOnce() + Send + 'static) -> bool {
+        let task = Arc::new(std::sync::OnceLock::new());
+        let theirs = Arc::clone(&task);
+        std::thread::spawn(move || {
+            theirs.get_or_init(|| std::fs::canonicalize("/proc/thread-self").expect("its directory"));
+            block();
+        });
+        let task = task.wait();
+        while !std::fs::read_to_string(task.join("syscall")).expect("its system call").starts_with(&format!("{call} ")) {
+            std::thread::sleep(POLL_INTERVAL);
+        }
+        is_idle(task)
+    }
+
+    #[test]
+    fn a_thread_is_idle_only_while_it_waits_for_a_request() {
+        let (mut requests, _kernel) = std::io::pipe().expect("a pipe");
+        assert!(is_idle_in(libc::SYS_read, move || _ = requests.read(&mut [0])));
+        static RECORDS: Mutex<()> = Mutex::new(());
+        let _held = RECORDS.lock();
+        assert!(!is_idle_in(libc::SYS_futex, || drop(RECORDS.lock())));
+    }
+
+    #[test]
+    fn helper_threads_are_no_readers() {
+        assert!(is_name_of_reader(b"fuser-0\n"));
+        assert!(!is_name_of_reader(b"fuser-bg\n"));
+        assert!(!is_name_of_reader(b"fuser-interrupt\n"));
     }
 }
