@@ -33,6 +33,13 @@ impl AlignedBuf {
         buffer
     }
 
+    /// A copy of `data`, followed by zeroes up to the end of its last page.
+    pub fn padded_copy(data: &[u8]) -> Self {
+        let mut buffer = Self::new(data.len());
+        buffer.bytes_mut()[..data.len()].copy_from_slice(data);
+        buffer
+    }
+
     /// Makes the buffer at least `len` bytes long. Keeps the content; new bytes are 0.
     pub fn grow(&mut self, len: usize) {
         let pages = len.div_ceil(PAGE);

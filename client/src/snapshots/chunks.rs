@@ -37,6 +37,11 @@ impl Chunk {
         Ok(Self { buffer, length })
     }
 
+    /// A copy of `data` that can be written with `O_DIRECT`. The kernel would split a write from other memory in the middle of a sector.
+    pub fn copy_of(data: &[u8]) -> Self {
+        Self { buffer: AlignedBuf::padded_copy(data), length: data.len() }
+    }
+
     /// The data that was asked for, without the padding of direct I/O.
     pub fn bytes(&self) -> &[u8] {
         &self.buffer.bytes()[..self.length]

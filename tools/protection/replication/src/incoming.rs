@@ -207,8 +207,7 @@ impl Incoming<'_> {
     fn write_run(&self, at: Position, bytes: &[u8]) -> Result<()> {
         let (blocks, tail) = bytes.split_at(bytes.len() - bytes.len() % BLOCK_BYTES as usize);
         let file = &self.files[at.image];
-        let mut buffer = AlignedBuf::new(blocks.len());
-        buffer.bytes_mut().copy_from_slice(blocks);
+        let buffer = AlignedBuf::padded_copy(blocks);
         file.write_all_at(buffer.bytes(), at.offset).with_context(|| self.cannot_write(at.image))?;
         if !tail.is_empty() {
             let buffered = File::options().write(true).open(path_of(file))?;

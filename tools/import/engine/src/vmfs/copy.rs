@@ -158,8 +158,8 @@ fn copy_chunk(luns: &[OldLun], chunk: &Chunk, buffer: &mut AlignedBuf, new: &Fil
     let data = lun
         .read_aligned(buffer, location.at, bytes as usize)
         .with_context(|| format!("cannot read {} at byte {}", lun.name(), location.at))?;
-    let padded = (!data.len().is_multiple_of(BLOCK_BYTES)).then(|| [data, &[0; BLOCK_BYTES][data.len() % BLOCK_BYTES..]].concat());
-    let data = padded.as_deref().unwrap_or(data);
+    let padded = (!data.len().is_multiple_of(BLOCK_BYTES)).then(|| AlignedBuf::padded_copy(data));
+    let data = padded.as_ref().map_or(data, AlignedBuf::bytes);
     let is_zero = data.chunks(BLOCK_BYTES).map(|block| block == [0; BLOCK_BYTES]).collect::<Vec<_>>();
     let mut at = 0;
     for same in is_zero.chunk_by(|a, b| a == b) {

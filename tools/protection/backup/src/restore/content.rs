@@ -7,7 +7,7 @@ use luna_client::failure::one_line;
 use luna_client::mounts;
 use luna_client::progress::{self, Progress};
 use luna_client::snapshots::attribute::{make, path_of};
-use luna_client::snapshots::chunks::{CHUNK_BYTES, is_zero, map_in_order};
+use luna_client::snapshots::chunks::{CHUNK_BYTES, Chunk, is_zero, map_in_order};
 use luna_client::snapshots::content_filter::{BaseContent, changed_runs};
 use luna_client::snapshots::source::Source;
 use luna_client::temporary::{Unfinished, hidden_name};
@@ -61,7 +61,7 @@ fn clear(file: &File, range: Range<u64>, start: Start) -> Result<()> {
     Ok(())
 }
 
-/// Luna runs direct writes concurrently, and accepts them from any memory. Other file systems get the data through their page cache.
+/// Luna runs direct writes concurrently. Other file systems get the data through their page cache.
 fn open_for_concurrent_writes(file: &File) -> Result<File> {
     let mount_id = mounts::id_of(file)?;
     if !mounts::table()?.iter().any(|mount| mount.id == mount_id && mount.is_luna()) {
@@ -92,8 +92,9 @@ fn write_differences(reader: &Reader, size: u64, new: &File, start: Start) -> Re
     let old_content = (start == Start::Clone).then_some(BaseContent { file: &file, size });
     let progress = Progress::begin("restoring", areas.iter().map(|area| area.end - area.start).sum());
     let update_chunk = |offset: u64| {
-        let bytes = reader.read(offset..size.min(offset + CHUNK_BYTES))?;
-        for run in changed_runs(&bytes, offset, old_content) {
+        let chunk = Chunk::copy_of(&reader.read(offset..size.min(offset + CHUNK_BYTES))?);
+        let bytes = chunk.bytes();
+        for run in changed_runs(bytes, offset, old_content) {
             write_sparse(&file, &bytes[run.clone()], offset + run.start as u64, start)?;
         }
         progress.advance(bytes.len() as u64);
