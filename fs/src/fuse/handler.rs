@@ -8,7 +8,9 @@ use super::attr_ttl::{NO_TTL, may_cache, read_needs};
 use super::caller::{self, cred};
 use super::convert::{self, attr, errno, mode_bits, new_time, reply_empty, reply_setxattr, reply_with, reply_xattr, to_fuse, to_ino};
 use super::creating::Creation;
-use super::locks::{self, END_OF_FILE, LockRequest, OnConflict, WantedLock};
+use super::features;
+use super::locking::WantedLock;
+use super::locks::{self, END_OF_FILE, LockRequest, OnConflict};
 use super::opening::{fopen_flags, open_checked};
 use super::request::{FuseHandler, RunOn};
 use super::resend::{FAILED_HANDLE, is_resent};
@@ -27,7 +29,7 @@ use crate::mount::snapshots::{MAKE, TOKEN, is_report};
 use crate::op::{self, Attr, SetAttr};
 use crate::volume::{Needs, Wait};
 use fuser::{
-    AccessFlags, CopyFileRangeFlags, Errno, FallocateFlags, FileHandle, FileType, Filesystem, FopenFlags, INodeNo, InitFlags, IoctlFlags,
+    AccessFlags, CopyFileRangeFlags, Errno, FallocateFlags, FileHandle, FileType, Filesystem, FopenFlags, INodeNo, IoctlFlags,
     KernelConfig, LockOwner, LockType, Mode, OpenFlags, Owner, PollEvents, PollNotifier, RenameFlags, ReplyAttr, ReplyBmap,
     ReplyCopyFileRange, ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyLock,
     ReplyLseek, ReplyOpen, ReplyPoll, ReplyStatfs, ReplyStatx, ReplyWrite, ReplyXattr, Request, RequestId, SecurityContext, StatxMask,
@@ -49,38 +51,7 @@ const STEPS_PER_KILL_CHECK: u32 = 64;
 
 impl Filesystem for FuseHandler {
     fn init(&mut self, _req: &Request, config: &mut KernelConfig) -> std::io::Result<()> {
-        let wanted = [
-            InitFlags::FUSE_ASYNC_READ,
-            InitFlags::FUSE_BIG_WRITES,
-            InitFlags::FUSE_ASYNC_DIO,
-            InitFlags::FUSE_MAX_PAGES,
-            InitFlags::FUSE_PARALLEL_DIROPS,
-            InitFlags::FUSE_AUTO_INVAL_DATA,
-            InitFlags::FUSE_POSIX_LOCKS,
-            InitFlags::FUSE_FLOCK_LOCKS,
-            InitFlags::FUSE_HANDLE_KILLPRIV_V2,
-            InitFlags::FUSE_DONT_MASK,
-            // This is requested at every feature level, because the level can be raised while the volume is mounted.
-            InitFlags::FUSE_POSIX_ACL,
-            InitFlags::FUSE_EXPORT_SUPPORT,
-            // This allows MAP_SHARED on handles that bypass the page cache.
-            InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP,
-        ];
-        for flag in wanted {
-            if let Err(missing) = config.add_capabilities(flag) {
-                tracing::info!(?missing, "the kernel does not support a FUSE feature");
-                self.kernel.lacks_killpriv |= flag == InitFlags::FUSE_HANDLE_KILLPRIV_V2;
-            }
-        }
-        // This changes the layout of SETXATTR, so an earlier release could not take over the mount in a restart.
-        config.remove_capabilities(InitFlags::FUSE_SETXATTR_EXT);
-        let _ = config.set_max_write(1 << 20);
-        if let Err(max_bytes) = config.set_max_readahead(1 << 20) {
-            let _ = config.set_max_readahead(max_bytes);
-        }
-        // Requests that wait for a lock count against this limit, and releasing that lock may need another request. So never reach it.
-        let _ = config.set_max_background(u16::MAX);
-        let _ = config.set_congestion_threshold(u16::MAX / 4 * 3);
+        features::negotiate(config, &mut self.kernel);
         Ok(())
     }
 

@@ -14,13 +14,11 @@
 //! that handle.
 
 use super::killable::{Killable, Unsent};
-use super::request::FuseRequest;
-use super::resend::FAILED_HANDLE;
 use super::signals::has_signal;
 use crate::error::FsError;
 use crate::file::open::open_inode::OpenInode;
 use crate::mount::Fs;
-use fuser::{Errno, FileHandle, LockType, ReplyEmpty, ReplyLock, Request};
+use fuser::{Errno, LockType, ReplyEmpty, ReplyLock};
 use luna_dlm::Urgency;
 use luna_dlm::posix::{Op, PosixError, PosixLock, PosixResult, Space, Token};
 use luna_format::Ino;
@@ -49,16 +47,6 @@ pub(super) struct LockRequest {
     pub(super) pid: u32,
     /// The requesting thread.
     pub(super) tid: u32,
-}
-
-/// The arguments of F_SETLK, F_SETLKW or flock(2).
-#[derive(Clone, Copy)]
-pub(super) struct WantedLock {
-    pub(super) owner: u64,
-    pub(super) start: u64,
-    pub(super) end: u64,
-    pub(super) typ: LockType,
-    pub(super) pid: u32,
 }
 
 /// What a request for a lock does if it meets a conflict.
@@ -174,25 +162,14 @@ fn send_reply(reply: Unsent<ReplyEmpty>, got: PosixResult) {
     }
 }
 
-impl FuseRequest<'_> {
-    /// F_SETLK, F_SETLKW and flock(2).
-    pub(super) fn set_lock(&self, req: &Request, fh: FileHandle, wanted: WantedLock, on_conflict: OnConflict, reply: ReplyEmpty) {
-        let Some(file) = self.file(fh) else { return reply.error(FAILED_HANDLE) };
-        let WantedLock { owner, start, end, typ, pid } = wanted;
-        let lock = LockRequest { inode: Arc::clone(&file.inode), handle: fh.0, owner, start, end, typ, pid, tid: req.pid() };
-        if typ != LockType::Unlock {
-            if self.failed_processes.has_thread(req.pid()) {
-                return reply.error(FAILED_HANDLE);
-            }
-            self.readers.lanes.wait_for_precedents();
-            self.owners.add(file.ino(), fh.0, owner);
-            crate::mount::open_disks::note_lock(&file, start, end, pid);
-        }
-        change_lock(&self.fs, &self.waiters, &lock, on_conflict, self.watcher.count(reply));
-    }
-}
-
-fn change_lock(fs: &Arc<Fs>, waiters: &Arc<LockWaiters>, request: &LockRequest, on_conflict: OnConflict, reply: Unsent<ReplyEmpty>) {
+/// F_SETLK, F_SETLKW and flock(2).
+pub(super) fn set_lock(
+    fs: &Arc<Fs>,
+    waiters: &Arc<LockWaiters>,
+    request: &LockRequest,
+    on_conflict: OnConflict,
+    reply: Unsent<ReplyEmpty>,
+) {
     let lock = request.lock(fs);
     if request.typ == LockType::Unlock {
         let op = Op::Unset { space: lock.space, owner: lock.owner, start: lock.start, end: lock.end };
