@@ -285,7 +285,7 @@ fi
 # Zig compiles and links against the symbols of an old glibc. Debian has no package of it.
 if [ "$what" = dist ] && [ ! -x target/zigbuild/bin/cargo-zigbuild ]; then
     say "unpacking Zig and cargo-zigbuild into target/zigbuild (not installed)"
-    python3 -m pip install --quiet --disable-pip-version-check --upgrade --target target/zigbuild cargo-zigbuild==0.24.1 ziglang==0.15.2
+    python3 -m pip install --quiet --disable-pip-version-check --upgrade --target target/zigbuild cargo-zigbuild==0.25.1 ziglang==0.17.1
 fi
 # The C library of CentOS 7 and XCP-ng 8, as conda-forge ships it for compilers.
 if [ "$what" = test-dist ] && ! compgen -G 'target/glibc-2.17/*/sysroot/lib64/libc.so.6' >/dev/null; then
@@ -340,7 +340,7 @@ if [ "$what" = exports ] && [ ! target/exports -nt tests/exports/setup.sh ]; the
 fi
 if [[ $what = kubernetes || $what = test* ]] && ! PYTHONPATH=target/grpcio python3 -c 'import grpc' 2>/dev/null; then
     say "unpacking the gRPC client of the CSI tests into target/grpcio (not installed)"
-    python3 -m pip install --quiet --disable-pip-version-check --upgrade --target target/grpcio grpcio==1.76.0 || lacks "cannot unpack grpcio"
+    python3 -m pip install --quiet --disable-pip-version-check --upgrade --target target/grpcio grpcio==1.86.1 || lacks "cannot unpack grpcio"
 fi
 if [ "$what" = kubernetes ] && [ ! target/kubernetes/complete -nt tests/kubernetes/setup.sh ]; then
     say "unpacking Kubernetes, Helm and containerd into target/kubernetes (not installed)"
