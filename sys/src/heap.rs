@@ -5,15 +5,16 @@
 //!
 //! Invariant: no mapping is ever unlocked. A released page is locked again at its next use, which takes a zeroed page and never waits for I/O.
 
+use mimalloc::sys::{mi_collect, mi_option_arena_purge_min_size, mi_option_set};
 use std::alloc::{GlobalAlloc, Layout};
-use std::ffi::{c_int, c_void};
+use std::ffi::{c_int, c_long, c_void};
 
 /// Zeroed allocations of at least this size are left to the kernel to clear.
 const MIN_LAZY_BYTES: usize = 8 << 20;
 
-unsafe extern "C" {
-    safe fn mi_collect(force: bool);
-}
+/// The smallest free range that mimalloc releases. By default it releases only whole huge pages, although this heap has none. One live block
+/// would then keep 2 MiB locked.
+const MIN_RELEASED_KIB: c_long = 64;
 
 /// Replaces madvise(2) in a binary that is linked with `--wrap=madvise`.
 ///
@@ -35,13 +36,16 @@ unsafe extern "C" fn __wrap_madvise(address: *mut c_void, len: usize, advice: c_
 }
 
 /// Frees the I/O buffers that were not needed since the last call, and returns the allocator's free pages to the system. mimalloc does the
-/// latter by itself only while it is busy. Only a program that contains mimalloc can call this.
-#[inline] // Keeps the reference to mimalloc out of all other programs.
+/// latter by itself only while it is busy.
 pub fn trim() {
     crate::buffers::trim();
     // mimalloc ignores the call on a thread that has never allocated.
     drop(std::hint::black_box(Box::new(0_u8)));
-    mi_collect(true);
+    // SAFETY: neither call has a precondition, and mimalloc stores its options atomically.
+    unsafe {
+        mi_option_set(mi_option_arena_purge_min_size, MIN_RELEASED_KIB);
+        mi_collect(true);
+    }
 }
 
 /// An allocator whose large zeroed allocations take memory only where they are written.
@@ -107,6 +111,37 @@ unsafe fn zero_lazily(start: *mut u8, len: usize) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// The number of resident pages in a page-aligned range.
+    fn resident_pages(start: *mut u8, len: usize) -> usize {
+        let mut pages = vec![0_u8; len / rustix::param::page_size()];
+        // SAFETY: mincore(2) reads none of the range, and writes one byte for each of its pages.
+        assert_eq!(unsafe { libc::mincore(start.cast(), len, pages.as_mut_ptr()) }, 0);
+        pages.iter().filter(|page| **page & 1 != 0).count()
+    }
+
+    #[test]
+    fn trimming_releases_the_gaps_between_live_blocks() {
+        // The tests are not linked with the wrapper of madvise(2), which keeps huge pages out of the daemon's heap.
+        rustix::thread::disable_transparent_huge_pages(true).expect("prctl");
+        let layout = Layout::from_size_align(1 << 20, rustix::param::page_size()).expect("layout");
+        let mut blocks = Vec::new();
+        for _ in 0..64 {
+            // SAFETY: the layout is not empty.
+            let block = unsafe { mimalloc::MiMalloc.alloc(layout) };
+            assert!(!block.is_null());
+            // SAFETY: the block has this size.
+            unsafe { block.write_bytes(1, layout.size()) };
+            blocks.push(block);
+        }
+        let gaps: Vec<*mut u8> = blocks.into_iter().step_by(2).collect();
+        for gap in &gaps {
+            // SAFETY: the block has this layout, and is freed once.
+            unsafe { mimalloc::MiMalloc.dealloc(*gap, layout) };
+        }
+        trim();
+        assert_eq!(gaps.iter().map(|gap| resident_pages(*gap, layout.size())).sum::<usize>(), 0);
+    }
 
     #[test]
     fn lazy_zeroing_clears_exactly_its_range() {
