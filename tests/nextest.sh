@@ -37,7 +37,9 @@ build() {
 
 # The tests run from the lists that `build` has written, so they do not take cargo's lock, and the linters can run beside them.
 nextest() {
-    export LUNA_BIN=$PWD/target/debug/luna
+    # Each test starts in the directory of its crate.
+    LUNA_BIN=$(realpath --canonicalize-missing --no-symlinks "${LUNA_BIN:-target/debug/luna}")
+    export LUNA_BIN
     # Each commit gets other seeds and samples, and a second run of the same commit gets the same ones.
     export LUNA_SAMPLE=${LUNA_SAMPLE:-$((16#$(git rev-parse HEAD 2>/dev/null | cut -c 1-7 || echo 1)))}
     exec cargo nextest "$1" --binaries-metadata $programs --cargo-metadata $lists/cargo.json "${@:2}"
