@@ -167,6 +167,7 @@ impl Drop for FuseRequest<'_> {
                 self.fs.io.poll_completions();
             }
         }
+        self.readers.lanes.leave();
     }
 }
 

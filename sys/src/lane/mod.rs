@@ -159,6 +159,11 @@ impl Lanes {
         }
     }
 
+    /// Call this last, when the thread returns to `fuser`. It must not sleep in between, or [`Self::wait_for_precedents`] would wait for it.
+    pub fn leave(&self) {
+        with_reader(|reader| reader.whereabouts.set(true));
+    }
+
     /// Call this before [`Self::begin`], for a request that others must not overtake.
     pub fn take_precedence(&self) -> Precedence<'_> {
         self.order.take_precedence()
@@ -226,7 +231,6 @@ impl Reader {
         if !has_request {
             poll_briefly(fuse.as_fd());
         }
-        self.whereabouts.set(true);
     }
 
     /// Finishes I/O until the invariant allows this thread to sleep. Returns whether it has seen a pending request.

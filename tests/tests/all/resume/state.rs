@@ -1,7 +1,7 @@
 //! What applications and administrators find after a new daemon has taken over.
 
 use super::kit::{UNLIMITED, crash, hold_gap, output_of, resuming, survive, wait_for_recovery};
-use crate::restart::kit::{HeldRestart, Image, LIMIT, expect_failure, restart, restart_with, two_hosts};
+use crate::restart::kit::{HeldRestart, Image, LIMIT, expect_failure, log_of, restart, restart_with, two_hosts};
 use crate::upgrade::{previous_release, release_0_4};
 use anyhow::ensure;
 use luna_tests::io::direct;
@@ -43,6 +43,30 @@ fn names_attributes_locks_and_closed_files_survive() -> Result {
     drop(image);
     wait_until("closing releases the locks", LIMIT, || file_lock(&rival, Mode::Exclusive, (0, 200)).unwrap_or(false))?;
     drop((dir, rival));
+    cluster.finish()
+}
+
+/// The daemon pauses its FUSE threads to create the mirror, and again for each restart. QEMU locks every image that it opens.
+#[test]
+fn a_lock_request_waits_for_no_thread_that_is_or_was_paused() -> Result {
+    let cluster = resuming("re-locks", two_hosts(), &[])?;
+    let file = File::create(cluster.path(0, "locked"))?;
+    let lock_and_unlock = || {
+        ensure!(file_lock(&file, Mode::Exclusive, (0, 1))? && file_lock(&file, Mode::Unlock, (0, 1))?);
+        Result::Ok(())
+    };
+    lock_and_unlock()?;
+    std::thread::scope(|scope| {
+        let restarts = scope.spawn(|| restart(&cluster, 0).and_then(|_| restart(&cluster, 0)));
+        while !restarts.is_finished() {
+            lock_and_unlock()?;
+        }
+        restarts.join().expect("the restarts do not panic")
+    })?;
+    cluster.record_serving_pid(0)?;
+    let log = log_of(&cluster, 0);
+    ensure!(!log.contains("a FUSE thread is stalled"), "{log}");
+    drop(file);
     cluster.finish()
 }
 
