@@ -28,12 +28,15 @@ impl Whereabouts {
     }
 }
 
+fn is_awake(task: &Path) -> bool {
+    std::fs::read_to_string(task.join("stat")).is_ok_and(|stat| !stat.contains(") S "))
+}
+
 /// Whether a thread sleeps without a request. One that has read a request may sleep too, on the mutex under which `fuser` records it.
 /// Also true if the thread has exited, or if `/proc` is not mounted.
 fn is_idle(task: &Path) -> bool {
-    let is_awake = std::fs::read_to_string(task.join("stat")).is_ok_and(|stat| !stat.contains(") S "));
     let is_outside_read = |call: String| call.split(' ').next().and_then(|number| number.parse().ok()) != Some(libc::SYS_read);
-    !is_awake && !std::fs::read_to_string(task.join("syscall")).is_ok_and(is_outside_read)
+    !is_awake(task) && !std::fs::read_to_string(task.join("syscall")).is_ok_and(is_outside_read)
 }
 
 /// The helper threads of `fuser` have a word in place of the number.
@@ -41,10 +44,43 @@ fn is_name_of_reader(name: &[u8]) -> bool {
     name.strip_prefix(b"fuser-").and_then(<[u8]>::first).is_some_and(u8::is_ascii_digit)
 }
 
+/// A thread that a reader has started has the reader's name until it runs, so the answer can change to false.
+fn is_reader(task: &Path) -> bool {
+    std::fs::read(task.join("comm")).is_ok_and(|name| is_name_of_reader(&name))
+}
+
 /// The directories of the threads of `fuser` that read requests.
 fn fuser_tasks() -> impl Iterator<Item = PathBuf> {
     let tasks = std::fs::canonicalize("/proc/self/task").and_then(std::fs::read_dir).into_iter().flatten().flatten();
-    tasks.map(|task| task.path()).filter(|task| std::fs::read(task.join("comm")).is_ok_and(|name| is_name_of_reader(&name)))
+    tasks.map(|task| task.path()).filter(|task| is_reader(task))
+}
+
+/// Why a thread was waited for in vain.
+#[derive(Debug, PartialEq, Eq)]
+enum Stall {
+    /// It gets no CPU time.
+    Starved,
+    /// It sleeps outside read(2) without having begun a request, which is a bug.
+    Asleep,
+    /// It has not finished a request that has precedence.
+    Unfinished,
+}
+
+impl Stall {
+    fn of(task: &Path) -> Self {
+        if is_awake(task) { Self::Starved } else { Self::Asleep }
+    }
+}
+
+/// Returns whether the condition has come true before the deadline.
+fn holds_by(deadline: Instant, condition: impl Fn() -> bool) -> bool {
+    while !condition() {
+        if Instant::now() > deadline {
+            return false;
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+    true
 }
 
 #[derive(Default)]
@@ -75,25 +111,29 @@ impl Order {
     }
 
     pub(super) fn wait_for_precedents(&self, thread_count: usize) {
-        let deadline = Instant::now() + MAX_WAIT;
-        let wait_until = |is_done: &dyn Fn() -> bool| {
-            while !is_done() {
-                if Instant::now() > deadline {
-                    return tracing::warn!("a FUSE thread is stalled; a lock request may overtake the closing of a file");
-                }
-                std::thread::sleep(POLL_INTERVAL);
-            }
-        };
+        if let Err(stall) = self.wait_until(Instant::now() + MAX_WAIT, thread_count) {
+            tracing::warn!(?stall, "a FUSE thread is stalled; a lock request may overtake the closing of a file");
+        }
+    }
+
+    fn wait_until(&self, deadline: Instant, thread_count: usize) -> Result<(), Stall> {
         let threads = self.threads.lock().clone();
         if threads.len() < thread_count {
             // A thread becomes known only with its first request.
-            fuser_tasks().for_each(|task| wait_until(&|| self.threads.lock().iter().any(|known| known.task == task) || is_idle(&task)));
+            for task in fuser_tasks() {
+                let is_known = || self.threads.lock().iter().any(|known| known.task == task);
+                if !holds_by(deadline, || is_known() || is_idle(&task) || !is_reader(&task)) {
+                    return Err(Stall::of(&task));
+                }
+            }
         }
         for thread in threads {
             let phase = thread.phase.load(SeqCst);
-            wait_until(&|| phase.is_multiple_of(2) || thread.phase.load(SeqCst) != phase || is_idle(&thread.task));
+            if !holds_by(deadline, || phase.is_multiple_of(2) || thread.phase.load(SeqCst) != phase || is_idle(&thread.task)) {
+                return Err(Stall::of(&thread.task));
+            }
         }
-        wait_until(&|| self.unfinished.load(SeqCst) == 0);
+        if holds_by(deadline, || self.unfinished.load(SeqCst) == 0) { Ok(()) } else { Err(Stall::Unfinished) }
     }
 }
 
@@ -124,6 +164,29 @@ mod tests {
         static RECORDS: Mutex<()> = Mutex::new(());
         let _held = RECORDS.lock();
         assert!(!is_idle_in(libc::SYS_futex, || drop(RECORDS.lock())));
+    }
+
+    #[test]
+    fn a_new_thread_is_waited_for_only_until_it_has_its_own_name() {
+        let order = Order::default();
+        let (names, name) = std::sync::mpsc::channel();
+        let (started, has_started) = std::sync::mpsc::channel();
+        let worker = move || {
+            started.send(()).expect("the test waits");
+            for name in name {
+                rustix::thread::set_name(name).expect("prctl");
+            }
+        };
+        std::thread::Builder::new().name("fuser-0".into()).spawn(worker).expect("a thread");
+        has_started.recv().expect("the thread starts");
+        assert!(order.wait_until(Instant::now(), 1).is_err());
+        std::thread::scope(|scope| {
+            let waiter = scope.spawn(|| order.wait_until(Instant::now() + Duration::from_secs(30), 1));
+            // Gives the waiter time to see the first name.
+            std::thread::sleep(Duration::from_millis(100));
+            names.send(c"luna-worker").expect("the thread runs");
+            assert_eq!(waiter.join().expect("no panic"), Ok(()));
+        });
     }
 
     #[test]

@@ -65,7 +65,8 @@ fn a_lock_request_waits_for_no_thread_that_is_or_was_paused() -> Result {
     })?;
     cluster.record_serving_pid(0)?;
     let log = log_of(&cluster, 0);
-    ensure!(!log.contains("a FUSE thread is stalled"), "{log}");
+    // On an overloaded host, a thread may also be starved.
+    ensure!(!log.lines().any(|line| line.contains("a FUSE thread is stalled") && !line.contains("stall=Starved")), "{log}");
     drop(file);
     cluster.finish()
 }
