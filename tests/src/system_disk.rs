@@ -4,6 +4,7 @@ use crate::{Cluster, Result, Setup, luna_bin};
 use rustix::fs::{Advice, fadvise};
 use rustix::process::Signal;
 use std::fs::{self, File};
+use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -22,6 +23,17 @@ impl SystemDisk {
     /// The path of the binary.
     pub fn program(&self) -> PathBuf {
         self.0.path(0, "luna")
+    }
+
+    /// Unmaps the binary from its processes even where it is locked, as memory compaction can. Another host rewrites its first byte for that.
+    pub fn unmap_program(&mut self) -> Result {
+        if self.0.hosts.len() == 1 {
+            let writer = self.0.add_host()?;
+            self.0.mount(writer)?;
+        }
+        let program = File::options().write(true).open(self.0.path(1, "luna"))?;
+        program.write_all_at(b"\x7f", 0)?;
+        Ok(program.sync_all()?)
     }
 
     /// Drops the unused pages of the binary from the cache, as memory pressure does, and stops all reads.

@@ -1,9 +1,11 @@
 //! The disk that holds the `luna` binary stalls.
 
-use anyhow::ensure;
+use anyhow::{Context, ensure};
 use luna_tests::system_disk::SystemDisk;
 use luna_tests::{Cluster, Result, Setup, wait_until};
 use std::fs;
+use std::path::Path;
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
 #[test]
@@ -21,6 +23,42 @@ fn a_host_recovers_another_while_its_system_disk_stalls() -> Result {
     disk.recover()?;
     has_written?;
     writer.join().expect("no panic")?;
+    cluster.finish()?;
+    disk.discard();
+    Ok(())
+}
+
+/// How much of the code of `program` this process has not mapped, in KiB.
+fn unmapped_kib(pid: i32, program: &Path) -> Result<u64> {
+    let maps = fs::read_to_string(format!("/proc/{pid}/smaps"))?;
+    let is_code = |line: &str| line.contains(" r-xp ") && line.ends_with(&*program.to_string_lossy());
+    let kib = |key: &str| {
+        let size = maps.lines().skip_while(|line| !is_code(line)).find_map(|line| line.strip_prefix(key));
+        size.and_then(|size| size.trim_end_matches("kB").trim().parse::<u64>().ok()).with_context(|| format!("no {key} in {maps}"))
+    };
+    Ok(kib("Size:")? - kib("Rss:")?)
+}
+
+#[test]
+fn the_daemon_and_the_server_lock_their_program_again_after_the_kernel_has_unmapped_it() -> Result {
+    let mut disk = SystemDisk::new(Setup::default().time_limit)?;
+    let program = disk.program();
+    let mut cluster = Cluster::with("relock", Setup { hosts: 1, ..Setup::default() })?;
+    let host = cluster.add_host()?;
+    cluster.mount_by(host, &program)?;
+    let mut command = Command::new(&program);
+    command.arg("serve").arg(cluster.dir.join("spare.img")).args(["--create", "64M", "--socket"]).arg(cluster.dir.join("spare.sock"));
+    let mut server = command.stdout(Stdio::null()).spawn()?;
+    let limit = Duration::from_secs(60);
+    wait_until("the server listens", limit, || cluster.dir.join("spare.sock").exists())?;
+    for pid in [cluster.daemon_pid(host)?, server.id().cast_signed()] {
+        let is_unmapped = || disk.unmap_program().and_then(|()| unmapped_kib(pid, &program)).is_ok_and(|kib| kib > 0);
+        wait_until("the program is unmapped", limit, is_unmapped)?;
+        wait_until("all of the program is mapped again", limit, || unmapped_kib(pid, &program).is_ok_and(|kib| kib == 0))
+            .with_context(|| format!("process {pid} lacks {:?} KiB", unmapped_kib(pid, &program)))?;
+    }
+    server.kill()?;
+    server.wait()?;
     cluster.finish()?;
     disk.discard();
     Ok(())
