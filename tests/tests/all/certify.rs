@@ -97,6 +97,7 @@ fn luna_serve_is_certified_by_three_hosts_and_left_empty() -> Result {
     )?;
     ensure!(line(&report, "restart-data")["result"] == "skipped" && report["hosts"].as_array().is_some_and(|hosts| hosts.len() == 3));
     ensure!(line(&report, "late-writes")["figures"]["fences"].as_f64().is_some_and(|fences| fences > 3.0), "{report:#}");
+    ensure!(line(&report, "cut-off")["found"] == "only for SCSI and NVMe disks", "a terminal would not help: {report:#}");
     let content = fs::read(c.lun_file())?;
     ensure!(content[..128 << 10].iter().chain(&content[132 << 10..]).all(|byte| *byte == 0), "test data is left");
     let table = certify(&c.lun(), 1, &[])?.remove(0).ok("a second run, alone")?.out;

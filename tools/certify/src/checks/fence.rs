@@ -153,8 +153,9 @@ fn not_observed(fences: usize) -> Finding {
 /// The manual step in which a host loses all its paths.
 pub(super) fn cut_off(host: &Host<'_>, method: &Method) -> Result<()> {
     let why = match (skip_reason(host, method), operator(host)) {
-        (Some(why), _) | (_, Err(why)) => why,
+        (Some(why), _) => why,
         _ if *method != Method::Reservation => ONLY_SAN,
+        (_, Err(why)) => why,
         (_, Ok(by)) => {
             let aborts = host.team.exchange(&host.registration.aborts())?[by];
             let round = Round { method, number: 1, victim: (by + 1) % host.count(), by, is_cut_off: true, aborts };
