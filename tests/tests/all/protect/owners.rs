@@ -147,3 +147,13 @@ fn the_vm_in_the_root_of_a_volume_is_listed_with_its_images() -> Result {
     }
     lab.finish()
 }
+
+#[test]
+fn the_end_of_its_replication_names_the_vm_in_the_root_of_a_volume() -> Result {
+    let lab = Lab::new("owners-root-ended", 1)?.with_second_site()?;
+    create_images(&lab, &["template.raw"])?;
+    lab.ok(&format!("protect VOLUME {ALL_JOBS}"))?;
+    let notices = lab.ok("protect VOLUME --replicate off")?.err;
+    ensure!(notices.contains("(top directory) is no longer replicated"), "{notices}");
+    lab.finish()
+}

@@ -14,6 +14,7 @@ use luna_client::failure::one_line;
 use luna_client::jobs::{Disk, JobKind, JobStore, Record};
 use luna_client::progress::Progress;
 use luna_client::snapshots::attribute::volume_of;
+use luna_client::vms::selection::listed_source;
 use luna_client::vms::{Catalog, Inventory};
 use luna_client::{paste, progress};
 use luna_replication::send::Target;
@@ -253,10 +254,10 @@ fn pass_on_history(store: &JobStore, old: &Record, policy: &Policy) -> Result<()
 }
 
 fn end_replication(store: &JobStore, policy: &Policy, record: &Record, has_successor: bool) {
-    let vm = &record.job.source;
+    let vm = escaped(listed_source(&record.job.source));
     // The directory of a job that has never succeeded may be that of another VM with the same name.
     if let Some(replica) = policy
-        .own_replica(vm)
+        .own_replica(&record.job.source)
         .filter(|_| record.newest.is_some())
         .map(|replica| store.absolute(&replica))
         .filter(|replica| replica.exists())
