@@ -74,7 +74,8 @@ enum Message {
 pub fn check(program: &Path, dir: &Path) -> Result<()> {
     let shown = program.display();
     ensure!(program.is_absolute(), "on_evict={shown}: specify the absolute path of a program");
-    ensure!(program.is_file(), "on_evict={shown}: there is no such program");
+    let advice = if program.ends_with("luna/stop-vms") { "install Luna's package, which contains it" } else { "check its path" };
+    ensure!(program.is_file(), "on_evict={shown}: there is no such program; {advice}");
     ensure!(rustix::fs::access(program, Access::EXEC_OK).is_ok(), "on_evict={shown}: the program is not executable; run 'chmod +x' on it");
     let is_hidden = program.starts_with(dir) || program.canonicalize().is_ok_and(|real| real.starts_with(dir));
     ensure!(!is_hidden, "on_evict={shown}: the program is below the mount point; move it to a local file system");

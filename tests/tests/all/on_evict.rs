@@ -90,6 +90,7 @@ fn the_program_runs_when_the_daemon_dies_but_not_for_an_unmount() -> Result {
     let program = cluster.dir.join("program");
     let refusal = |program: &Path| mount(&cluster, host, program).map(|out| if out.code == 1 { out.err } else { String::new() });
     ensure!(refusal(&program)?.contains("there is no such program"));
+    ensure!(refusal(&cluster.dir.join("luna/stop-vms"))?.contains("install Luna's package"));
     ensure!(refusal(Path::new("program"))?.contains("absolute path"));
     fs::write(&program, "#!/bin/sh\necho \"called with $1 because $2\"\nexit 7\n")?;
     ensure!(refusal(&program)?.contains("not executable"));
