@@ -46,4 +46,6 @@ body:
     id: notes
     attributes:
       label: Anything else
-      description: For example, the host type that is set on the array, or what you did in the manual steps
+      description: >-
+        For example, the host type that is set on the array, or what you did in the manual steps. If the verdict is `incomplete`, add the last line
+        that each host has printed, because the file does not say why the run stopped. That line can contain names and addresses.

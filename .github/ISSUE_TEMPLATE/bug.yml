@@ -40,5 +40,5 @@ body:
     id: log
     attributes:
       label: Log of the affected host
-      description: The lines of `journalctl -t luna` and `journalctl -k` from shortly before the problem
+      description: The lines of `journalctl -t luna` and `journalctl -k` from shortly before the problem. Without systemd, Luna's log is in `/run/luna`.
       render: text
