@@ -85,7 +85,8 @@ pub fn run(daemon: u32, lun: &Path) -> Result<()> {
     let owner = stale::owner_of_process(daemon);
     // a guest may lose its disk below. The log needs a thread, and a daemon often ends when there is no memory for one
     let _log = crate::log::start(None, ("LUNA_LUN", lun));
-    crate::oom::lock_program();
+    // After an upgrade, the daemon runs another file than this process does.
+    crate::oom::keep_program_locked();
     while is_alive(daemon) {
         signals.wait();
     }

@@ -188,7 +188,7 @@ pub fn run(args: &RunnerArgs) -> Result<()> {
     let _ = rustix::process::setsid();
     let _log = log::start(None, ("LUNA_MOUNT", &args.dir));
     act_as_daemon_helper()?;
-    crate::oom::lock_program();
+    crate::oom::keep_program_locked();
     let (sender, messages) = channel();
     watch_daemon(args.daemon, sender.clone())?;
     let read = move || {

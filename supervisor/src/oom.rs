@@ -12,7 +12,7 @@ use std::time::Duration;
 
 /// Memory that is needed again after it was returned costs a page fault per page, so this should not be much shorter.
 const TRIM_INTERVAL: Duration = Duration::from_secs(5);
-/// A page of the program that the kernel has unmapped is unprotected for at most this long.
+/// A page of the program that the kernel has unmapped is locked again after this long, or after twice as long if it was also evicted.
 const RELOCK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Protects the calling thread and all threads that it starts later.
@@ -36,19 +36,27 @@ pub fn protect() {
 /// would otherwise have to read it at the worst moment, perhaps over the same paths that have just failed.
 pub fn lock_program() {
     if let Err(error) = luna_sys::program_pages::lock() {
-        tracing::debug!(%error, "cannot lock the program in memory, so this process stops if the system disk stalls");
+        log_unlocked_program(&error);
     }
 }
 
-/// Starts the thread that locks the program again and again, for all processes that run it.
+fn log_unlocked_program(error: &std::io::Error) {
+    tracing::debug!(%error, "cannot lock the program in memory, so this process stops if the system disk stalls");
+}
+
+/// Does what [`lock_program`] does, and starts a thread that repeats it. That also protects the other processes that run the same file.
 ///
 /// Memory compaction can unmap the pages of a file although they are locked. The kernel locks them again only at their next use, and may
-/// evict them until then. Reading them back waits for the system disk, so this thread has no other job.
-pub fn start_relocking() {
+/// evict them until then. Reading them back can wait for the system disk, so the thread has no other job.
+pub fn keep_program_locked() {
+    if let Err(error) = luna_sys::program_pages::lock() {
+        return log_unlocked_program(&error);
+    }
     let relock_forever = || loop {
         std::thread::sleep(RELOCK_INTERVAL);
-        // `lock_program` has logged a lack of privileges, and a failed read may succeed next time.
-        let _ = luna_sys::program_pages::lock();
+        if let Err(error) = luna_sys::program_pages::relock() {
+            log_unlocked_program(&error);
+        }
     };
     if let Err(error) = std::thread::Builder::new().name("relock".into()).spawn(relock_forever) {
         tracing::warn!(%error, "cannot start the thread that keeps the program in memory");

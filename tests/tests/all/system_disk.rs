@@ -1,6 +1,6 @@
 //! The disk that holds the `luna` binary stalls.
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, bail, ensure};
 use luna_tests::system_disk::SystemDisk;
 use luna_tests::{Cluster, Result, Setup, wait_until};
 use std::fs;
@@ -39,26 +39,41 @@ fn unmapped_kib(pid: i32, program: &Path) -> Result<u64> {
     Ok(kib("Size:")? - kib("Rss:")?)
 }
 
-#[test]
-fn the_daemon_and_the_server_lock_their_program_again_after_the_kernel_has_unmapped_it() -> Result {
-    let mut disk = SystemDisk::new(Setup::default().time_limit)?;
+/// Has the kernel unmap the program of this process, and waits until the process has mapped all of it again.
+fn require_relocking(disk: &mut SystemDisk, pid: i32) -> Result {
     let program = disk.program();
+    // The process may be faster than the first look.
+    for _ in 0..10 {
+        disk.unmap_program()?;
+        if unmapped_kib(pid, &program)? > 0 {
+            let is_mapped = || unmapped_kib(pid, &program).is_ok_and(|kib| kib == 0);
+            return wait_until("all of the program is mapped again", Duration::from_secs(120), is_mapped)
+                .with_context(|| format!("process {pid} lacks {:?} KiB", unmapped_kib(pid, &program)));
+        }
+    }
+    bail!("the program of process {pid} was never unmapped")
+}
+
+#[test]
+fn long_lived_processes_lock_their_program_again_after_the_kernel_has_unmapped_it() -> Result {
+    let mut disk = SystemDisk::new(Setup::default().time_limit)?;
     let mut cluster = Cluster::with("relock", Setup { hosts: 1, ..Setup::default() })?;
     let host = cluster.add_host()?;
-    cluster.mount_by(host, &program)?;
-    let mut command = Command::new(&program);
-    command.arg("serve").arg(cluster.dir.join("spare.img")).args(["--create", "64M", "--socket"]).arg(cluster.dir.join("spare.sock"));
+    cluster.mount_by(host, &disk.program())?;
+    let daemon = cluster.daemon_pid(host)?;
+    require_relocking(&mut disk, daemon)?;
+    let guard = luna_tests::tool("pgrep", &["--parent", &daemon.to_string(), "--full", "guard"])?;
+    require_relocking(&mut disk, guard.trim().parse()?)?;
+
+    let socket = cluster.dir.join("spare.sock");
+    let mut command = Command::new(disk.program());
+    command.arg("serve").arg(cluster.dir.join("spare.img")).args(["--create", "64M", "--socket"]).arg(&socket);
     let mut server = command.stdout(Stdio::null()).spawn()?;
-    let limit = Duration::from_secs(60);
-    wait_until("the server listens", limit, || cluster.dir.join("spare.sock").exists())?;
-    for pid in [cluster.daemon_pid(host)?, server.id().cast_signed()] {
-        let is_unmapped = || disk.unmap_program().and_then(|()| unmapped_kib(pid, &program)).is_ok_and(|kib| kib > 0);
-        wait_until("the program is unmapped", limit, is_unmapped)?;
-        wait_until("all of the program is mapped again", limit, || unmapped_kib(pid, &program).is_ok_and(|kib| kib == 0))
-            .with_context(|| format!("process {pid} lacks {:?} KiB", unmapped_kib(pid, &program)))?;
-    }
+    let has_relocked = wait_until("the server listens", Duration::from_secs(60), || socket.exists())
+        .and_then(|()| require_relocking(&mut disk, server.id().cast_signed()));
     server.kill()?;
     server.wait()?;
+    has_relocked?;
     cluster.finish()?;
     disk.discard();
     Ok(())

@@ -412,7 +412,7 @@ fn unmount_on_signal(mounted: Mounted, dir: &Path) -> Result<Mounted> {
 /// Serves the mount until it is unmounted: by umount(8), `luna umount` or a signal.
 fn wait_for_unmount(args: &MountArgs, Mounted { kind, guard, .. }: Mounted) -> Result<()> {
     luna_supervisor::oom::start_trimming();
-    luna_supervisor::oom::start_relocking();
+    luna_supervisor::oom::keep_program_locked();
     let ended = match kind {
         MountKind::Member(host, _link) => host.wait(),
         MountKind::Supervised(daemon, process) => return daemon.supervise(&process),

@@ -75,8 +75,7 @@ pub fn run(args: &ServeArgs) -> Result<()> {
     options.flush_delay = args.flush_delay.unwrap_or(args.delay);
     let _log = log::start(None, ("LUNA_FILE", &args.file));
     luna_supervisor::signals::act_as_daemon(log::LogFile::of_stderr())?;
-    luna_supervisor::oom::lock_program();
-    luna_supervisor::oom::start_relocking();
+    luna_supervisor::oom::keep_program_locked();
     let mut made: Vec<PathBuf> = BESIDE.iter().map(|end| beside(&args.file, end)).filter(|file| !file.exists()).collect();
     let is_new = args.create.map_or(Ok(false), |bytes| create(&args.file, bytes))?;
     let server = luna_serve::start(options).inspect_err(|_| {
