@@ -1,11 +1,19 @@
 //! Loads the program and its libraries into memory in full, and locks them there.
 
+use rustix::mm::{Advice, madvise, mlock};
 use std::io;
 use std::ops::Range;
 use std::ptr::without_provenance_mut;
 
 /// One `MADV_WILLNEED` reads no more than the read-ahead of the disk, which is at least this by default.
 const CHUNK_BYTES: usize = 128 << 10;
+
+/// Whether the pages of a range are in memory, mapped or not.
+#[derive(PartialEq, Eq)]
+enum Residency {
+    Cached,
+    PartlyEvicted,
+}
 
 /// Locks all readable private mappings of files. After a failure, it still tries the others.
 pub fn lock() -> io::Result<()> {
@@ -29,35 +37,32 @@ fn apply_to_mappings(action: fn(Range<usize>) -> io::Result<()>) -> io::Result<(
 
 fn lock_range(range: Range<usize>) -> io::Result<()> {
     // SAFETY: mlock(2) changes the content of no memory, and fails if the range is not mapped any more.
-    result_of(unsafe { libc::mlock(without_provenance_mut(range.start), range.len()) })
+    Ok(unsafe { mlock(without_provenance_mut(range.start), range.len()) }?)
 }
 
 fn relock_range(range: Range<usize>) -> io::Result<()> {
-    if is_cached(&range)? {
+    if residency(&range)? == Residency::Cached {
         return lock_range(range);
     }
     for start in range.clone().step_by(CHUNK_BYTES) {
         let chunk = start..range.end.min(start + CHUNK_BYTES);
-        if is_cached(&chunk)? {
-            lock_range(chunk)?;
-        } else {
+        match residency(&chunk)? {
+            Residency::Cached => lock_range(chunk)?,
             // SAFETY: this advice changes the content of no memory, and fails if the range is not mapped any more.
-            result_of(unsafe { libc::madvise(without_provenance_mut(chunk.start), chunk.len(), libc::MADV_WILLNEED) })?;
+            Residency::PartlyEvicted => unsafe { madvise(without_provenance_mut(chunk.start), chunk.len(), Advice::WillNeed) }?,
         }
     }
     Ok(())
 }
 
-/// Whether all pages of a page-aligned range are in memory, mapped or not.
-fn is_cached(range: &Range<usize>) -> io::Result<bool> {
+/// The range must be page-aligned.
+fn residency(range: &Range<usize>) -> io::Result<Residency> {
     let mut pages = vec![0_u8; range.len().div_ceil(rustix::param::page_size())];
     // SAFETY: mincore(2) reads none of the range, and writes one byte for each of its pages.
-    result_of(unsafe { libc::mincore(without_provenance_mut(range.start), range.len(), pages.as_mut_ptr()) })?;
-    Ok(pages.iter().all(|page| page & 1 != 0))
-}
-
-fn result_of(status: libc::c_int) -> io::Result<()> {
-    if status == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+    if unsafe { libc::mincore(without_provenance_mut(range.start), range.len(), pages.as_mut_ptr()) } != 0 {
+        return Err(io::Error::last_os_error());
+    }
+    Ok(if pages.iter().all(|page| page & 1 != 0) { Residency::Cached } else { Residency::PartlyEvicted })
 }
 
 /// The addresses in this line of `/proc/self/maps`, if it is a part of the program or of a library.
