@@ -86,7 +86,12 @@ fn an_access_that_an_outage_catches_gets_no_host_evicted() -> Result {
 #[ignore = "a control: make test-release"]
 fn a_service_that_polls_like_an_application_gets_the_host_evicted() -> Result {
     with_web(Layout { failover: "75s", omitted_rule: "Patience", ..Layout::default() }, |site| {
-        isolate(site, &[0], 30)?;
+        // A service whose round was the last before the cut has all its locks cached, and would never wait.
+        site.sh(1, "pkill -STOP -xf 'luna ha --serve'")?;
+        site.sh(0, "cat /srv/vms/.luna-protect/ha/hosts/* >/dev/null")?;
+        site.machines.net.cut(0)?;
+        site.sh(1, "pkill -CONT -xf 'luna ha --serve'; sleep 30")?;
+        site.machines.net.heal(0)?;
         ensure!(site.boots(1, "web")? == 2);
         site.until(0, IS_RETIRED)
     })
